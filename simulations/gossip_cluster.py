@@ -190,6 +190,7 @@ class GossipCluster:
         if node.life != life:
             return
         node.stalled = False
+        node.armed_s = math.inf  # it may have slept through that
         waiting, node.inbox = node.inbox, []
         for event in waiting:
             self.tell(node, event)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from simulations.__main__ import main
-from simulations.gossip_cluster import GossipSettings
+from simulations.gossip_cluster import GossipCluster, GossipSettings
 from simulations.gossip_scenarios import GossipResult, run_scenarios
 
 pytestmark = pytest.mark.slow
@@ -57,6 +57,17 @@ def test_nobody_is_declared_dead_because_of_trouble_elsewhere(scenario: str) -> 
     result = run(scenario, 100.0, nodes=20)
 
     assert figure(result, "false_convictions") == 0
+
+
+def test_a_node_that_has_stalled_is_woken_again_though_nobody_writes_to_it() -> None:
+    cluster = GossipCluster(GossipSettings(nodes=1, seed=1))
+    (node,) = cluster.nodes
+    cluster.start(node)
+
+    cluster.stall(node, 5.0)
+    cluster.run(60.0)
+
+    assert (node.machine.wake_at_s() or 0.0) >= 60.0
 
 
 def test_two_halves_know_each_other_again_within_30_seconds() -> None:
