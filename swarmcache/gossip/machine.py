@@ -119,6 +119,9 @@ LEAVE_COPIES = 5
 SEEDS_MAX = 16
 # So many of them at once: each answers with what it knows.
 CONTACTS_MAX = 4
+# For so long a node that knew nobody goes on greeting those who were named to it. Some of them may
+# be gone for good, and it repairs nothing meanwhile.
+JOIN_S = 15.0
 # Woken this much too late, the node itself has slept.
 SLEPT_S = 1.0
 assert RECORD_AGE_MAX_S > HUNG_PERIODS * PERIOD_MAX_S
@@ -160,6 +163,7 @@ class Gossip:
         self._answers = Answers(self._view, self.members, self._post, self._differences)
         self._unprofiled = MissingProfiles()
         self._introduced = False
+        self._joins_until_s = 0.0
         self._alive: dict[str, None] = {}
         self._dead: dict[str, None] = {}
         for kind in ("probe", "publish", "repair", "pull", "contact"):
@@ -231,6 +235,7 @@ class Gossip:
         """The first event. From here on nodes that start together drift apart."""
         self._begun = True
         self._own.made_s = now_s
+        self._joins_until_s = now_s + JOIN_S
         self._post.budget.saved(now_s)
         for kind, span_s in (("probe", 1.0), ("publish", self._period_min_s), ("repair", 2.0),
                              ("pull", 2.0), ("contact", CONTACT_GONE_S)):  # fmt: skip
@@ -548,6 +553,8 @@ class Gossip:
             for address in addresses[:SEEDS_MAX]
             if address != self.profile.address.node and not self.members.is_live(address)
         ]
+        if strangers and not self._view.reachable:
+            self._joins_until_s = now_s + JOIN_S
         for address in strangers:
             self._post.hint(address)
         for address in strangers[:1]:
@@ -579,10 +586,10 @@ class Gossip:
             self._greet(self._rng.choice(dead), now_s, effects)
 
     def _repair(self, now_s: float, effects: list[GossipEffect]) -> None:
-        """Ask somebody what is missing here; a stranger while hardly anybody is known, since those
-        who were asked may have known nobody either."""
+        """Ask somebody what is missing here; at first a stranger while hardly anybody is known,
+        since those who were asked may have known nobody either."""
         strangers = []
-        if self._view.reachable < SEEDS_MAX:
+        if self._view.reachable < SEEDS_MAX and now_s < self._joins_until_s:
             strangers = self._post.strangers()
         question = self._differences.next_question()
         if strangers:
