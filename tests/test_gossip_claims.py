@@ -15,6 +15,7 @@ from swarmcache.gossip.claims import (
     GOSSIP_DEATH_S,
     MARGIN_S,
     REMEMBER_S,
+    WARNED_S,
     Claim,
     Claims,
     Heard,
@@ -122,9 +123,9 @@ def test_what_is_known_is_news_if_it_comes_with_a_longer_reach() -> None:
     node.hear(RumourKind.SUSPECT, 10.0, reach=NEAR)
     assert node.hear(RumourKind.SUSPECT, 10.0, reach=NEAR) is Heard.KNOWN
     assert node.hear(RumourKind.SUSPECT, 10.0, reach=FAR) is Heard.NEWS
-    assert node.hear(RumourKind.DEAD, 10.0, reach=NEAR) is Heard.GONE
-    assert node.hear(RumourKind.DEAD, 10.0, reach=NEAR) is Heard.KNOWN
-    assert node.hear(RumourKind.DEAD, 10.0, reach=FAR) is Heard.NEWS
+    assert node.hear(RumourKind.DEAD, 16.0, reach=NEAR) is Heard.GONE
+    assert node.hear(RumourKind.DEAD, 16.0, reach=NEAR) is Heard.KNOWN
+    assert node.hear(RumourKind.DEAD, 16.0, reach=FAR) is Heard.NEWS
 
 
 def test_a_claim_is_refuted_by_what_its_subject_has_made_since() -> None:
@@ -133,6 +134,26 @@ def test_a_claim_is_refuted_by_what_its_subject_has_made_since() -> None:
     assert node.hear(RumourKind.SUSPECT, 10.0) is Heard.REFUTED
     assert node.hear(RumourKind.DEAD, 10.0) is Heard.REFUTED
     assert node.hear(RumourKind.LEFT, 10.0) is Heard.GONE  # nobody else says so of it
+
+
+@pytest.mark.parametrize("with_accusation", [False, True])
+def test_a_verdict_without_warning_is_passed_on_once_and_tried_here(with_accusation: bool) -> None:
+    node = Node()
+    if with_accusation:
+        node.claims.hear(claim(RumourKind.SUSPECT, 1.0), NEAR, 9.9)
+
+    assert node.hear(RumourKind.DEAD, 10.0) is Heard.NEWS
+    assert node.hear(RumourKind.SUSPECT, 10.1, origin=STRANGER) is Heard.NEWS
+    assert node.claims.hear(claim(RumourKind.DEAD, 10.0), NEAR, 14.0) is Heard.KNOWN
+
+    assert node.is_suspected()
+    assert 0 <= node.tried_at_s() - 10.0 - WARNED_S <= node.claims.suspicion_s(CONFIRMATIONS)
+
+
+def test_after_a_verdict_that_was_doubted_a_later_one_is_believed() -> None:
+    node = Node()
+    node.hear(RumourKind.DEAD, 10.0)
+    assert node.hear(RumourKind.DEAD, 14.0, origin=STRANGER) is Heard.GONE
 
 
 def test_who_was_convicted_comes_back_by_what_it_has_made_since() -> None:
@@ -156,6 +177,7 @@ def test_who_has_left_comes_back_only_in_another_life() -> None:
 
 def test_who_is_back_is_no_longer_among_the_dead() -> None:
     node = Node()
+    node.hear(RumourKind.SUSPECT, 4.0)
     node.hear(RumourKind.DEAD, 10.0)
     gone = node.claims.readmit(MEMBER)
     assert gone is not None and gone.made_s == 0.0

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from swarmcache.gossip import machine as gossip
-from swarmcache.gossip.claims import RECORD_AGE_MAX_S, REMEMBER_S
+from swarmcache.gossip.claims import RECORD_AGE_MAX_S, REMEMBER_S, WARNED_S
 from swarmcache.gossip.events import (
     ConnectTried,
     DatagramReceived,
@@ -134,6 +134,13 @@ class Alone:
         origin = ring_id(self.names[0])
         packed = pack_rumour(Rumour(kind, ring_id(name), EPOCH, seq, origin, round(age_s * 10)))
         return encode_rumours(limit, [packed])
+
+    def bury(self, name: str, *, seq: int = 1) -> None:
+        """The first one of the others accuses ``name``, and later declares it dead."""
+        self.hear(self.names[0], self.rumour(RumourKind.SUSPECT, name, seq=seq))
+        self.pass_time(WARNED_S, silent=name)
+        self.hear(self.names[0], self.rumour(RumourKind.DEAD, name, seq=seq))
+        assert self.state(name) is MemberState.DEAD
 
     def pass_time(self, duration_s: float, *, silent: str | None = None) -> None:
         """Let it be woken when it wants. All but ``silent`` answer, and help."""
@@ -492,8 +499,7 @@ def test_an_accepted_connection_saves_a_node_as_long_as_it_says_something_now_an
 def test_who_was_declared_dead_does_not_come_back_by_an_old_record_however_late() -> None:
     alone = Alone(3)
     dead = alone.names[2]
-    alone.hear(alone.names[0], alone.rumour(RumourKind.DEAD, dead, seq=5))
-    assert alone.state(dead) is MemberState.DEAD
+    alone.bury(dead, seq=5)
 
     alone.hear(alone.names[1], alone.status(dead, 5))
     alone.hear(alone.names[1], alone.status(dead, 6, age_s=20.0))
@@ -511,7 +517,7 @@ def test_a_later_record_or_a_new_life_brings_the_dead_back(
 ) -> None:
     alone = Alone(3)
     dead = alone.names[2]
-    alone.hear(alone.names[0], alone.rumour(RumourKind.DEAD, dead, seq=5))
+    alone.bury(dead, seq=5)
     alone.now_s += 5.0
 
     alone.hear(alone.names[1], alone.status(dead, seq, epoch=epoch, age_s=age_s))
@@ -734,7 +740,7 @@ def test_who_is_dead_does_not_come_back_by_an_introduction_that_is_older() -> No
     dead = alone.names[2]
     statuses = decode_payload(alone.status(dead, 1))[0]
     assert isinstance(statuses, Statuses)
-    alone.hear(alone.names[0], alone.rumour(RumourKind.DEAD, dead))
+    alone.bury(dead)
 
     effects = alone.hear(
         alone.names[0], *encode_introductions([(statuses.packed, profile_of(dead))])

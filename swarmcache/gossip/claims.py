@@ -7,6 +7,10 @@ says so. A suspect has a while to clear itself, the shorter the more accuse it (
 Phillips, Currey 2018); when that is over, it is tried by whoever has accused it, and by others only
 much later, for the case that those are gone themselves.
 
+That a member is dead is believed only where it has been suspected for a while. Otherwise the
+verdict may be of nodes that were cut off, and its subject never heard the accusation: it is
+*doubted*, and counts as a suspicion that this node tries itself.
+
 Invariants:
 
 * Who is suspected is a member, and has a deadline. Who is gone is none, and is forgotten in time.
@@ -52,6 +56,9 @@ ACCUSE_EVERY_S = 1.0
 # A suspect's record clears it if it was made so long after the accusation: ages are rounded, and
 # leave out the ways through the network.
 MARGIN_S = 1.0
+# A verdict follows its accusation after 5 s at the earliest. Those that were held up together come
+# within less than this.
+WARNED_S = 2.0
 EVERYBODY = ID_BYTES * 8  # the reach (``View.reach``) of what this node itself claims
 assert REMEMBER_S > RECORD_AGE_MAX_S
 
@@ -74,11 +81,19 @@ class Claim(NamedTuple):
 @dataclass(slots=True)
 class Suspicion:
     """Of a member: since when. ``origins``: who has accused it, and with which ``reach`` this node
-    was told. ``mine``: this node has, and will judge."""
+    was told. ``mine``: this node has, and will judge. ``heard_s``: since when it is suspected
+    here. ``doubted_s``: when a verdict came that was doubted."""
 
     claim: Claim
     origins: dict[int, int]
     mine: bool
+    heard_s: float
+    doubted_s: float = -math.inf
+
+    def bears_out(self, verdict: Claim, now_s: float) -> bool:
+        """Whether the suspect had time to clear itself here, and this verdict is none of those that
+        were on their way when one was doubted."""
+        return now_s >= self.heard_s + WARNED_S and verdict.since_s > self.doubted_s + MARGIN_S
 
 
 @dataclass(slots=True)
@@ -188,10 +203,12 @@ class Claims:
             return Heard.NEWS if self._is_news_of_stranger(claim, reach, now_s) else Heard.KNOWN
         if self._is_refuted(claim, index):
             return Heard.REFUTED
+        suspicion = self._suspicions.get(claim.subject)
+        if claim.kind is RumourKind.DEAD and not (suspicion and suspicion.bears_out(claim, now_s)):
+            return self._doubt(claim, index, reach, now_s)
         if claim.kind is not RumourKind.SUSPECT:
             self._bury(claim, index, reach, now_s)
             return Heard.GONE
-        suspicion = self._suspicions.get(claim.subject)
         if suspicion is not None and not _adds(suspicion.origins, claim.origin, reach):
             return Heard.KNOWN
         self._suspect(claim, index, reach, now_s)
@@ -250,7 +267,7 @@ class Claims:
         subject = claim.subject
         suspicion = self._suspicions.get(subject)
         if suspicion is None:
-            suspicion = self._suspicions[subject] = Suspicion(claim, {}, mine=False)
+            suspicion = self._suspicions[subject] = Suspicion(claim, {}, mine=False, heard_s=now_s)
             self._view.set_suspected(index, suspected=True)
         suspicion.origins[claim.origin] = reach
         suspicion.mine = suspicion.mine or claim.origin == self._view.own_id
@@ -259,7 +276,21 @@ class Claims:
             at_s = since_s + self.suspicion_s(len(suspicion.origins) - 1)
         else:  # the others judge, unless they are gone themselves
             at_s = since_s + self.suspicion_s(0) + self._rng.random() * self.suspicion_s(0)
-        self._timers.set(("suspect", subject), max(at_s, now_s))
+        if suspicion.doubted_s == -math.inf:  # or else it is tried soon in any case
+            self._timers.set(("suspect", subject), max(at_s, now_s))
+
+    def _doubt(self, verdict: Claim, index: int, reach: int, now_s: float) -> Heard:
+        """Try the member here, once it has had the time to contradict; and not all nodes at once.
+        The verdict goes on, for those who have reason to believe it."""
+        if verdict.subject not in self._suspicions:
+            self._suspect(verdict, index, reach, now_s)
+        suspicion = self._suspicions[verdict.subject]
+        if suspicion.doubted_s > -math.inf:
+            return Heard.KNOWN
+        suspicion.doubted_s = now_s
+        wait_s = WARNED_S + self._rng.random() * self.suspicion_s(CONFIRMATIONS)
+        self._timers.set_by(("suspect", verdict.subject), now_s + wait_s)
+        return Heard.NEWS
 
     def _bury(self, claim: Claim, index: int, reach: int, now_s: float) -> None:
         view = self._view
