@@ -78,6 +78,18 @@ def test_a_killed_node_is_known_to_be_dead_within_ten_seconds() -> None:
 
 
 @pytest.mark.slow
+def test_the_few_that_are_left_of_a_cluster_come_to_know_it() -> None:
+    story = Story(24)
+    story.run(10)
+
+    for node in story.nodes[3:]:
+        story.cluster.kill(node)
+    story.run(90)
+
+    assert [node.machine.members.live_count() for node in story.nodes[:3]] == [2, 2, 2]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_a_node_that_comes_back_in_a_new_life_is_alive_at_once(seed: int) -> None:
     story = Story(8, seed=seed)

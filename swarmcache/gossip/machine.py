@@ -345,7 +345,7 @@ class Gossip:
             return
         if sender == self._own_id or len(event.sender_id) != ID_BYTES:
             return
-        self._probes.heard()
+        self._probes.heard(sender, now_s)
         self._spread.heard(sender)
         for section in sections:
             self._take(section, sender, now_s, effects)
@@ -642,7 +642,9 @@ class Gossip:
 
     def _ask_others(self, probe: Probe, now_s: float, effects: list[GossipEffect]) -> None:
         """No direct answer yet: ask through others, and over TCP at once."""
-        helpers = [each for each in self.members.some(HELPERS + 1) if each != probe.target]
+        helpers = [each for each in self._probes.witnesses(probe) if self._post.reaches(each)]
+        if not helpers:
+            helpers = [each for each in self.members.some(HELPERS + 1) if each != probe.target]
         for helper in helpers[:HELPERS]:
             self._post.send(helper, encode_ping_for(probe.number, probe.target), effects)
         probe.helpers += len(helpers[:HELPERS])

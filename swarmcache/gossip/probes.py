@@ -4,6 +4,10 @@ Pure logic: knows of a probe only who is asked for and what has come back; SWIM 
 Motivala 2002) with the local health of Lifeguard (Dadgar, Phillips, Currey 2018): a node that may
 itself be the trouble is more patient with others, and accuses nobody.
 
+Where most members are gone, helpers that are chosen by chance are silent too, and the survivors
+would blame themselves for ever. So a node that doubts itself asks *witnesses* instead, those whom
+it has heard last, and is better for their answers.
+
 A node also pings on behalf of others, who have had no answer themselves.
 
 Invariants: a probe ends in one verdict; ``health`` lies between 0 (well) and ``HEALTH_MAX``.
@@ -35,6 +39,8 @@ HELPERS = 3
 HEALTH_MAX = 8
 # A node that feels worse than this accuses nobody.
 ACCUSING_HEALTH_MAX = 4
+# Who was heard so long before the last one is no witness: it may have gone with the others.
+WITNESS_S = 3.0
 PROBES_MAX = 256
 # Helpers answer before those who asked them lose patience, and remember them a little longer.
 HELPING_MAX = 256
@@ -86,6 +92,7 @@ class Probes:
     health: int = 0
     _helping: dict[int, tuple[int, int]] = field(default_factory=dict)
     _probes: dict[int, Probe] = field(default_factory=dict)
+    _heard_s: dict[int, float] = field(default_factory=dict)  # the latest one last
     _round: array[int] = field(default_factory=_nobody)
     _numbers: int = 0
 
@@ -138,10 +145,22 @@ class Probes:
         probe.rounds += 1
         self.timers.set(("ping", probe.number), now_s + INDIRECT_S * self.patience)
 
-    def heard(self) -> None:
+    def heard(self, sender: int, now_s: float) -> None:
         """A datagram of anybody."""
         for probe in self._probes.values():
             probe.heard = True
+        self._heard_s.pop(sender, None)
+        self._heard_s[sender] = now_s
+        if len(self._heard_s) > HELPERS:
+            del self._heard_s[next(iter(self._heard_s))]
+
+    def witnesses(self, probe: Probe) -> list[int]:
+        """Who should help with this probe. Nobody in particular while this node is well."""
+        if not self.health:
+            return []
+        since_s = max(self._heard_s.values(), default=0.0) - WITNESS_S
+        heard = self._heard_s.items()
+        return [each for each, at_s in heard if at_s >= since_s and each != probe.target]
 
     def acked(self, number: int) -> Verdict | None:
         """The answer has come; None if nobody waits for it."""
@@ -210,6 +229,8 @@ class Probes:
             self.feel(2)
         elif silent > probe.helpers / 2:
             self.feel(1)
+        elif silent < probe.helpers / 2:
+            self.feel(-1)
         fair = probe.heard and self.health <= ACCUSING_HEALTH_MAX
         return Verdict(probe, alive=False, fair=fair)
 
