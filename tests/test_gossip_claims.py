@@ -136,6 +136,12 @@ def test_a_claim_is_refuted_by_what_its_subject_has_made_since() -> None:
     assert node.hear(RumourKind.LEFT, 10.0) is Heard.GONE  # nobody else says so of it
 
 
+def test_a_claim_is_not_refuted_by_a_record_that_its_origin_knew_however_young_it_seems() -> None:
+    node = Node()
+    node.view.replace(node.view.find(MEMBER), record(MEMBER, seq=1), 60.0)
+    assert node.claims.hear(claim(RumourKind.DEAD, 10.0), NEAR, 60.0) is Heard.NEWS
+
+
 @pytest.mark.parametrize("with_accusation", [False, True])
 def test_a_verdict_without_warning_is_passed_on_once_and_tried_here(with_accusation: bool) -> None:
     node = Node()

@@ -525,6 +525,28 @@ def test_a_later_record_or_a_new_life_brings_the_dead_back(
     assert alone.state(dead) is MemberState.ALIVE
 
 
+def test_who_repeats_what_is_refuted_is_contradicted_within_the_budget_only() -> None:
+    alone = Alone(3, budget_bytes_per_s=2_000.0)
+    alone.hear(alone.names[2], alone.status(alone.names[2], 0, epoch=EPOCH + 1))
+    rumour = alone.rumour(RumourKind.DEAD, alone.names[2])
+
+    answers = [sections_to(alone.hear(alone.names[0], rumour), Statuses) for _ in range(50)]
+
+    assert answers[0] and not answers[-1]
+
+
+def test_a_seed_that_never_answers_does_not_keep_a_node_from_repairing() -> None:
+    alone = Alone(3)
+    alone.tell(SeedsKnown(["gone:1"]))
+    alone.pass_time(gossip.JOIN_S, silent="gone:1")
+    alone.effects.clear()
+
+    alone.pass_time(15.0, silent="gone:1")
+
+    assert sections_to(alone.effects, Digests)
+    assert "gone:1" not in dict(sections_to(alone.effects, Ping))
+
+
 def test_who_has_left_comes_back_with_a_new_life_only() -> None:
     alone = Alone(3)
     leaver = alone.names[2]

@@ -242,7 +242,9 @@ class Claims:
         view = self._view
         if claim.kind is RumourKind.LEFT:
             return view.epoch(index) > claim.epoch
-        return _clears(view.epoch(index), view.made_s[index], claim)
+        # What the accuser knew is older than its claim, however long it has waited in a socket.
+        later = (view.epoch(index), view.seq(index)) > (claim.epoch, claim.seq)
+        return later and _clears(view.epoch(index), view.made_s[index], claim)
 
     def _is_news_of_stranger(self, claim: Claim, reach: int, now_s: float) -> bool:
         if claim.kind is RumourKind.SUSPECT:

@@ -93,7 +93,7 @@ from swarmcache.gossip.records import (
     ring_id,
 )
 from swarmcache.gossip.repair import OVERDUE_S, SOON_S, Repair
-from swarmcache.gossip.spread import Spread
+from swarmcache.gossip.spread import CLAIMS_DEBT, Spread
 from swarmcache.gossip.view import MEMBERS_MAX, Newcomer, View
 from swarmcache.timers import Timers
 
@@ -769,7 +769,10 @@ class Gossip:
     def _contradict(
         self, claim: Claim, sender: int, now_s: float, effects: list[GossipEffect]
     ) -> None:
-        """Something else is known here of somebody who is alive."""
+        """Something else is known here of somebody who is alive. The sender may answer with the
+        same claim again, and only the budget ends that."""
+        if self._post.budget.saved(now_s) < -CLAIMS_DEBT:
+            return
         status = self.members.packed(claim.subject, now_s)
         if status is not None:
             self._post.reply(encode_statuses(stay(sender), [status]))
