@@ -7,18 +7,13 @@ import json
 import signal
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-
-from rich.console import Console
-from rich.progress import Progress
 
 from simulations import campaign, compare, gossip_command, planted_bugs, plots
 from simulations.catalogue import SCENARIOS
-from simulations.cluster import Cluster
 from simulations.engine import SimulationFailed
 from simulations.options import add_cluster_options, add_run_options, cluster_settings, quantity
-from simulations.scenarios import Result, Watch
+from simulations.progress import progress
+from simulations.scenarios import Result
 from simulations.settings import POLICIES
 from swarmcache.command_line.get import abandon_stdout
 from swarmcache.quantities import format_size, parse_count
@@ -50,7 +45,8 @@ def main(arguments: list[str] | None = None) -> int:
     )
     began_s = time.perf_counter()
     try:
-        with _progress(f"{asked.scenario}, {asked.nodes} nodes") as watch:
+        with progress(f"{asked.scenario}, {asked.nodes} nodes") as show:
+            watch = None if show is None else lambda cluster: show(cluster.done, "")
             result = SCENARIOS[asked.scenario](settings, asked.size, watch)
     except SimulationFailed as failure:
         print(f"simulations: {failure}\nrepeat it with: {_command(asked)}", file=sys.stderr)
@@ -72,21 +68,6 @@ def _list() -> str:
         f"{name:16} {(scenario.__doc__ or '').splitlines()[0]}"
         for name, scenario in SCENARIOS.items()
     )
-
-
-@contextmanager
-def _progress(what: str) -> Iterator[Watch | None]:
-    """A bar on stderr for those who wait at a terminal."""
-    if not sys.stderr.isatty():
-        yield None
-        return
-    with Progress(console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(what, total=1.0)
-
-        def watch(cluster: Cluster) -> None:
-            bar.update(task, completed=cluster.done)
-
-        yield watch
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -3,6 +3,8 @@
 Each seed stands for another cluster with other faults (``plans.py``, ``seed_run.py``). The first
 one that fails ends the campaign; it is shown with the smallest list of faults that still fails, and
 with the command that repeats it. The figures depend on the seeds alone, not on the processes.
+
+With ``--gossip`` the nodes gossip instead of fetching files (``gossip_seed_run.py``).
 """
 
 from __future__ import annotations
@@ -11,20 +13,25 @@ import argparse
 import json
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, repeat
+from typing import TypeAlias
 
 from blake3 import blake3
 
-from simulations.faults import KINDS
-from simulations.plans import draw
-from simulations.seed_run import Outcome, run_seed
-from simulations.shrink import shrink
+from simulations import gossip_seed_run, seed_run
+from simulations.faults import Fault
+from simulations.options import quantity
+from simulations.seed_run import Outcome
+from simulations.shrink import smallest
 from swarmcache.quantities import parse_count
 
 SEEDS_AT_ONCE = 8
+
+# Runs a seed: with its own faults (None), or with these.
+RunSeed: TypeAlias = Callable[[int, Sequence[Fault] | None], Outcome]
 
 
 @dataclass(slots=True)
@@ -73,14 +80,17 @@ def main(arguments: list[str]) -> int:
         description="Runs small clusters with all sorts of faults, one for each seed.",
         formatter_class=argparse.ArgumentDefaultsHelpFormatter,
     )
-    parser.add_argument("--seeds", type=_count, default=1000, help="how many")
+    count = quantity(parse_count)
+    parser.add_argument("--gossip", action="store_true", help="of the gossip, not of swarms")
+    parser.add_argument("--seeds", type=count, default=1000, help="how many")
     parser.add_argument("--first-seed", type=int, default=1, help="where they begin")
-    parser.add_argument("--processes", type=_count, default=1, help="how many run at once")
+    parser.add_argument("--processes", type=count, default=1, help="how many run at once")
     parser.add_argument("--json", action="store_true", help="one line of JSON")
     asked = parser.parse_args(arguments)
+    run_seed = gossip_seed_run.run_seed if asked.gossip else seed_run.run_seed
     tally = Tally()
     seeds = range(asked.first_seed, asked.first_seed + asked.seeds)
-    for outcome in outcomes(seeds, asked.processes):
+    for outcome in outcomes(run_seed, seeds, asked.processes):
         tally.add(outcome)
         if tally.failed is not None:
             break
@@ -94,20 +104,21 @@ def main(arguments: list[str]) -> int:
         print(describe(tally))
     if tally.failed is None:
         return 0
-    print(explain(tally.failed), file=sys.stderr)
+    command = parser.prog + (" --gossip" if asked.gossip else "")
+    print(explain(run_seed, tally.failed, command), file=sys.stderr)
     return 1
 
 
-def outcomes(seeds: range, processes: int) -> Iterator[Outcome]:
+def outcomes(run_seed: RunSeed, seeds: range, processes: int) -> Iterator[Outcome]:
     """What the seeds come to, in their order, whoever is done first."""
     if processes == 1:
-        yield from map(run_seed, seeds)
+        yield from map(run_seed, seeds, repeat(None))
         return
     numbers = iter(seeds)
     pool = ProcessPoolExecutor(processes)
     try:
         while some := list(islice(numbers, SEEDS_AT_ONCE * processes * 8)):
-            yield from pool.map(run_seed, some, chunksize=SEEDS_AT_ONCE)
+            yield from pool.map(run_seed, some, repeat(None), chunksize=SEEDS_AT_ONCE)
     finally:
         pool.shutdown(cancel_futures=True)
 
@@ -118,7 +129,7 @@ def describe(tally: Tally) -> str:
         ("seeds", f"{tally.seeds}"),
         ("simulated", f"{tally.node_s / 3600:.1f} node-hours"),
         ("faults", f"{sum(tally.injected.values())} of {len(tally.injected)} kinds"),
-        *((f"  {kind}", f"{tally.injected[kind]}") for kind in KINDS if kind in tally.injected),
+        *((f"  {kind}", f"{count}") for kind, count in sorted(tally.injected.items())),
         ("invariants", f"evaluated {sum(tally.evaluated.values())} times"),
         *((f"  {name}", f"{count}") for name, count in sorted(tally.evaluated.items())),
         ("trace digest", tally.digests.hexdigest()),
@@ -126,21 +137,13 @@ def describe(tally: Tally) -> str:
     return "\n".join(f"{name:48} {value}" for name, value in rows)
 
 
-def explain(failed: Outcome) -> str:
+def explain(run_seed: RunSeed, failed: Outcome, command: str) -> str:
     """What broke, after which faults, and how to see it again."""
-    plan = draw(failed.seed)
-    faults = shrink(plan)
+    faults = smallest(list(failed.faults), lambda some: bool(run_seed(failed.seed, some).failure))
     lines = [
         f"seed {failed.seed} ({failed.theme}): {failed.failure}",
-        f"fails with {len(faults)} of its {len(plan.faults)} faults:",
+        f"fails with {len(faults)} of its {len(failed.faults)} faults:",
         *(f"  {fault}" for fault in faults),
-        f"repeat it with: python -m simulations campaign --first-seed {failed.seed} --seeds 1",
+        f"repeat it with: {command} --first-seed {failed.seed} --seeds 1",
     ]
     return "\n".join(lines)
-
-
-def _count(text: str) -> int:
-    try:
-        return parse_count(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r}: expected {error}") from error

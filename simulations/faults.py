@@ -351,4 +351,3 @@ EVENTS: dict[str, Callable[[Faults, Node, Fault], bool | None]] = {
     "writer killed": Faults._writer_killed,
     "writer stopped": Faults._writer_stopped,
 }
-KINDS = sorted([*TRAPS, *EVENTS])

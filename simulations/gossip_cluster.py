@@ -2,7 +2,8 @@
 
 Datagrams arrive ``latency_s`` after they were sent, and up to as much later; or they are lost, each
 for itself. A connection takes one packet each way, and both must arrive. A daemon that is *stalled*
-takes part in nothing, not even through its kernel; what arrives meanwhile waits for it.
+takes part in nothing; what arrives meanwhile waits for it. Beyond that each node has a ``Wire``
+and clocks of its own, which ``gossip_faults.py`` tampers with.
 
 Counted are bytes with envelope, UDP and IP headers. Thinking takes no time.
 """
@@ -12,11 +13,12 @@ from __future__ import annotations
 import math
 from array import array
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 from blake3 import blake3
 
+from simulations.clocks import Clock
 from simulations.engine import Engine
 from swarmcache.gossip.events import (
     CONNECT_S,
@@ -51,6 +53,8 @@ EVENTS_MAX = 10**10
 CAPACITY_BYTES = 1 << 40
 # The socket of a daemon that does not read holds about so many datagrams.
 INBOX_MAX = 400
+# With UDP and IPv4 headers.
+DATAGRAM_BYTES_MAX = 1232 + 28
 FIRST_EPOCH = 1_700_000_000_000
 
 
@@ -68,8 +72,26 @@ class GossipSettings:
     tries: int = 5
 
 
+@dataclass(slots=True)
+class Wire:
+    """What happens to the packets that one node sends, beyond what happens to all.
+
+    ``loss``, ``duplication``: the parts that get lost, and that arrive twice. ``jitter_s``: each
+    datagram is up to so much later, so that others overtake it. ``cut``: who gets none, by index.
+    """
+
+    loss: float = 0.0
+    duplication: float = 0.0
+    jitter_s: float = 0.0
+    cut: set[int] = field(default_factory=set)
+
+
 class GossipNode:
-    """A machine with a daemon that gossips. ``sent``: bytes in each second."""
+    """A machine with a daemon that gossips. ``sent``: bytes in each second.
+
+    ``clock`` is steady. ``wall_error_s``: by how much its wall clock is ahead, from which the next
+    life takes its epoch. ``kernel_answers``: connections are accepted while it is stalled.
+    """
 
     def __init__(self, index: int, settings: GossipSettings) -> None:
         self.index = index
@@ -79,10 +101,13 @@ class GossipNode:
         self.settings = settings
         self.alive = False
         self.stalled = False
+        self.kernel_answers = False
         self.life = 0
         self.side = 0
-        # The part of what it sends that gets lost beyond that of all others.
-        self.mute = 0.0
+        self.wire = Wire()
+        self.clock = Clock()
+        self.wall_error_s = 0.0
+        self.version = "0.1.0"
         self.sent = array("I")
         self.inbox: list[DatagramReceived] = []
         self.armed_s = math.inf
@@ -94,16 +119,17 @@ class GossipNode:
         profile = NodeProfile(
             NodeAddress(self.name, 7382, self.name.partition(":")[0]),
             f"rack{self.index // 40:03d}",
-            "0.1.0",
+            self.version,
             CAPACITY_BYTES,
         )
         rng = Random(f"{self.settings.seed} {self.name} {self.life}")
-        self.epoch = FIRST_EPOCH + round(now_s * 1000)
+        self.epoch = FIRST_EPOCH + round((now_s + self.wall_error_s) * 1000)
         return Gossip(profile, self.epoch, rng, period_s=self.settings.period_s)
 
 
 class GossipCluster:
-    """``on_change``: told whenever a node changes its mind about others."""
+    """``on_change``: told whenever a node changes its mind about others. ``events``: how many the
+    machines were handed."""
 
     def __init__(self, settings: GossipSettings) -> None:
         self.settings = settings
@@ -114,7 +140,7 @@ class GossipCluster:
         self.datagrams = 0
         self.datagram_bytes_max = 0
         self._rng = Random(f"{settings.seed} network")
-        self._handled = 0
+        self.events = 0
         self._hasher = blake3()
 
     @property
@@ -180,9 +206,10 @@ class GossipCluster:
         node.alive = False
         node.life += 1
 
-    def stall(self, node: GossipNode, duration_s: float) -> None:
-        """The daemon does nothing for so long."""
+    def stall(self, node: GossipNode, duration_s: float, *, kernel_answers: bool = False) -> None:
+        """The daemon does nothing for so long: alone, as after SIGSTOP, or with its machine."""
         node.stalled = True
+        node.kernel_answers = kernel_answers
         self.engine.at(self.now_s + duration_s, self._go_on, (node, node.life))
 
     def _go_on(self, argument: tuple[GossipNode, int]) -> None:
@@ -206,16 +233,15 @@ class GossipCluster:
         """Hand an event to a machine and carry out what it says."""
         now_s = self.now_s
         machine = node.machine
-        effects = machine.handle(event, now_s)
-        if self.settings.check_every:
-            self._handled += 1
-            if not self._handled % self.settings.check_every:
-                machine.check()
+        effects = machine.handle(event, node.clock.read(now_s))
+        self.events += 1
+        if self.settings.check_every and not self.events % self.settings.check_every:
+            machine.check()
         if effects:
             self._carry_out(node, effects, now_s)
         wake_at_s = machine.wake_at_s()
-        if wake_at_s is not None and wake_at_s < node.armed_s:
-            node.armed_s = max(wake_at_s, now_s)
+        if wake_at_s is not None and node.clock.when(wake_at_s) < node.armed_s:
+            node.armed_s = max(node.clock.when(wake_at_s), now_s)
             self.engine.at(node.armed_s, self._wake, node)
 
     def _wake(self, node: GossipNode) -> None:
@@ -226,11 +252,12 @@ class GossipCluster:
         wake_at_s = node.machine.wake_at_s()
         if wake_at_s is None:
             return
-        if wake_at_s <= now_s:
+        if wake_at_s <= node.clock.read(now_s):
             self.tell(node, TimePassed())
         else:
-            node.armed_s = wake_at_s
-            self.engine.at(wake_at_s, self._wake, node)
+            # Not at once, where the clocks differ by no more than rounding.
+            node.armed_s = max(node.clock.when(wake_at_s), math.nextafter(now_s, math.inf))
+            self.engine.at(node.armed_s, self._wake, node)
 
     def _carry_out(self, node: GossipNode, effects: list[GossipEffect], now_s: float) -> None:
         for effect in effects:
@@ -253,16 +280,21 @@ class GossipCluster:
         self.datagram_bytes_max = max(self.datagram_bytes_max, size_bytes)
         target = self.by_name[effect.address]
         self._hasher.update(payload)
-        if self._arrives(node, target):
-            latency_s = self.settings.latency_s * (1 + self._rng.random())
-            event = DatagramReceived(node.sender_id, payload)
-            self.engine.at(now_s + latency_s, self._deliver, (target, target.life, event))
+        if not self._arrives(node, target):
+            return
+        arrival = (target, target.life, DatagramReceived(node.sender_id, payload))
+        for _ in range(2 if self._happens(node.wire.duplication) else 1):
+            late = self._rng.random()
+            latency_s = self.settings.latency_s * (1 + late) + node.wire.jitter_s * late
+            self.engine.at(now_s + latency_s, self._deliver, arrival)
 
     def _arrives(self, node: GossipNode, target: GossipNode) -> bool:
-        loss = self.settings.loss
-        if node.side != target.side or (loss and self._rng.random() < loss):
+        if node.side != target.side or target.index in node.wire.cut:
             return False
-        return not node.mute or self._rng.random() >= node.mute
+        return not (self._happens(self.settings.loss) or self._happens(node.wire.loss))
+
+    def _happens(self, probability: float) -> bool:
+        return probability > 0 and self._rng.random() < probability
 
     def _deliver(self, argument: tuple[GossipNode, int, DatagramReceived]) -> None:
         target, life, event = argument
@@ -276,7 +308,8 @@ class GossipCluster:
 
     def _connect(self, node: GossipNode, effect: TryConnect, now_s: float) -> None:
         target = self.by_name[effect.node]
-        there = self._arrives(node, target) and target.alive and not target.stalled
+        accepts = target.alive and (target.kernel_answers or not target.stalled)
+        there = self._arrives(node, target) and accepts
         ok = there and self._arrives(target, node)
         refused = self._arrives(node, target) and not target.alive
         at_s = now_s + (2 * self.settings.latency_s if ok or refused else CONNECT_S)

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import argparse
 import json
+import shlex
 import sys
 import time
 
 from simulations import gossip_plots, plots
 from simulations.engine import SimulationFailed
-from simulations.gossip_cluster import GossipSettings
+from simulations.gossip_cluster import GossipCluster, GossipSettings
 from simulations.gossip_scenarios import (
     GOSSIP_SCENARIOS,
-    RESTART,
     GossipResult,
+    problem_with,
     run_scenarios,
 )
 from simulations.options import add_run_options, quantity
+from simulations.progress import progress
 from swarmcache.quantities import parse_count, parse_duration
 
 
@@ -26,8 +28,6 @@ def main(arguments: list[str]) -> int:
     asked = parser.parse_args(arguments)
     if asked.plot is not None and (problem := plots.problem_with(asked.plot)):
         parser.error(f"--plot {asked.plot}: {problem}")
-    if RESTART in asked.scenario[1:]:
-        parser.error(f"{RESTART} can only come first: it begins with nobody")
     settings = GossipSettings(
         asked.nodes,
         asked.seed,
@@ -37,12 +37,16 @@ def main(arguments: list[str]) -> int:
         asked.check_every,
         tries=asked.tries,
     )
+    if problem := problem_with(asked.scenario, settings, asked.duration):
+        parser.error(problem)
     began_s = time.perf_counter()
     try:
-        result = run_scenarios(asked.scenario, settings, asked.duration)
+        with progress(f"gossip, {asked.nodes} nodes") as show:
+            watch = None if show is None else lambda cluster: show(None, _state(cluster))
+            result = run_scenarios(asked.scenario, settings, asked.duration, watch)
     except SimulationFailed as failure:
-        command = " ".join(arguments)
-        print(f"simulations: {failure}\nrepeat it with: gossip {command}", file=sys.stderr)
+        command = shlex.join(["python", "-m", "simulations", "gossip", *arguments])
+        print(f"simulations: {failure}\nrepeat it with: {command}", file=sys.stderr)
         return 1
     if asked.json:
         print(json.dumps(result.as_json(), sort_keys=True))
@@ -88,6 +92,11 @@ def _part(text: str) -> float:
     if not 0.0 <= part < 1.0:
         raise argparse.ArgumentTypeError(f"{text!r}: expected a part from 0 to 1, like 0.1")
     return part
+
+
+def _state(cluster: GossipCluster) -> str:
+    known = [node.machine.members.live_count() for node in cluster.live()]
+    return f"at {cluster.now_s:.1f} s: each knows {min(known, default=0)} or more"
 
 
 def _describe(result: GossipResult) -> str:

@@ -13,7 +13,7 @@ from random import Random
 from typing import TypeAlias
 
 from simulations.engine import SimulationFailed
-from simulations.gossip_cluster import GossipCluster, GossipNode, GossipSettings
+from simulations.gossip_cluster import DATAGRAM_BYTES_MAX, GossipCluster, GossipNode, GossipSettings
 from swarmcache.gossip.events import Leaving, MembersChanged, StatusMeasured
 from swarmcache.gossip.records import DiskHealth, NodeStatus
 
@@ -30,7 +30,7 @@ HEAL_MAX_S = 240.0
 RESTART_S = 10.0
 STALLED_S = 5.0
 STALLED_EVERY_S = 30.0
-SICK_MUTE = 0.9
+SICK_LOSS = 0.9
 CRASH_MAX_S = 60.0
 RESTART = "restart"
 # So many ages are looked at at once, of 100 nodes at most.
@@ -80,14 +80,15 @@ class Run:
         self.known: list[list[float]] = []
         self.ages_s: list[float] = []
         self.sent_from_s = 0.0
-        self.cluster.on_change = self._changed
+        self.cluster.on_change = self.changed
         if acquainted:
             self.cluster.start_acquainted()
         for node in self.cluster.nodes:
             at_s = self.rng.random() * SEEDS_EVERY_S
             self.cluster.engine.at(at_s, self._name_seeds, node)
 
-    def _changed(self, node: GossipNode, change: MembersChanged) -> None:
+    def changed(self, node: GossipNode, change: MembersChanged) -> None:
+        """This node has changed its mind about others."""
         now_s = self.cluster.now_s
         for name in change.dead:
             dead = self.cluster.by_name[name]
@@ -97,14 +98,20 @@ class Run:
 
     def _name_seeds(self, node: GossipNode) -> None:
         cluster = self.cluster
-        if node.alive and not node.stalled and node.side == 0:
-            self.name_seeds(node, SEEDS)
+        self.name_seeds(node, SEEDS)
         cluster.engine.at(cluster.now_s + SEEDS_EVERY_S, self._name_seeds, node)
 
     def name_seeds(self, node: GossipNode, count: int) -> None:
-        """The tracker names some nodes that are connected to it."""
+        """The tracker names some nodes that are connected to it, if this one is."""
+        if not node.alive or node.stalled or node.side != 0:
+            return
         live = [each for each in self.cluster.nodes if each.alive and each.side == 0]
         self.cluster.meet(node, self.rng.sample(live, min(count, len(live))))
+
+    def start(self, node: GossipNode) -> None:
+        """A daemon starts, and turns to the tracker."""
+        self.cluster.start(node)
+        self.name_seeds(node, FIRST_SEEDS)
 
     def run(self, duration_s: float) -> None:
         """Let time pass."""
@@ -175,7 +182,7 @@ class Run:
         live = cluster.live()
         for node in live[:: max(len(live) // CHECKED_MAX, 1)]:
             node.machine.check()
-        if cluster.datagram_bytes_max > 1232 + 28:
+        if cluster.datagram_bytes_max > DATAGRAM_BYTES_MAX:
             raise SimulationFailed(f"a datagram of {cluster.datagram_bytes_max} bytes")
         seconds = max(cluster.now_s, 1.0)
         figures = {
@@ -196,13 +203,36 @@ class Run:
         )
 
 
+def problem_with(
+    names: Sequence[str], settings: GossipSettings, duration_s: float | None
+) -> str | None:
+    """Why these scenarios cannot be run so, or None."""
+    if RESTART in names[1:]:
+        return f"{RESTART} can only come first: it begins with nobody"
+    if "sick_node" in names and duration_s is not None and duration_s < WINDOW_S:
+        return f"--duration {duration_s:g}s: expected {WINDOW_S}s or more for sick_node"
+    ended = 0
+    for name in names:
+        ended += settings.tries if name in ("leave", "crash") else 0
+        needed = ended + max(settings.tries if name == "change" else 0, 2)
+        if settings.nodes < needed:
+            with_tries = f" with --tries {settings.tries}" if needed > 2 else ""
+            return f"--nodes {settings.nodes}: expected {needed} or more for {name}{with_tries}"
+    return None
+
+
 def run_scenarios(
-    names: Sequence[str], settings: GossipSettings, duration_s: float | None = None
+    names: Sequence[str],
+    settings: GossipSettings,
+    duration_s: float | None = None,
+    watch: Callable[[GossipCluster], None] | None = None,
 ) -> GossipResult:
-    """One after the other; ``restart`` can only be the first one. ``duration_s``: None for what is
-    usual. Raises SimulationFailed, AssertionError."""
-    assert RESTART not in names[1:], "a restart begins with nobody"
+    """One after the other, if there is no ``problem_with`` them. ``duration_s``: None for what is
+    usual. ``watch`` is called now and then. Raises SimulationFailed, AssertionError."""
+    assert problem_with(names, settings, duration_s) is None
     run = Run(settings, acquainted=RESTART not in names)
+    if watch is not None:
+        run.cluster.engine.watch = lambda: watch(run.cluster)
     figures: Figures = {}
     for name in names:
         scenario, usual_s = GOSSIP_SCENARIOS[name]
@@ -307,7 +337,7 @@ def sick_node(run: Run, duration_s: float) -> Figures:
     before = run.sent(run.cluster.now_s - WINDOW_S)["sent_mean_bytes_per_s"]
     since_s = run.cluster.now_s
     sick = run.rng.choice(run.cluster.live())
-    sick.mute = SICK_MUTE
+    sick.wire.loss = SICK_LOSS
     run.run(duration_s)
     others = [name for name, _ in run.convictions if name != sick.name]
     after = run.sent(since_s)["sent_mean_bytes_per_s"]
@@ -331,13 +361,8 @@ def partition(run: Run, duration_s: float) -> Figures:
 
 def restart(run: Run, duration_s: float) -> Figures:
     """All daemons start within 10 s, and know nobody but whom the tracker names to them."""
-
-    def start(node: GossipNode) -> None:
-        run.cluster.start(node)
-        run.name_seeds(node, FIRST_SEEDS)
-
     for node in run.cluster.nodes:
-        run.cluster.engine.at(run.rng.random() * RESTART_S, start, node)
+        run.cluster.engine.at(run.rng.random() * RESTART_S, run.start, node)
     run.run(RESTART_S)
     return _until_all_known(run, duration_s)
 

@@ -17,7 +17,7 @@ from importlib import import_module
 from types import FunctionType
 from typing import Any
 
-from simulations.seed_run import run_seed
+from simulations import gossip_seed_run, seed_run
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +66,7 @@ def planted(bug: PlantedBug) -> Iterator[None]:
 
 def find(bug: PlantedBug, seeds: range) -> tuple[int, str] | None:
     """The first seed that fails with this bug, and how; None when all go well."""
+    run_seed = gossip_seed_run.run_seed if bug.function.startswith("gossip.") else seed_run.run_seed
     with planted(bug):
         for seed in seeds:
             failure = run_seed(seed).failure
@@ -483,5 +484,60 @@ BUGS = (
         "swarm.chunk_picker:ChunkPicker.forget",
         "self._counts[chunk] = 0",
         "pass",
+    ),
+    # --- gossip ----
+    PlantedBug(
+        "who is suspected does not contradict",
+        "gossip.own:OwnRecord.outlive",
+        "if epoch < self.epoch:",
+        "if True:",
+    ),
+    PlantedBug(
+        "a suspect is never tried",
+        "gossip.machine:Gossip._try_suspect",
+        "trial=True",
+        "trial=False",
+    ),
+    PlantedBug(
+        "the daemon is not told of a death",
+        "gossip.machine:Gossip._report_dead",
+        "self._dead[node] = None",
+        "pass",
+    ),
+    PlantedBug(
+        "a new profile is not taken",
+        "gossip.machine:Gossip._take_profiles",
+        "known == profile",
+        "known is not None",
+    ),
+    PlantedBug(
+        "who has come back is still among the dead",
+        "gossip.claims:Claims.readmit",
+        "self.gone.pop(subject, None)",
+        "self.gone.get(subject)",
+    ),
+    PlantedBug(
+        "every verdict is believed",
+        "gossip.claims:Claims.hear",
+        "claim.kind is RumourKind.DEAD and",
+        "False and",
+    ),
+    PlantedBug(
+        "survivors ask the dead for help",
+        "gossip.probes:Probes.witnesses",
+        "if not self.health:",
+        "if True:",
+    ),
+    PlantedBug(
+        "who is gone is greeted for ever",
+        "gossip.machine:Gossip._repair",
+        " and now_s < self._joins_until_s",
+        "",
+    ),
+    PlantedBug(
+        "a record refutes who knew it",
+        "gossip.claims:Claims._is_refuted",
+        "later and ",
+        "",
     ),
 )

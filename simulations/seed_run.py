@@ -4,7 +4,7 @@ Every seed goes through the same acts. Jobs ask for files while things go wrong,
 ``Plan.faults_until_s``. Then everything works again: all jobs must get cached copies
 within ``SETTLE_MAX_S``, and the cluster must come to rest, with nothing left over. In the end
 everybody wants one more file, which must be read once, and somebody wants anew what others have,
-which must not be read at all.
+which must not be read at all; and a batch of what nobody has must end at once.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from simulations.checkers import Watch
 from simulations.clients import Client, Clients
@@ -40,10 +40,11 @@ EVENTS_MAX = 300_000
 
 @dataclass(slots=True)
 class Outcome:
-    """What one seed came to. ``failure``: None if it went well."""
+    """What one seed came to. ``faults``: as planned. ``failure``: None if it went well."""
 
     seed: int
     theme: str
+    faults: Sequence[Fault]
     failure: str | None
     node_s: float
     trace_digest: str
@@ -51,14 +52,15 @@ class Outcome:
     evaluated: Counter[str] = field(default_factory=Counter)
 
 
-def run_seed(seed: int) -> Outcome:
-    """Run what this seed stands for."""
-    return run_plan(draw(seed))
+def run_seed(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
+    """Run what this seed stands for, or what is left of it with these faults only."""
+    plan = draw(seed)
+    return run_plan(plan if faults is None else replace(plan, faults=tuple(faults)))
 
 
-def run_plan(plan: Plan, faults: Sequence[Fault] | None = None) -> Outcome:
-    """Run a plan, or what is left of it with these faults only."""
-    run = _Run(plan, plan.faults if faults is None else faults)
+def run_plan(plan: Plan) -> Outcome:
+    """Run a plan."""
+    run = _Run(plan)
     failure = None
     try:
         run.act()
@@ -74,13 +76,15 @@ def run_plan(plan: Plan, faults: Sequence[Fault] | None = None) -> Outcome:
     )
     node_s = cluster.engine.now_s * plan.settings.nodes
     digest = cluster.trace.digest
-    return Outcome(plan.seed, plan.theme, failure, node_s, digest, run.faults.injected, evaluated)
+    return Outcome(
+        plan.seed, plan.theme, plan.faults, failure, node_s, digest, run.faults.injected, evaluated
+    )
 
 
 class _Run:
     """One cluster from its first job until it is at rest."""
 
-    def __init__(self, plan: Plan, faults: Sequence[Fault]) -> None:
+    def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.cluster = Cluster(plan.settings)
         self.cluster.engine.events_max = EVENTS_MAX
@@ -88,7 +92,7 @@ class _Run:
         self.clients.on_content = self._content
         self.cluster.writers.on_done = self._content
         self.cluster.on_holders = self._told_holders
-        self.faults = Faults(self.cluster, faults)
+        self.faults = Faults(self.cluster, plan.faults)
         self.watch = Watch(self.cluster, self.clients)
         self._holders: AnswerHolders | None = None
 
@@ -124,6 +128,7 @@ class _Run:
         self._rest()
         self._probe_new_file()
         self._probe_latecomer(paths)
+        self._probe_batch()
         self._rest()
 
     def _run_until(self, at_s: float) -> None:
@@ -227,6 +232,17 @@ class _Run:
             self.watch.require(
                 "a latecomer reads nothing", not read_bytes, f"{read_bytes} bytes were read again"
             )
+
+    def _probe_batch(self) -> None:
+        """A batch is a short cut: where nobody has its file it costs one question, and no wait."""
+        cluster = self.cluster
+        path, now_s = b"/export/small probe", cluster.engine.now_s
+        cluster.file_server.current[path] = FileVersion(path, 1, 0)
+        self.clients.want_together_at(now_s, self._alive()[0], [path])
+        self._run_until(now_s + 1.0)
+        ended = not self.clients.together
+        self.watch.require("no batch waits in vain", ended, "a batch waits for what nobody has")
+        self._all_content(PROBE_MAX_S)
 
     @staticmethod
     def _holds(node: Node, version: FileVersion) -> bool:

@@ -9,17 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from simulations.faults import Fault
-from simulations.plans import Plan
-from simulations.seed_run import run_plan
-
-
-def shrink(plan: Plan) -> list[Fault]:
-    """Faults of which none can be left out, or the plan would not fail. It must fail with all."""
-
-    def fails(faults: Sequence[Fault]) -> bool:
-        return run_plan(plan, faults).failure is not None
-
-    return smallest(list(plan.faults), fails)
 
 
 def smallest(faults: list[Fault], fails: Callable[[Sequence[Fault]], bool]) -> list[Fault]:
