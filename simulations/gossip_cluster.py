@@ -138,6 +138,7 @@ class GossipCluster:
         self.by_name = {node.name: node for node in self.nodes}
         self.on_change: Callable[[GossipNode, MembersChanged], None] | None = None
         self.datagrams = 0
+        self.datagrams_to_the_dead = 0
         self.datagram_bytes_max = 0
         self._rng = Random(f"{settings.seed} network")
         self.events = 0
@@ -279,6 +280,7 @@ class GossipCluster:
         self.datagrams += 1
         self.datagram_bytes_max = max(self.datagram_bytes_max, size_bytes)
         target = self.by_name[effect.address]
+        self.datagrams_to_the_dead += not target.alive
         self._hasher.update(payload)
         if not self._arrives(node, target):
             return

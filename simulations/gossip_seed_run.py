@@ -18,7 +18,7 @@ from simulations.engine import SimulationFailed
 from simulations.faults import Fault
 from simulations.gossip_cluster import DATAGRAM_BYTES_MAX, GossipNode, GossipSettings
 from simulations.gossip_faults import FOR_GOOD, OF_DAEMONS, OF_NETWORK, GossipFaults, struck
-from simulations.gossip_scenarios import Run
+from simulations.gossip_scenarios import WINDOW_S, Run
 from simulations.seed_run import Outcome
 from swarmcache.gossip.events import MembersChanged
 from swarmcache.gossip.machine import BUDGET_BYTES_PER_S
@@ -39,7 +39,8 @@ CHECK_EVERY = 10
 EVENTS_MAX = 2_000_000
 # Twice what a cluster may take that has just been started.
 SETTLE_MAX_S = 120.0
-REST_S = 30.0
+RIGHT_S = 30.0
+GREETING_DATAGRAMS = 2
 # Three periods, after which ``status`` shows a node as suspected.
 AGE_MAX_S = 30.0
 # Twice what a node of 100 sends where a tenth of all packets gets lost.
@@ -117,19 +118,34 @@ class _CheckedRun(Run):
             node.clock = Clock(self.rng.random() * CLOCK_SPREAD_S, rate)
             self.start(node)
         self.run(self._mended_s)
+        self._come_to_know()
+        self._rest()
+        most = self.sent()["sent_max_bytes_per_s"] or 0.0
+        self._require("budget", most <= BYTES_PER_S_MAX, f"a node has sent {most:.0f} B/s")
+        fit = cluster.datagram_bytes_max <= DATAGRAM_BYTES_MAX
+        self._require("size of datagrams", fit, "a datagram was too long")
+
+    def _come_to_know(self) -> None:
+        """Run until all have been right for ``RIGHT_S``."""
+        cluster = self.cluster
         right_since_s = cluster.now_s
-        while cluster.now_s < right_since_s + REST_S:
+        while cluster.now_s < right_since_s + RIGHT_S:
             self.run(1.0)
             error = next((each for node in cluster.live() for each in self._errors(node)), None)
             right_since_s = cluster.now_s if error else max(right_since_s, self._changed_s)
             in_time = right_since_s <= self._mended_s + SETTLE_MAX_S
             self._require("truth known in time", in_time, error or "members still come and go")
-        sent = self.sent(right_since_s + REST_S / 2)["sent_mean_bytes_per_s"] or 0.0
+
+    def _rest(self) -> None:
+        """Little is sent now, and to those who are gone one greeting of each node at most."""
+        cluster = self.cluster
+        since_s, before = cluster.now_s, cluster.datagrams_to_the_dead
+        self.run(WINDOW_S)
+        sent = self.sent(since_s)["sent_mean_bytes_per_s"] or 0.0
         self._require("quiet at rest", sent <= REST_BYTES_PER_S_MAX, f"{sent:.0f} B/s are sent")
-        most = self.sent()["sent_max_bytes_per_s"] or 0.0
-        self._require("budget", most <= BYTES_PER_S_MAX, f"a node has sent {most:.0f} B/s")
-        fit = cluster.datagram_bytes_max <= DATAGRAM_BYTES_MAX
-        self._require("size of datagrams", fit, "a datagram was too long")
+        count = cluster.datagrams_to_the_dead - before
+        few = count <= GREETING_DATAGRAMS * len(cluster.live())
+        self._require("the dead left alone", few, f"{count} datagrams go to nodes that are gone")
 
     def changed(self, node: GossipNode, change: MembersChanged) -> None:
         self._changed_s = self.cluster.now_s

@@ -534,10 +534,4 @@ BUGS = (
         " and now_s < self._joins_until_s",
         "",
     ),
-    PlantedBug(
-        "a record refutes who knew it",
-        "gossip.claims:Claims._is_refuted",
-        "later and ",
-        "",
-    ),
 )

@@ -58,15 +58,16 @@ def _campaign(hash_seed: str, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_seeds_give_the_same_traces_in_one_process_and_in_several() -> None:
-    seeds = ("--first-seed", "7", "--seeds", "6")
+@pytest.mark.parametrize("of_what", [[], ["--gossip"]])
+def test_seeds_give_the_same_traces_in_one_process_and_in_several(of_what: list[str]) -> None:
+    seeds = (*of_what, "--first-seed", "7", "--seeds", "6")
 
     alone = _campaign("1", *seeds)
 
     assert _campaign("2", *seeds, "--processes", "2") == alone
     assert (
         json.loads(alone)["trace_digest"]
-        != json.loads(_campaign("1", "--first-seed", "8", "--seeds", "6"))["trace_digest"]
+        != json.loads(_campaign("1", *seeds, "--first-seed", "8"))["trace_digest"]
     )
 
 
@@ -111,6 +112,7 @@ def test_every_planted_bug_applies_and_is_taken_out_again() -> None:
         "an old replica is not offered",
         "heartbeats renew nothing",
         "the last chunk is not waited for",
+        "what a holder has not stays in its batch",
     ],
 )
 def test_a_planted_bug_is_found_within_a_few_seeds(name: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -107,11 +108,36 @@ def test_the_command_prints_json_that_repeats_and_draws(
     assert path.read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_restart_in_the_middle_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("asked", "complaint"),
+    [
+        ("steady restart", "can only come first"),
+        ("steady --nodes 1", "expected 2 or more"),
+        ("change --nodes 4", "expected 5 or more for change with --tries 5"),
+        ("leave crash --nodes 8", "expected 12 or more for crash"),
+        ("sick_node --duration 3s", "expected 10s or more"),
+    ],
+)
+def test_what_cannot_be_run_is_refused(
+    asked: str, complaint: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit):
-        main(["gossip", "steady", "restart"])
+        main(["gossip", *asked.split()])
 
-    assert "can only come first" in capsys.readouterr().err
+    assert complaint in capsys.readouterr().err
+
+
+def test_a_terminal_is_shown_how_far_it_has_come(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+
+    assert main(["gossip", "steady", "--nodes", "20", "--duration", "90s", "--json"]) == 0
+
+    printed = capsys.readouterr()
+    assert "each knows 19 or more" in printed.err
+    assert json.loads(printed.out)["nodes"] == 20
 
 
 def test_a_loss_that_is_none_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

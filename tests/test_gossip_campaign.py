@@ -1,0 +1,66 @@
+"""The gossip under all sorts of faults: seeds of ``campaign --gossip``, and what faults do."""
+
+from __future__ import annotations
+
+import pytest
+
+from simulations import campaign
+from simulations.faults import Fault
+from simulations.gossip_cluster import GossipSettings, Wire
+from simulations.gossip_faults import GossipFaults
+from simulations.gossip_scenarios import Run
+from simulations.gossip_seed_run import run_seed
+from simulations.planted_bugs import BUGS, PlantedBug, planted
+
+pytestmark = pytest.mark.slow
+
+BY_NAME = {bug.name: bug for bug in BUGS}
+
+
+@pytest.mark.parametrize(
+    ("seed", "bug", "complaint"),
+    [
+        (35, "every verdict is believed", "for dead"),
+        (39, "who is gone is greeted for ever", "go to nodes that are gone"),
+        (68, "survivors ask the dead for help", "does not know that"),
+    ],
+)
+def test_a_seed_that_has_found_a_bug_fails_with_it_and_only_with_it(
+    seed: int, bug: str, complaint: str
+) -> None:
+    assert run_seed(seed).failure is None
+    with planted(BY_NAME[bug]):
+        assert complaint in (run_seed(seed).failure or "")
+
+
+def test_two_nodes_quarrel_about_a_third_only_where_neither_rule_ends_it() -> None:
+    refutes = PlantedBug("any record", "gossip.claims:Claims._is_refuted", "later and ", "")
+    spends = PlantedBug("no budget", "gossip.machine:Gossip._contradict", "-CLAIMS_DEBT", "-1e9")
+
+    assert run_seed(199).failure is None
+    with planted(refutes), planted(spends):
+        assert run_seed(199).failure is not None
+
+
+def test_a_failure_is_shown_with_its_cause_and_its_command(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    with planted(BY_NAME["the daemon is not told of a death"]):
+        assert campaign.main(["--gossip", "--seeds", "20"]) == 1
+
+    said = capsys.readouterr().err
+    assert "fails with 1 of its" in said
+    assert "repeat it with: python -m simulations campaign --gossip --first-seed" in said
+
+
+def test_the_end_of_one_fault_of_the_network_does_not_end_another() -> None:
+    run = Run(GossipSettings(nodes=3, seed=1))
+    node = run.cluster.nodes[0]
+    GossipFaults(run, [Fault(0.0, "cut outwards", 0, 0, 2.0), Fault(0.0, "cut inwards", 1, 1, 4.0)])
+
+    run.run(1.0)
+    assert node.wire.cut == {1, 2}
+    run.run(2.0)
+    assert node.wire.cut == {1}
+    run.run(2.0)
+    assert node.wire == Wire()
