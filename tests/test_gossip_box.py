@@ -20,6 +20,7 @@ import pytest
 
 from swarmcache.auth import ClusterKey
 from swarmcache.gossip.datagram_auth import KEY_TAG_BYTES
+from swarmcache.tracking.stand_in import order_of
 from tests.box import Box, Cluster, Host, Process, wait_until
 from tests.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 
@@ -31,6 +32,8 @@ FLOOD_S = int(os.environ.get("FLOOD_S", "4"))
 # by more than that anyhow, now and then by so much that it takes another attempt.
 SLOWER_MAX = 1.2 if FLOOD_S >= 10 else 1.6
 ATTEMPTS_MAX = 4
+# Two nodes take some 25 s to find that six others are dead.
+BURIED_S = 90.0
 # Half of it looks like ours at a glance, so that the kernel does not drop it. Small, or the link
 # would be full of it: with their headers they take 8 % of 200 Mbit/s. Prints how many were sent.
 FLOODER = """
@@ -174,3 +177,28 @@ def test_the_secret_of_a_running_cluster_is_changed_and_nothing_is_dropped(tmp_p
         assert_nobody_was_lost(swarm)
         wait_for_others(swarm, box.nodes)
         swarm.wait_for_tracker(box.nodes)
+
+
+def test_two_that_are_left_of_eight_and_their_tracker_bury_the_others_and_go_on(
+    tmp_path: Path,
+) -> None:
+    with Box(hosts=8, directory=tmp_path) as box:
+        swarm = Swarm(box)
+        swarm.start()
+        wait_for_others(swarm, box.nodes)
+        # The last on the list: neither may stand in while the others count as alive.
+        nodes = sorted(
+            box.nodes, key=lambda node: order_of("default", f"{node.address}:{Cluster.DAEMON_PORT}")
+        )
+        daemons = [swarm.cluster.daemons[node.name] for node in nodes]
+        assert swarm.cluster.tracker is not None
+
+        for process in (swarm.cluster.tracker, *daemons[:6]):
+            process.signal(signal.SIGKILL)
+
+        def all_are_buried() -> bool:
+            return all(daemon.stderr.count(" is gone") >= 6 for daemon in daemons[6:])
+
+        wait_until(all_are_buried, BURIED_S, "six deaths")
+        file = swarm.put("corpus", MIB)
+        swarm.assert_all_cached(swarm.get_everywhere(file, nodes[6:]), file)
