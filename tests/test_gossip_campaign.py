@@ -42,6 +42,14 @@ def test_two_nodes_quarrel_about_a_third_only_where_neither_rule_ends_it() -> No
         assert run_seed(199).failure is not None
 
 
+def test_who_is_buried_just_when_its_next_trial_is_due_is_not_tried_for_ever() -> None:
+    bug = PlantedBug("tried anyway", "gossip.machine:Gossip._try_suspect", "return  #", "pass  #")
+
+    assert run_seed(4145).failure is None
+    with planted(bug):
+        assert "go to nodes that are gone" in (run_seed(4145).failure or "")
+
+
 def test_a_failure_is_shown_with_its_cause_and_its_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

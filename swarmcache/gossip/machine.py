@@ -735,6 +735,8 @@ class Gossip:
 
     def _try_suspect(self, subject: int, now_s: float, effects: list[GossipEffect]) -> None:
         """Its time is over. Nobody is declared dead without being asked once more."""
+        if self._claims.suspicion_of(subject) is None:
+            return  # an earlier trial has ended at the same moment
         probe = self._begin_probe(subject, now_s, effects, trial=True)
         self._claims.put_off(subject, now_s)
         if probe is not None:
