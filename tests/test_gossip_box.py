@@ -187,9 +187,7 @@ def test_two_that_are_left_of_eight_and_their_tracker_bury_the_others_and_go_on(
         swarm.start()
         wait_for_others(swarm, box.nodes)
         # The last on the list: neither may stand in while the others count as alive.
-        nodes = sorted(
-            box.nodes, key=lambda node: order_of("default", f"{node.address}:{Cluster.DAEMON_PORT}")
-        )
+        nodes = sorted(box.nodes, key=lambda node: order_of("default", swarm.node_id(node)))
         daemons = [swarm.cluster.daemons[node.name] for node in nodes]
         assert swarm.cluster.tracker is not None
 
