@@ -34,10 +34,13 @@ class Timers(Generic[Key]):
                 return
             self._order.remove(former)
             del self._entries[key]
+            if former[0] == self._next_at_s:
+                self._look_up_next()
         if at_s is not None:
             entry = self._entries[key] = (at_s, next(self._numbers), key)
             self._order.add(entry)
-        self._next_at_s = self._order[0][0] if self._order else None
+            if self._next_at_s is None or at_s < self._next_at_s:
+                self._next_at_s = at_s
 
     def set_by(self, key: Key, at_s: float) -> None:
         """Give ``key`` this deadline unless it has an earlier one. For deadlines that keep moving
@@ -55,16 +58,25 @@ class Timers(Generic[Key]):
         """The earliest deadline of all, or None."""
         return self._next_at_s
 
+    def pop_first_due(self, now_s: float) -> Key | None:
+        """The key with the earliest deadline, if that has come; it has none afterwards. For those
+        whose work on one deadline may take back another."""
+        if self._next_at_s is None or self._next_at_s > now_s:
+            return None
+        _, _, key = self._order.pop(0)
+        del self._entries[key]
+        self._look_up_next()
+        return key
+
     def pop_due(self, now_s: float) -> list[Key]:
         """The keys whose deadlines have come, earliest first; they have none afterwards."""
         due = []
-        while self._order and self._order[0][0] <= now_s:
-            _, _, key = self._order.pop(0)
-            del self._entries[key]
+        while (key := self.pop_first_due(now_s)) is not None:
             due.append(key)
-        if due:
-            self._next_at_s = self._order[0][0] if self._order else None
         return due
+
+    def _look_up_next(self) -> None:
+        self._next_at_s = self._order[0][0] if self._entries else None
 
     def check(self) -> None:
         """Assert the invariant."""

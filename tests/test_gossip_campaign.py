@@ -34,7 +34,7 @@ def test_a_seed_that_has_found_a_bug_fails_with_it_and_only_with_it(
 
 
 def test_two_nodes_quarrel_about_a_third_only_where_neither_rule_ends_it() -> None:
-    refutes = PlantedBug("any record", "gossip.claims:Claims._is_refuted", "later and ", "")
+    refutes = PlantedBug("any record", "gossip.claims:Claims.hear", "view.seq(index)", "1 << 24")
     spends = PlantedBug("no budget", "gossip.machine:Gossip._contradict", "-CLAIMS_DEBT", "-1e9")
 
     assert run_seed(199).failure is None
@@ -43,7 +43,13 @@ def test_two_nodes_quarrel_about_a_third_only_where_neither_rule_ends_it() -> No
 
 
 def test_who_is_buried_just_when_its_next_trial_is_due_is_not_tried_for_ever() -> None:
-    bug = PlantedBug("tried anyway", "gossip.machine:Gossip._try_suspect", "return  #", "pass  #")
+    bug = PlantedBug(
+        "deadlines that were taken back still come",
+        "gossip.machine:Gossip.handle",
+        "while (due := self._timers.pop_first_due(now_s)) is not None:",
+        "for due in (d for all_due in iter(lambda: self._timers.pop_due(now_s), []) "
+        "for d in all_due):",
+    )
 
     assert run_seed(4145).failure is None
     with planted(bug):

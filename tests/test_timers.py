@@ -78,6 +78,16 @@ def test_of_equal_deadlines_the_one_that_was_set_first_comes_first() -> None:
     assert timers.pop_due(1.0) == [3, ("a",), "b"]
 
 
+def test_a_deadline_that_has_come_can_be_taken_back_until_it_is_its_turn() -> None:
+    timers: Timers[int] = Timers()
+    for key in range(3):
+        timers.set(key, 1.0)
+
+    assert timers.pop_first_due(1.0) == 0
+    timers.set(1, None)
+    assert timers.pop_due(1.0) == [2]
+
+
 def test_a_key_set_to_the_same_time_again_is_due_once() -> None:
     timers: Timers[str] = Timers()
     timers.set("a", 5.0)

@@ -1,6 +1,6 @@
 """Who is suspected, and who is gone: what nodes claim of each other, and what of it is believed.
 
-Pure logic: sends nothing. What is news goes on to all others (``gossip.py``).
+Pure logic: sends nothing. What is news goes on to all others (``machine.py``).
 
 A *claim* says of a member, in one of its lives, that it is suspected, dead or has left, and who
 says so. A suspect has a while to clear itself, the shorter the more accuse it (Lifeguard: Dadgar,
@@ -198,10 +198,11 @@ class Claims:
 
     def hear(self, claim: Claim, reach: int, now_s: float) -> Heard:
         """Another node claims this, of somebody else than this node."""
-        index = self._view.find(claim.subject)
+        view = self._view
+        index = view.find(claim.subject)
         if index < 0:
             return Heard.NEWS if self._is_news_of_stranger(claim, reach, now_s) else Heard.KNOWN
-        if self._is_refuted(claim, index):
+        if _refutes(view.epoch(index), view.seq(index), view.made_s[index], claim):
             return Heard.REFUTED
         suspicion = self._suspicions.get(claim.subject)
         if claim.kind is RumourKind.DEAD and not (suspicion and suspicion.bears_out(claim, now_s)):
@@ -223,7 +224,7 @@ class Claims:
     def denial_of(self, record: StatusRecord, made_s: float) -> Claim | None:
         """What is known of somebody who is no member and refutes this record, if anything does."""
         gone = self.gone.get(record.subject)
-        if gone is None or _returns(record, made_s, gone.claim):
+        if gone is None or _refutes(record.epoch, record.seq, made_s, gone.claim):
             return None
         return gone.claim
 
@@ -237,14 +238,6 @@ class Claims:
     def forgotten(self, subject: int) -> None:
         """A "forget" has come."""
         del self.gone[subject]
-
-    def _is_refuted(self, claim: Claim, index: int) -> bool:
-        view = self._view
-        if claim.kind is RumourKind.LEFT:
-            return view.epoch(index) > claim.epoch
-        # What the accuser knew is older than its claim, however long it has waited in a socket.
-        later = (view.epoch(index), view.seq(index)) > (claim.epoch, claim.seq)
-        return later and _clears(view.epoch(index), view.made_s[index], claim)
 
     def _is_news_of_stranger(self, claim: Claim, reach: int, now_s: float) -> bool:
         if claim.kind is RumourKind.SUSPECT:
@@ -334,9 +327,10 @@ def _clears(epoch: int, made_s: float, claim: Claim) -> bool:
     return epoch > claim.epoch or (epoch == claim.epoch and made_s > claim.since_s + MARGIN_S)
 
 
-def _returns(record: StatusRecord, made_s: float, claim: Claim) -> bool:
-    """Whether the subject of a record is back, of which this was claimed."""
-    if record.epoch != claim.epoch:
-        return record.epoch > claim.epoch
-    lately = record.seq > claim.seq and made_s > claim.since_s + MARGIN_S
-    return lately and claim.kind is RumourKind.DEAD
+def _refutes(epoch: int, seq: int, made_s: float, claim: Claim) -> bool:
+    """Whether a record shows that its subject is there, whatever is claimed here."""
+    if claim.kind is RumourKind.LEFT:
+        return epoch > claim.epoch
+    # What the accuser knew is older than its claim, however long it has waited in a socket.
+    later = (epoch, seq) > (claim.epoch, claim.seq)
+    return later and _clears(epoch, made_s, claim)

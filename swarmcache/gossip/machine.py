@@ -198,9 +198,9 @@ class Gossip:
             case Leaving():
                 self._leave(now_s, effects)
                 return effects
-        while due := self._timers.pop_due(now_s):
-            for kind, number in due:
-                self._work(kind, number, now_s, effects)
+        while (due := self._timers.pop_first_due(now_s)) is not None:
+            kind, number = due
+            self._work(kind, number, now_s, effects)
         if self._alive or self._dead:
             effects.append(MembersChanged(list(self._alive), list(self._dead)))
             self._alive.clear()
@@ -735,8 +735,6 @@ class Gossip:
 
     def _try_suspect(self, subject: int, now_s: float, effects: list[GossipEffect]) -> None:
         """Its time is over. Nobody is declared dead without being asked once more."""
-        if self._claims.suspicion_of(subject) is None:
-            return  # an earlier trial has ended at the same moment
         probe = self._begin_probe(subject, now_s, effects, trial=True)
         self._claims.put_off(subject, now_s)
         if probe is not None:
