@@ -14,7 +14,7 @@ Whoever is made responsible for a part confirms it, and what the same node has s
 confirmations get lost as often as what they confirm. Statuses can wait until the next datagram may
 have confirmed them too, and go again only then, or when a later one is confirmed and they are not.
 Whoever confirms nothing any more loses its part to the next member of it. What gets lost
-nevertheless is found by repair (``gossip.py``).
+nevertheless is found by repair (``machine.py``).
 
 A member's address is in its profile, which does not travel along: whoever gets a record of somebody
 unknown asks its sender for it, and passes the record on when it has come.
@@ -221,6 +221,7 @@ class Spread:
     ) -> None:
         """The records of these members go on, as they are when they are sent."""
         new = dict.fromkeys(subjects)
+        rich = self._post.budget.saved(now_s) >= STATUSES_SAVED
         for target, limit, usual_s in legs:
             wait_s = 0.0 if urgent else usual_s
             cargo = self._cargo(target)
@@ -230,8 +231,12 @@ class Spread:
             else:
                 waiting.update(new)
             cargo.wait_s = min(cargo.wait_s, wait_s)
-            full = cargo.status_count() >= STATUSES_MAX
-            self._timers.set_by(("flush", target), now_s if full else now_s + wait_s)
+            if cargo.status_count() >= STATUSES_MAX:
+                wait_s = 0.0
+            if not rich:
+                self._drop_oldest(cargo)
+                wait_s = max(wait_s, self._saving_s(STATUSES_SAVED))
+            self._timers.set_by(("flush", target), now_s + wait_s)
 
     def pass_claims(self, legs: Iterable[Leg], claims: Iterable[Claim], now_s: float) -> None:
         """These claims go on, at once."""
@@ -383,9 +388,11 @@ class Spread:
             return
         self._drop_oldest(waiting)
         self._waiting[target] = waiting
-        self._timers.set(
-            ("flush", target), now_s + max(self._post.budget.wait_s(enough), WAIT_FAR_S)
-        )
+        self._timers.set(("flush", target), now_s + self._saving_s(enough))
+
+    def _saving_s(self, part: float) -> float:
+        """How long to wait for this part of the budget."""
+        return max(self._post.budget.wait_s(part), WAIT_FAR_S)
 
     def _load(self, waiting: Cargo, *, claims_only: bool) -> Cargo:
         """Take out of ``waiting`` what fits into one datagram."""
@@ -412,12 +419,12 @@ class Spread:
             )
 
     def _drop_oldest(self, waiting: Cargo) -> None:
-        """There is no budget to send all that comes: the oldest knowledge is worth least."""
-        excess = waiting.status_count() - WAITING_MAX
-        if excess <= 0:
+        """There is no budget to send all that comes: the oldest knowledge is worth least. A
+        datagram's worth goes at once, or else all would be sorted for each one that comes."""
+        if waiting.status_count() <= WAITING_MAX:
             return
         each = [(self._made_s(s), limit, s) for limit, ids in waiting.statuses.items() for s in ids]
-        for _, limit, subject in sorted(each)[:excess]:
+        for _, limit, subject in sorted(each, reverse=True)[WAITING_MAX - STATUSES_MAX :]:
             del waiting.statuses[limit][subject]
             if not waiting.statuses[limit]:
                 del waiting.statuses[limit]
