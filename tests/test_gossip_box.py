@@ -179,6 +179,7 @@ def test_the_secret_of_a_running_cluster_is_changed_and_nothing_is_dropped(tmp_p
         swarm.wait_for_tracker(box.nodes)
 
 
+@pytest.mark.timeout(2 * BURIED_S + 60)
 def test_two_that_are_left_of_eight_and_their_tracker_bury_the_others_and_go_on(
     tmp_path: Path,
 ) -> None:
