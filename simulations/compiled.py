@@ -36,6 +36,7 @@ MODULES = (
     "swarmcache/gossip/machine.py",
     "swarmcache/gossip/answers.py",
     "swarmcache/gossip/claims.py",
+    "swarmcache/gossip/events.py",
     "swarmcache/gossip/introductions.py",
     "swarmcache/gossip/members.py",
     "swarmcache/gossip/own.py",

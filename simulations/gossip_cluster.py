@@ -195,7 +195,6 @@ class GossipCluster:
             view.suspected = bytearray(count)
             view.reaches = bytearray(count)
             view.profiles = profiles[:]
-            view.reachable = count
             view.remove(index)  # itself
             view.sums = array("Q", sums)
             node.machine._introduced = True

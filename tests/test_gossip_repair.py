@@ -36,7 +36,7 @@ def newcomer(number: int) -> Newcomer:
     profile = NodeProfile(NodeAddress(f"host{number}:1", 2), "", "", 0)
     subject = ring_id(profile.address.node)
     record = StatusRecord(subject, 1, 1, 0, status_body(NodeStatus(), profile_tag(profile)))
-    return pack_status(record), 0.0, profile
+    return record, pack_status(record), 0.0, profile
 
 
 def view_of(numbers: Iterable[int]) -> View:
@@ -47,13 +47,13 @@ def view_of(numbers: Iterable[int]) -> View:
 
 
 def members_of(view: View) -> list[Newcomer]:
-    indexes = [view.find(subject) for subject in view.ring]
-    return [(bytes(view.packed(i, 0.0)), view.made_s[i], _known(view.profiles[i])) for i in indexes]
+    return [_member(view, view.find(subject)) for subject in view.ring]
 
 
-def _known(profile: NodeProfile | None) -> NodeProfile:
+def _member(view: View, index: int) -> Newcomer:
+    packed, profile = bytes(view.packed(index, 0.0)), view.profiles[index]
     assert profile is not None
-    return profile
+    return read_status(packed), packed, view.made_s[index], profile
 
 
 def asked(repair: Repair) -> IntroductionsWanted:
@@ -69,8 +69,8 @@ def test_members_that_come_together_are_as_if_they_had_come_one_by_one(
     together = view_of(first)
     together.insert_all(sorted(newcomer(number) for number in others))
     one_by_one = view_of(())
-    for packed, made_s, profile in map(newcomer, first | others):
-        one_by_one.insert(read_status(packed), made_s, profile)
+    for record, _, made_s, profile in map(newcomer, first | others):
+        one_by_one.insert(record, made_s, profile)
 
     together.check()
     assert members_of(together) == members_of(one_by_one) == sorted(map(newcomer, first | others))
@@ -89,6 +89,27 @@ def test_who_goes_takes_nobody_along(numbers: set[int], data: st.DataObject) -> 
     assert view.sums == view_of(numbers - set(gone)).sums
 
 
+@given(st.sets(st.integers(0, 30)), st.integers(0, 30), st.integers(0, 40))
+def test_ids_follow_each_other_around_the_ring_once_at_most(
+    numbers: set[int], first: int, count: int
+) -> None:
+    view, start = view_of(numbers), ring_id(f"host{first}:1")
+
+    around = sorted(view.ring, key=lambda subject: (subject < start, subject))
+    assert view.ids_from(start, count) == around[:count]
+
+
+def test_a_member_is_asked_for_until_its_profile_is_known() -> None:
+    record, packed, made_s, profile = newcomer(1)
+    theirs, view = Repair(view_of([1]), Random(1)), view_of(())
+    ours = Repair(view, Random(2))
+
+    index = view.insert(record, made_s, None)
+    assert theirs.unknown_to(asked(ours), 0.0) == [(packed, profile)]
+    view.set_profile(index, profile)
+    assert theirs.unknown_to(asked(ours), 0.0) == []
+
+
 def test_only_who_is_missing_is_named_and_after_some_questions_nobody_is_missing() -> None:
     theirs = Repair(view_of(range(250)), Random(1))
     view = view_of(range(100, 200))
@@ -98,7 +119,7 @@ def test_only_who_is_missing_is_named_and_after_some_questions_nobody_is_missing
     while len(view) < 250:
         questions += 1
         found = theirs.unknown_to(asked(ours), 0.0)
-        view.insert_all(sorted((record, 0.0, profile) for record, profile in found))
+        view.insert_all(sorted((read_status(each), each, 0.0, profile) for each, profile in found))
         view.check()  # ids that are there twice: somebody who was known
 
     assert questions <= 5

@@ -41,9 +41,14 @@ from swarmcache.gossip.records import (
 Introduction: TypeAlias = tuple[bytes, NodeProfile]
 
 # What of a record travels, the profile but for its words, and whether the name is the host.
-_RECORD_BYTES = STATUS_BYTES - ID_BYTES - DIGEST_BYTES - TAG_BYTES
+_RECORD_COLUMNS = [
+    *range(ID_BYTES, DIGEST_AT),
+    *range(DIGEST_AT + DIGEST_BYTES, STATUS_BYTES - TAG_BYTES),
+]
+_RECORD_BYTES = len(_RECORD_COLUMNS)
+_HEAD_BYTES = PROFILE_HEAD_BYTES + 1
 _FLAGS_AT = DIGEST_AT - ID_BYTES
-ROW_BYTES = _RECORD_BYTES + PROFILE_HEAD_BYTES + 1
+ROW_BYTES = _RECORD_BYTES + _HEAD_BYTES
 WORDS = 4
 # So many fit into a datagram if their disks are as different as disks are.
 TOGETHER_MAX = 80
@@ -71,6 +76,7 @@ def pack_introductions(members: Sequence[Introduction], room: int) -> Iterator[b
             if not members:
                 return
         else:
+            count = min(count, len(members))
             count = max(min(count * room // len(packed), count - 1), 1)
 
 
@@ -88,37 +94,42 @@ def read_introductions(packed: bytes) -> list[Introduction]:
     if len(table) < count * ROW_BYTES or len(words) != count * WORDS + 1 or words[-1]:
         raise BadMessage("introductions of others than they say")
     found: list[Introduction] = []
+    no_digest = bytes(DIGEST_BYTES)
     for number in range(count):
         row = table[number::count]
-        node, name, rack, version = words[number:-1:count]
-        if row[-1]:
-            name = _host(node)
-        text = b"\0".join((node, name, rack, version, b""))
-        subject, tag, profile = _read(row[_RECORD_BYTES:-1] + text)
-        status = row[:_FLAGS_AT] + bytes(DIGEST_BYTES) + row[_FLAGS_AT:_RECORD_BYTES]
-        found.append((subject + status + tag, profile))
+        subject, tag, profile = _read(row[_RECORD_BYTES:] + b"\0".join(words[number:-1:count]))
+        record = (subject, row[:_FLAGS_AT], no_digest, row[_FLAGS_AT:_RECORD_BYTES], tag)
+        found.append((b"".join(record), profile))
     return found
 
 
 @lru_cache(maxsize=1 << 14)
-def _read(packed: bytes) -> tuple[bytes, bytes, NodeProfile]:
-    """A profile, and what follows from it: id and tag."""
-    profile = read_profile(packed)
+def _read(travelled: bytes) -> tuple[bytes, bytes, NodeProfile]:
+    """The profile of which these are head and words, and what follows from it: id and tag."""
+    node, name, rack, version = travelled[_HEAD_BYTES:].split(b"\0")
+    if travelled[PROFILE_HEAD_BYTES]:
+        name = _host(node)
+    text = b"\0".join((node, name, rack, version, b""))
+    profile = read_profile(travelled[:PROFILE_HEAD_BYTES] + text)
     return node_id(profile.address.node), profile_tag(profile), profile
 
 
+@lru_cache(maxsize=1 << 14)
+def _head_and_words(profile: NodeProfile) -> tuple[bytes, ...]:
+    packed = pack_profile(profile)
+    node, name, rack, version = packed[PROFILE_HEAD_BYTES:-1].split(b"\0")
+    is_host = name == _host(node)
+    head = packed[:PROFILE_HEAD_BYTES] + bytes((is_host,))
+    return head, node, b"" if is_host else name, rack, version
+
+
 def _deflated(members: Sequence[Introduction]) -> bytes:
-    rows, words = [], []
-    for record, profile in members:
-        packed = pack_profile(profile)
-        node, name, rack, version = packed[PROFILE_HEAD_BYTES:-1].split(b"\0")
-        is_host = name == _host(node)
-        status = record[ID_BYTES:DIGEST_AT] + record[DIGEST_AT + DIGEST_BYTES : -TAG_BYTES]
-        rows.append(status + packed[:PROFILE_HEAD_BYTES] + bytes((is_host,)))
-        words.append((node, b"" if is_host else name, rack, version))
-    table = b"".join(rows)
-    columns = [table[at::ROW_BYTES] for at in range(ROW_BYTES)]
-    texts = [b"\0".join((*column, b"")) for column in zip(*words, strict=True)]
+    records = b"".join([record for record, _ in members])
+    profiles = [_head_and_words(profile) for _, profile in members]
+    heads = b"".join([each[0] for each in profiles])
+    columns = [records[at::STATUS_BYTES] for at in _RECORD_COLUMNS]
+    columns += [heads[at::_HEAD_BYTES] for at in range(_HEAD_BYTES)]
+    texts = [b"\0".join([each[1 + word] for each in profiles] + [b""]) for word in range(WORDS)]
     deflater = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=MEMORY_LEVEL)
     data = b"".join((bytes((len(members),)), *columns, *texts))
     return deflater.compress(data) + deflater.flush()

@@ -491,7 +491,7 @@ class Gossip:
                 others.append(profile)
             elif self._admits(record, made_s, sender, now_s, len(newcomers)):
                 self._claims.readmit(record.subject)
-                newcomers[record.subject] = (packed, made_s, profile)
+                newcomers[record.subject] = (record, packed, made_s, profile)
                 self._report_alive(profile)
         self._view.insert_all([newcomers[subject] for subject in sorted(newcomers)])
         self._differences.answered(len(newcomers))

@@ -1,6 +1,6 @@
 """Whose profile is missing here, and who is to be asked for it.
 
-Pure logic: asks nobody itself (``gossip.py``).
+Pure logic: asks nobody itself (``machine.py``).
 
 Records are passed on without the profiles of their subjects. Who gets one of somebody unknown asks
 its sender, who has the profile, since nobody passes on a record without; after some tries it asks

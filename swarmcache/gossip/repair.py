@@ -1,6 +1,6 @@
 """What one node knows and another does not: how they find out.
 
-Pure logic: says what to ask and what to answer, and sends nothing (``gossip.py``).
+Pure logic: says what to ask and what to answer, and sends nothing (``machine.py``).
 
 * When a cluster starts, or halves of it find together, everybody has to hear of thousands. So who
   has just heard of several asks somebody every ``SOON_S`` for others whom it lacks, until it was
@@ -18,7 +18,7 @@ Invariant: the time from one question to the next lies between ``SOON_S`` and ``
 
 from __future__ import annotations
 
-from itertools import chain, islice
+from itertools import filterfalse
 from random import Random
 
 from swarmcache.gossip.introductions import Introduction
@@ -90,17 +90,15 @@ class Repair:
     def who_else(self) -> bytes:
         """Asks for members that are not known here, or not their profiles."""
         view, start = self._view, self._start
-        ring, rows, profiles = view.ring, view.rows, view.profiles
-        places = [*islice(chain(*view.between(start, start)), MARKED_MAX + 1)]
-        limit = ring[places.pop()] if len(places) > MARKED_MAX else start
-        self._limit, self._about = limit, len(places) + 1
+        ids = view.ids_from(start, MARKED_MAX + 1)
+        limit = ids.pop() if len(ids) > MARKED_MAX else start
+        self._limit, self._about = limit, len(ids) + 1
         self._unanswered += 1
-        size = MARKS_EACH * len(places) + SALT - self._rng.randrange(SALT)
+        size = MARKS_EACH * len(ids) + SALT - self._rng.randrange(SALT)
         marks = bytearray(size)
         marks[view.own_id % size] = 1
-        for place in places:
-            if profiles[rows[place]] is not None:
-                marks[ring[place] % size] = 1
+        for subject in filterfalse(view.unreachable.__contains__, ids):
+            marks[subject % size] = 1
         return encode_introductions_wanted(start, limit, marks)
 
     def answered(self, newcomers: int) -> None:
@@ -125,10 +123,9 @@ class Repair:
         marks, size = wanted.marks, len(wanted.marks)
         missing: list[int] = []
         for places in view.between(wanted.start, wanted.limit):
-            ids = view.ring[places.start : places.stop]
-            missing += [
-                place for place, each in enumerate(ids, places.start) if not marks[each % size]
-            ]
+            first = places.start
+            ids = view.ring[first : places.stop]
+            missing += [first + at for at, each in enumerate(ids) if not marks[each % size]]
         found: list[Introduction] = []
         for place in self._some(missing, INTRODUCED_MAX):
             index = view.rows[place]
@@ -140,15 +137,12 @@ class Repair:
     def unequal(self, digests: Digests) -> list[int]:
         """Members, or this node, among whom there is a difference to what somebody else knows."""
         view = self._view
-        pairs = enumerate(zip(digests.sums, view.sums, strict=True))
-        buckets = {bucket for bucket, (theirs, ours) in pairs if theirs != ours}
+        differs = [theirs != ours for theirs, ours in zip(digests.sums, view.sums, strict=True)]
         # Only those whose profile can be asked for as well.
         found = [
-            subject
-            for subject, index in zip(view.ring, view.rows, strict=True)
-            if subject % BUCKETS in buckets and view.profiles[index] is not None
+            each for each in view.ring if differs[each % BUCKETS] and each not in view.unreachable
         ]
-        own = [view.own_id] if view.own_id % BUCKETS in buckets else []
+        own = [view.own_id] if differs[view.own_id % BUCKETS] else []
         return own + self._some(found, RECORDS_MAX - len(own))
 
     def _some(self, found: list[int], count: int) -> list[int]:

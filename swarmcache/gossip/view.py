@@ -38,8 +38,8 @@ from swarmcache.gossip.records import (
 # A table of this many members takes 4 MB, and the number of a row 16 bits. There is no larger
 # cluster; a node that invents members gets no further.
 MEMBERS_MAX = 1 << 16
-# A packed record, when it was made, and the profile.
-Newcomer: TypeAlias = tuple[bytes, float, NodeProfile]
+# A record, the same packed, when it was made, and the profile.
+Newcomer: TypeAlias = tuple[StatusRecord, bytes, float, NodeProfile]
 _MASK = 0xFFFFFFFF
 
 
@@ -57,8 +57,8 @@ class View:
 
     ``version`` grows whenever the ring is another one: a member comes, goes, gets its address, is
     suspected or no more.
-    ``reachable``: how many have one. ``reaches``: see ``reach``. ``records``: the latest ones, as
-    they have come, one behind the other; their age is what ``made_s`` says.
+    ``unreachable``: the ids of those without. ``reaches``: see ``reach``. ``records``: the latest
+    ones, as they have come, one behind the other; their age is what ``made_s`` says.
     """
 
     def __init__(self, own_id: int, own_epoch: int) -> None:
@@ -72,12 +72,17 @@ class View:
         self.profiles: list[NodeProfile | None] = []
         self.sums = array("Q", bytes(8 * BUCKETS))
         self.version = 0
-        self.reachable = 0
+        self.unreachable: set[int] = set()
         self._own_epoch = own_epoch
         self._add_to_sum(own_id, own_epoch, 1)
 
     def __len__(self) -> int:
         return len(self.ring)
+
+    @property
+    def reachable(self) -> int:
+        """Of how many members the address is known."""
+        return len(self.ring) - len(self.unreachable)
 
     def find(self, subject: int) -> int:
         """The index of this member, or -1."""
@@ -96,7 +101,8 @@ class View:
         self.suspected.append(0)
         self.reaches.append(0)
         self.profiles.append(profile)
-        self.reachable += profile is not None
+        if profile is None:
+            self.unreachable.add(record.subject)
         self._add_to_sum(record.subject, record.epoch, 1)
         self.version += 1
         return index
@@ -106,25 +112,23 @@ class View:
         if not newcomers:
             return
         count = len(newcomers)
-        ids = array("Q", [int.from_bytes(record[:ID_BYTES], "big") for record, _, _ in newcomers])
+        ids = array("Q", [record.subject for record, _, _, _ in newcomers])
         places = [bisect_left(self.ring, subject) for subject in ids]
         _splice(self.rows, array("H", range(len(self.ring), len(self.ring) + count)), places)
         _splice(self.ring, ids, places)
-        for record, made_s, profile in newcomers:
-            self.records += record
+        for record, packed, made_s, profile in newcomers:
+            self.records += packed
             self.made_s.append(made_s)
             self.profiles.append(profile)
-            epoch = int.from_bytes(record[ID_BYTES : ID_BYTES + EPOCH_BYTES], "big")
-            self._add_to_sum(int.from_bytes(record[:ID_BYTES], "big"), epoch, 1)
+            self._add_to_sum(record.subject, record.epoch, 1)
         self.suspected += bytes(count)
         self.reaches += bytes(count)
-        self.reachable += count
         self.version += 1
 
     def remove(self, index: int) -> None:
         """This member is gone. The last row takes the place of its row."""
-        self.reachable -= self.profiles[index] is not None
         subject, last = self.subject(index), len(self.ring) - 1
+        self.unreachable.discard(subject)
         self._add_to_sum(subject, self.epoch(index), -1)
         self.rows[bisect_left(self.ring, self.subject(last))] = index
         place = bisect_left(self.ring, subject)
@@ -151,7 +155,7 @@ class View:
 
     def set_profile(self, index: int, profile: NodeProfile) -> None:
         """The address of this member is known now, or what else there is to know."""
-        self.reachable += self.profiles[index] is None
+        self.unreachable.discard(self.subject(index))
         self.profiles[index] = profile
         self.version += 1
 
@@ -210,6 +214,12 @@ class View:
             return [range(first, end)]
         return [range(first, len(self.ring)), range(end)]
 
+    def ids_from(self, start: int, count: int) -> list[int]:
+        """So many ids at most, around the ring from the first one at or after ``start``."""
+        first = bisect_left(self.ring, start)
+        ids = self.ring[first : first + count]
+        return (ids + self.ring[: min(count - len(ids), first)]).tolist()
+
     def onwards(self, start: int) -> Iterator[int]:
         """All indexes in the order of the ring, from the first one at or after ``start``."""
         for places in self.between(start, start):
@@ -246,8 +256,8 @@ class View:
         assert self.find(self.own_id) < 0, "a node would gossip with itself"
         for column in (self.made_s, self.suspected, self.profiles, self.reaches):
             assert len(column) == count, "columns of different length"
-        reachable = sum(profile is not None for profile in self.profiles)
-        assert self.reachable == reachable, "reachable members miscounted"
+        without = {self.subject(index) for index in range(count) if self.profiles[index] is None}
+        assert self.unreachable == without, "unreachable members that are not those without profile"
         assert len(self.records) == count * STATUS_BYTES, "records of different length"
         sums = [0] * BUCKETS
         lives = [(self.subject(index), self.epoch(index)) for index in range(count)]
