@@ -465,7 +465,8 @@ class Have(Message, tag="have", omit_defaults=True):
     the file (0: not told). The last chunks of two ways to cut it may be equally long. ``coming``:
     told to those in the rack of the sender: all chunks that it is fetching from another rack.
     ``again``: what the receiver has told before came when the sender could make nothing of it: it
-    is to tell all that it has once more.
+    is to tell all that it has once more. ``first``: the sender begins to tell, and may have lost
+    what it told of before; it says no ``Gone`` to those who have said so themselves.
     """
 
     version_id: VersionId
@@ -475,6 +476,7 @@ class Have(Message, tag="have", omit_defaults=True):
     chunk_size_bytes: Count = 0
     coming: Annotated[list[Count], Meta(max_length=HAVE_CHUNKS_MAX)] | None = None
     again: bool = False
+    first: bool = False
 
 
 class Gone(Message, tag="gone"):

@@ -16,7 +16,7 @@ from simulations.cluster import Cluster
 from simulations.engine import SimulationFailed
 from simulations.faults import Fault
 from simulations.plans import THEMES, WITHOUT_TRACKER, draw
-from simulations.planted_bugs import BUGS, find, planted
+from simulations.planted_bugs import BUGS, PlantedBug, find, planted
 from simulations.seed_run import run_plan
 from simulations.settings import ClusterSettings
 from simulations.shrink import smallest
@@ -33,6 +33,15 @@ REPOSITORY = Path(__file__).parent.parent
 @pytest.mark.parametrize("what", FOUND)
 def test_a_plan_that_once_found_something_finds_it_no_more(what: str) -> None:
     assert run_plan(FOUND[what]).failure is None
+
+
+@pytest.mark.slow
+def test_what_a_neighbour_told_before_both_began_anew_does_not_count() -> None:
+    """By its seed: it takes 64 faults."""
+    bug = PlantedBug("it counts", "swarm.peer_swarms:PeerSwarms.hear", "message.first", "False")
+
+    assert run_plan(draw(9327)).failure is None
+    assert find(bug, range(9327, 9328)) is not None
 
 
 @pytest.mark.slow

@@ -115,9 +115,9 @@ def digest(chunk: int) -> bytes:
     return b"%032d" % chunk
 
 
-def have(file: FileVersion, *chunks: int, complete: bool = False) -> Have:
+def have(file: FileVersion, *chunks: int, complete: bool = False, first: bool = False) -> Have:
     digests = b"".join(digest(chunk) for chunk in chunks)
-    return Have(file.version_id, list(chunks), digests, complete, CHUNK_BYTES)
+    return Have(file.version_id, list(chunks), digests, complete, CHUNK_BYTES, first=first)
 
 
 class Bench:
@@ -1196,7 +1196,20 @@ def test_what_a_neighbour_told_over_an_earlier_connection_it_tells_again_unasked
 
     (greeting,) = of(TellPeer, bench.said(Peers(file.version_id, [HIGHER])))
 
-    assert greeting.message == have(file)
+    assert greeting.message == have(file, first=True)
+
+
+def test_a_neighbour_that_begins_anew_is_told_of_what_it_once_had_itself() -> None:
+    bench = Bench()
+    file = version()
+    bench.begin(file)
+    bench.meet(HIGHER, file)
+    bench.heard(HIGHER, have(file, 0, first=True))
+    assert of(TellPeer, bench.tell(ChunkArrived(file.version_id, 0, HIGHER.node))) == []
+
+    effects = bench.heard(HIGHER, have(file, first=True))
+
+    assert of(TellPeer, effects) == [TellPeer(HIGHER.node, have(file, 0))]
 
 
 def test_who_asks_for_it_is_told_all_again() -> None:

@@ -184,7 +184,8 @@ class Download:
 
         ``again``: it is asked to do the same, since it was not listened to before.
         """
-        if address.node not in self.peers:
+        is_new = address.node not in self.peers
+        if is_new:
             near = self._rack.meet(address.node, address.rack)
             # It may be back before what it was asked for has ended.
             flights = sum([address.node in asked for asked in self._flights.values()])
@@ -195,7 +196,7 @@ class Download:
             self._neighbours_most = max(self._neighbours_most, len(self.peers))
         self.peers[address.node].told = told = self.held & ~self._fresh
         haves = self._haves(told)
-        haves[0].again = again
+        haves[0].again, haves[0].first = again, is_new
         return [TellPeer(address.node, have) for have in haves]
 
     def remove_peer(self, node: str) -> None:
@@ -214,6 +215,16 @@ class Download:
             self._forget_chunks(peer, peer.mask)
             peer.source = False
             self._turn_from(peer)
+
+    def peer_began(self, node: str) -> bool:
+        """What this neighbour has told so far counts no more. Returns whether it has told of any
+        chunk: of those it was told nothing."""
+        peer = self.peers[node]
+        has_told = peer.complete or peer.mask != 0
+        if has_told:
+            self._forget_chunks(peer, peer.mask)
+            peer.complete = False
+        return has_told
 
     def peer_has(self, node: str, chunks: Sequence[int], digests: bytes) -> bool:
         """A neighbour announced chunks, with their digests in the same order.

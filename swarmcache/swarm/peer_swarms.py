@@ -127,6 +127,8 @@ class PeerSwarms:
         if node not in fetching.download.peers:
             # It was introduced to us before we were introduced to it.
             self.meet(neighbour.address, version_id, now_s, effects)
+        elif message.first and fetching.download.peer_began(node):
+            self._greet(neighbour, version_id, now_s, effects)
         return fetching.download
 
     def part(self, node: str, version_id: bytes, now_s: float) -> None:
