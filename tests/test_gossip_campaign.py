@@ -56,6 +56,14 @@ def test_who_is_buried_just_when_its_next_trial_is_due_is_not_tried_for_ever() -
         assert "go to nodes that are gone" in (run_seed(4145).failure or "")
 
 
+def test_a_member_whose_address_nobody_knows_any_more_is_forgotten() -> None:
+    bug = PlantedBug("kept", "gossip.machine:Gossip._work", "self._forget_unreachable(now_s)", "")
+
+    assert run_seed(5388).failure is None
+    with planted(bug):
+        assert "is gone" in (run_seed(5388).failure or "")
+
+
 def test_a_failure_is_shown_with_its_cause_and_its_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -272,6 +272,7 @@ class Gossip:
                 self._ask_for_profiles(now_s, effects)
             case "contact":
                 self._contact_gone(now_s, effects)
+                self._forget_unreachable(now_s)
             case "suspect":
                 self._try_suspect(number, now_s, effects)
             case "forget":
@@ -543,6 +544,16 @@ class Gossip:
             self._post.send(peer, encode_profiles_wanted(subjects), effects)
         if self._unprofiled:
             self._again("profiles", PROFILES_EVERY_S, now_s)
+
+    def _forget_unreachable(self, now_s: float) -> None:
+        """Members without an address cannot be probed. Those that have fallen silent may have gone
+        with all who knew it. Nothing is claimed of them, so any record brings them back."""
+        for subject in sorted(self._view.unreachable):
+            if not self._is_fresh(subject, now_s):
+                self._claims.acquit(subject)
+                self._view.remove(self._view.find(subject))
+                self._unprofiled.pop(subject)
+                self._spread.lost(subject)
 
     # --- seeds, repair --------------------------------------------------------------------------
 
