@@ -21,6 +21,8 @@ from swarmcache.gossip.records import (
     status_body,
 )
 from swarmcache.gossip.repair import (
+    HURRY_ROUNDS,
+    HURRY_S,
     MARKED_MAX,
     NEWS_WORTH_ASKING,
     QUIET_S,
@@ -28,6 +30,7 @@ from swarmcache.gossip.repair import (
     UNANSWERED_MAX,
     Repair,
 )
+from swarmcache.gossip.spread import STATUSES_SAVED
 from swarmcache.gossip.view import Newcomer, View
 from swarmcache.messages import NodeAddress
 
@@ -154,7 +157,7 @@ def questions_of(repair: Repair, answers: Iterable[int | None]) -> tuple[list[ty
     pauses_s = []
     for newcomers in answers:
         kinds += [type(section) for section in decode_payload(repair.next_question())]
-        pauses_s.append(repair.pause_s)
+        pauses_s.append(repair.pause_s(saved=1.0))
         repair.check()
         if newcomers is not None:
             repair.answered(newcomers)
@@ -181,6 +184,45 @@ def test_who_gets_no_answer_asks_others_the_same_for_a_while() -> None:
     kinds, _ = questions_of(repair, [None] * (UNANSWERED_MAX + 9))
     assert UNANSWERED_MAX - 2 <= kinds.count(IntroductionsWanted) <= UNANSWERED_MAX
     assert kinds[-1] is Digests
+
+
+def in_a_hurry() -> Repair:
+    """Of a node that needs two questions to go around the ring."""
+    repair = Repair(view_of(range(2 * MARKED_MAX)), Random(1))
+    questions_of(repair, [NEWS_WORTH_ASKING])
+    return repair
+
+
+def test_among_thousands_a_node_hurries_until_nobody_was_named_for_several_rounds() -> None:
+    kinds, pauses_s = questions_of(in_a_hurry(), [0, 0, 1, *(2 * HURRY_ROUNDS + 1) * [0]])
+
+    assert kinds == [IntroductionsWanted] * (3 + 2 * HURRY_ROUNDS) + [Digests]
+    assert set(pauses_s[:-1]) == {HURRY_S}
+    assert pauses_s[-1] > SOON_S
+
+
+def test_nobody_hurries_without_bytes_to_spare() -> None:
+    assert in_a_hurry().pause_s(saved=STATUSES_SAVED) == SOON_S
+
+
+def test_a_lost_answer_does_not_end_the_hurry_but_silence_does() -> None:
+    repair = in_a_hurry()
+
+    questions_of(repair, [None, None])
+    assert repair.flooded
+    kinds, pauses_s = questions_of(repair, [None] * UNANSWERED_MAX)
+    assert (kinds[-1], repair.flooded) == (Digests, False)
+    assert pauses_s[-1] > SOON_S
+
+
+def test_nobody_hurries_for_members_that_come_by_themselves() -> None:
+    """As they do for hours while the daemons of a large cluster are upgraded."""
+    repair = Repair(view_of(range(2 * MARKED_MAX)), Random(1))
+    repair.news = 100
+
+    _, pauses_s = questions_of(repair, [1, 0, 0])
+
+    assert pauses_s == 3 * [SOON_S]
 
 
 def test_nobody_is_always_the_last_to_be_told_of() -> None:

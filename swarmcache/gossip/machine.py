@@ -609,7 +609,7 @@ class Gossip:
             return
         for peer in self.members.some(1):
             self._ask(peer, question, now_s, effects)
-        self._again("repair", self._differences.pause_s, now_s)
+        self._again("repair", self._differences.pause_s(self._post.budget.saved(now_s)), now_s)
 
     def _pull(self, now_s: float, effects: list[GossipEffect]) -> None:
         """Ask for records that are overdue: something on their way was lost."""

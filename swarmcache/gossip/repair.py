@@ -8,12 +8,15 @@ Pure logic: says what to ask and what to answer, and sends nothing (``machine.py
   knows, a few bits for each, so that hardly anybody is named in vain. Where thousands are known it
   is about a stretch of the ring, and the next one about the next. Whoever has no budget left does
   not answer, which says nothing: somebody else is asked the same.
+* There it takes several questions to go around the ring once, and minutes until a member that was
+  overlooked tells its next status. So who was told of several *hurries*: it asks every ``HURRY_S``
+  while it has bytes to spare, until it has been around ``HURRY_ROUNDS`` times in vain.
 * Who has heard of hardly anybody lacks few at most, and asks less and less often, but not while
   those who answer know something else. The question has sums over all that it knows: one member
   that is missing, or has begun another life, shows in them.
 * A status that is overdue is asked for.
 
-Invariant: the time from one question to the next lies between ``SOON_S`` and ``QUIET_S``.
+Invariant: the time from one question to the next lies between ``HURRY_S`` and ``QUIET_S``.
 """
 
 from __future__ import annotations
@@ -35,6 +38,12 @@ from swarmcache.gossip.view import View
 
 SOON_S = 0.5
 QUIET_S = 10.0
+# Eight questions a second take three quarters of what a node may send, so they are asked only while
+# this part of the budget is saved: answers and statuses come first.
+HURRY_S = 0.125
+HURRY_SAVED = 0.6
+# A member that is missing is overlooked so often in a row (``MARKS_EACH``) by 1 node in 170,000.
+HURRY_ROUNDS = 8
 # One who comes is told to everybody. When more have come since the last question, some may have
 # been missed.
 NEWS_WORTH_ASKING = 5
@@ -55,14 +64,14 @@ OVERDUE_MAX = 60
 
 class Repair:
     """``news``: how many members and lives have come since the last question, by whatever way.
-    ``flooded``: many had come when it was asked. ``unequal_sums``: somebody has answered it since
-    who does not know the same."""
+    ``flooded``: many had come when it was asked, or it was asked in a hurry. ``unequal_sums``:
+    somebody has answered it since who does not know the same."""
 
     def __init__(self, view: View, rng: Random) -> None:
         self.news = 0
         self.flooded = False
-        self.pause_s = SOON_S
         self.unequal_sums = False
+        self._pause_s = SOON_S
         self._view = view
         self._rng = rng
         # The last question: where it began, what follows, and about how many members it was.
@@ -70,6 +79,7 @@ class Repair:
         self._about = 0
         self._unanswered = 0  # questions in a row
         self._in_vain = 0  # about how many members nobody had news since the last newcomer
+        self._hurry_left = 0  # about how many members it may yet ask in vain
 
     # --- what to ask ------------------------------------------------------------------------------
 
@@ -77,15 +87,25 @@ class Repair:
         """What to ask somebody now. The next one is due after ``pause_s``."""
         news, self.news = self.news, 0
         self.flooded = news >= NEWS_WORTH_ASKING
-        if self.flooded or (news and self.pause_s == SOON_S):
+        if self.flooded or (news and self._pause_s == SOON_S):
             self._in_vain = self._unanswered = 0
+        if self._hurries():
+            self.flooded = True
+            return self.who_else()
         if self._in_vain <= len(self._view) + 1 and self._unanswered < UNANSWERED_MAX:
-            self.pause_s = SOON_S
+            self._pause_s = SOON_S
             return self.who_else()
         if not news and not self.unequal_sums:
-            self.pause_s = min(2 * self.pause_s, QUIET_S)
+            self._pause_s = min(2 * self._pause_s, QUIET_S)
         self.unequal_sums = False
         return encode_digests(self._view.sums, answered=False)
+
+    def pause_s(self, saved: float) -> float:
+        """Until the next question. ``saved``: the part of the budget that is there."""
+        return HURRY_S if self._hurries() and saved >= HURRY_SAVED else self._pause_s
+
+    def _hurries(self) -> bool:
+        return self._hurry_left > 0 and self._unanswered < UNANSWERED_MAX
 
     def who_else(self) -> bytes:
         """Asks for members that are not known here, or not their profiles."""
@@ -108,6 +128,10 @@ class Repair:
         self._start = self._limit
         if not newcomers:
             self._in_vain += self._about
+            self._hurry_left -= self._about
+        elif self._hurries() or (newcomers >= NEWS_WORTH_ASKING and len(self._view) > MARKED_MAX):
+            self._hurry_left = HURRY_ROUNDS * len(self._view)
+            self._pause_s = SOON_S
 
     def overdue(self, since_s: float, until_s: float) -> list[int]:
         """Members whose last record was made between these times, and who are there."""
@@ -151,4 +175,4 @@ class Repair:
 
     def check(self) -> None:
         """Assert the invariant."""
-        assert SOON_S <= self.pause_s <= QUIET_S, "asks too often, or hardly ever"
+        assert SOON_S <= self._pause_s <= QUIET_S, "asks too often, or hardly ever"
