@@ -142,9 +142,9 @@ class FaultyDisk:
 
     def call(self, name: str, arguments: Arguments, keywords: Keywords, do: Do) -> Any:
         number, self._count = self._count, self._count + 1
-        call = Call.of(name, arguments)
         due = number == self._number or (self._fault.lasting and number > self._number)
-        if not (due and self._fault.can_hit(call)):
+        call = Call.of(name, arguments) if due else None
+        if call is None or not self._fault.can_hit(call):
             return do(*arguments, **keywords)
         self.hit = self.hit or call
         if self._fault.code == 0:

@@ -4,7 +4,7 @@
         node = local.start_daemon("a")
         done = node.run("ls", "--json")
 
-No environment variable is set for any of them.
+None of them inherits an environment variable.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ COMMAND_AS = [
     "os.setgroups([]); os.setgid(uid); os.setuid(uid); sys.exit(main())",
 ]
 PATIENCE_S = 30.0
+# See conftest.py.
+NO_CERTIFICATES = {"SSL_CERT_FILE": os.devnull}
 
 
 class EndedEarly(Exception):
@@ -68,7 +70,7 @@ class Server:
             command = ["/bin/bash", "-c", passing, "bash", *command]
         with open(log, "wb") as stderr:
             self.process = subprocess.Popen(
-                [*command, *arguments], stderr=stderr, env={}, pass_fds=fds
+                [*command, *arguments], stderr=stderr, env=NO_CERTIFICATES, pass_fds=fds
             )
         try:
             wait_until(

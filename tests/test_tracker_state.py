@@ -1295,7 +1295,9 @@ def test_an_answer_about_holders_is_short_enough_to_be_sent() -> None:
         bench.names[number + 1] = name
         bench.handle(NodeConnected(number + 1))
         address = NodeAddress(name, 7382, longest * 1024)
-        bench.say(name, Register(address, 0.0), Replicas(files))
+        bench.say(name, Register(address, 0.0))
+    for session in bench.names:  # past the bench, which would check all replicas after each node
+        bench.state.handle(NodeSaid(session, Replicas(files)), bench.now_s)
     last = names[-1]
 
     bench.say(last, Locate(1, files[:1], nodes_max=LOCATED_NODES_MAX))
