@@ -64,7 +64,10 @@ def main() -> int:
         from swarmcache.command_line.get import run_get
 
         return run_get(names, client=Client())
-    from swarmcache.commands import run
+    from swarmcache.command_line.start_up import lasting_imports
+
+    with lasting_imports():
+        from swarmcache.commands import run
 
     return run(sys.argv[1:])
 

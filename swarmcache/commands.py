@@ -25,6 +25,7 @@ from swarmcache.command_line.get import run_get, say
 from swarmcache.command_line.options import BundleOption, ConfigOption, SocketOption
 from swarmcache.command_line.place_commands import place_app
 from swarmcache.command_line.prefetch_command import prefetch_app
+from swarmcache.command_line.start_up import lasting_imports
 from swarmcache.errors import ConfigError, LocalError, PeerUnavailable, SwarmcacheError
 from swarmcache.schedulers.submit_command import submit_app
 
@@ -303,7 +304,8 @@ def daemon(
     with passed_socket() as passed:
         settings = _settings(config_file, options)
         _start_log(log_level)
-        from swarmcache.peer import run_daemon
+        with lasting_imports():
+            from swarmcache.peer import run_daemon
 
         _serve(run_daemon(settings, passed))
 
@@ -328,7 +330,8 @@ def tracker(
         },
     )
     _start_log(log_level)
-    from swarmcache.tracker import run_tracker
+    with lasting_imports():
+        from swarmcache.tracker import run_tracker
 
     _serve(run_tracker(settings))
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import gc
 import itertools
 import logging
 import os
@@ -851,9 +850,6 @@ def open_cache(config: Config) -> Cache:
 async def run_daemon(config: Config, passed: socket.socket | None) -> None:
     """Serve until SIGTERM or SIGINT. Says ``ready`` on stderr when jobs can ask. ``passed``: from
     ``passed_socket``."""
-    # What is here now stays as long as the process. To look through it for garbage held up all
-    # clients for 30 ms each time, measured while a tenth of a million files was being evicted.
-    gc.freeze()
     allow_many_descriptors()
     os.umask(0o022)  # root's own may keep users from the way to their socket and copies
     if passed is not None:
