@@ -20,7 +20,6 @@ from swarmcache.client.local_protocol import (
     decode_node_answer,
     encode_request,
 )
-from swarmcache.command_line.display import size_text
 from swarmcache.command_line.get import say
 from swarmcache.command_line.listing import (
     JsonArray,
@@ -28,6 +27,7 @@ from swarmcache.command_line.listing import (
     path_fields,
     printing,
     shown_path,
+    size_text,
 )
 
 EXIT_NOT_ALL = 1

@@ -13,7 +13,6 @@ from operator import neg
 from typing import TYPE_CHECKING, NamedTuple
 
 from rich.console import Console
-from rich.filesize import pick_unit_and_suffix
 from rich.progress import (
     BarColumn,
     DownloadColumn,
@@ -27,21 +26,12 @@ from rich.table import Table
 from rich.text import Text
 
 from swarmcache.client.daemon_client import Progress
+from swarmcache.command_line.listing import size_text
 
 if TYPE_CHECKING:
     from swarmcache.copying.cp import CopyProgress
 
 NAME_COLUMNS_MAX = 28
-BINARY_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
-
-
-def size_text(size_bytes: int) -> str:
-    """A size for people, rounded: "1.5 GiB"."""
-    unit, suffix = pick_unit_and_suffix(size_bytes, BINARY_UNITS, 1024)
-    return f"{size_bytes} B" if unit == 1 else f"{size_bytes / unit:.1f} {suffix}"
-
-
-# --- progress ------------------------------------------------------------------------------------
 
 
 class _Figures(NamedTuple):

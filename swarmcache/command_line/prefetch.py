@@ -24,9 +24,9 @@ from swarmcache.client.local_protocol import (
     encode_request,
 )
 from swarmcache.client.locate import files_of
-from swarmcache.command_line.display import TransferDisplay, size_text
+from swarmcache.command_line.display import TransferDisplay
 from swarmcache.command_line.get import say
-from swarmcache.command_line.listing import JsonArray, path_fields, printing
+from swarmcache.command_line.listing import JsonArray, path_fields, printing, size_text
 from swarmcache.errors import INTERRUPTED, SourceUnreadable
 
 EXIT_UNREADABLE = 1
