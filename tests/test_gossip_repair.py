@@ -8,7 +8,15 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.gossip.payloads import Digests, IntroductionsWanted, decode_payload
+from swarmcache.gossip.answers import PROFILES_SAVED
+from swarmcache.gossip.machine import BUDGET_BYTES_PER_S
+from swarmcache.gossip.payloads import (
+    PAYLOAD_BYTES_MAX,
+    Digests,
+    IntroductionsWanted,
+    decode_payload,
+)
+from swarmcache.gossip.post import Budget
 from swarmcache.gossip.records import (
     RING,
     NodeProfile,
@@ -201,8 +209,12 @@ def test_among_thousands_a_node_hurries_until_nobody_was_named_for_several_round
     assert pauses_s[-1] > SOON_S
 
 
-def test_nobody_hurries_without_bytes_to_spare() -> None:
-    assert in_a_hurry().pause_s(saved=STATUSES_SAVED) == SOON_S
+def test_a_hurry_yields_to_answers_but_not_to_statuses() -> None:
+    repair = in_a_hurry()
+    question = PAYLOAD_BYTES_MAX / Budget(BUDGET_BYTES_PER_S).saved_max
+
+    assert repair.pause_s(saved=PROFILES_SAVED + question) == SOON_S
+    assert repair.pause_s(saved=STATUSES_SAVED - question) == HURRY_S
 
 
 def test_a_lost_answer_does_not_end_the_hurry_but_silence_does() -> None:

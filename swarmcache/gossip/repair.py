@@ -8,9 +8,10 @@ Pure logic: says what to ask and what to answer, and sends nothing (``machine.py
   knows, a few bits for each, so that hardly anybody is named in vain. Where thousands are known it
   is about a stretch of the ring, and the next one about the next. Whoever has no budget left does
   not answer, which says nothing: somebody else is asked the same.
-* There it takes several questions to go around the ring once, and minutes until a member that was
-  overlooked tells its next status. So who was told of several *hurries*: it asks every ``HURRY_S``
-  while it has bytes to spare, until it has been around ``HURRY_ROUNDS`` times in vain.
+* In a large cluster that takes many answers, of which some get lost, and a member that was
+  overlooked may tell its next status only minutes later. There a node to which an answer names
+  several *hurries*: it asks every ``HURRY_S`` while its budget allows, until it has been around the
+  ring ``HURRY_ROUNDS`` times in vain.
 * Who has heard of hardly anybody lacks few at most, and asks less and less often, but not while
   those who answer know something else. The question has sums over all that it knows: one member
   that is missing, or has begun another life, shows in them.
@@ -38,12 +39,15 @@ from swarmcache.gossip.view import View
 
 SOON_S = 0.5
 QUIET_S = 10.0
-# Eight questions a second take three quarters of what a node may send, so they are asked only while
-# this part of the budget is saved: answers and statuses come first.
+# Eight questions a second take up to three quarters of what a node may send, so they are asked only
+# while this part of the budget is left. Answers come first (``answers.py``). Statuses, of which a
+# flood has always more, leave a half (``spread.py``), from which the last question was paid.
 HURRY_S = 0.125
-HURRY_SAVED = 0.6
-# A member that is missing is overlooked so often in a row (``MARKS_EACH``) by 1 node in 170,000.
+HURRY_SAVED = 0.4
+# Fewer than 1 in 100,000 missing members are overlooked so often in a row (``MARKS_EACH``).
 HURRY_ROUNDS = 8
+# Up to so many know one another within seconds anyway.
+UNHURRIED_MAX = 100
 # One who comes is told to everybody. When more have come since the last question, some may have
 # been missed.
 NEWS_WORTH_ASKING = 5
@@ -123,14 +127,15 @@ class Repair:
 
     def answered(self, newcomers: int) -> None:
         """Somebody has named so many members who were not known here."""
+        known = len(self._view)
         self.news += newcomers
         self._unanswered = 0
         self._start = self._limit
         if not newcomers:
             self._in_vain += self._about
             self._hurry_left -= self._about
-        elif self._hurries() or (newcomers >= NEWS_WORTH_ASKING and len(self._view) > MARKED_MAX):
-            self._hurry_left = HURRY_ROUNDS * len(self._view)
+        elif self._hurries() or (newcomers >= NEWS_WORTH_ASKING and known > UNHURRIED_MAX):
+            self._hurry_left = HURRY_ROUNDS * known
             self._pause_s = SOON_S
 
     def overdue(self, since_s: float, until_s: float) -> list[int]:
