@@ -27,8 +27,8 @@ from swarmcache.command_line.listing import (
     path_fields,
     printing,
     shown_path,
-    size_text,
 )
+from swarmcache.command_line.sizes import size_text
 
 EXIT_NOT_ALL = 1
 # Of one answer: a page of 256 replicas with the longest possible paths.

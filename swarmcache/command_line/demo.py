@@ -37,7 +37,7 @@ from rich.table import Table
 
 import swarmcache
 from swarmcache.client.daemon_client import Client
-from swarmcache.command_line.listing import size_text
+from swarmcache.command_line.sizes import size_text
 from swarmcache.errors import RemoteError, SwarmcacheError
 
 NODES = 4

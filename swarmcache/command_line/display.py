@@ -26,7 +26,7 @@ from rich.table import Table
 from rich.text import Text
 
 from swarmcache.client.daemon_client import Progress
-from swarmcache.command_line.listing import size_text
+from swarmcache.command_line.sizes import size_text
 
 if TYPE_CHECKING:
     from swarmcache.copying.cp import CopyProgress

@@ -29,7 +29,8 @@ from urllib.parse import quote
 
 from swarmcache.auth import ClusterKey
 from swarmcache.client.daemon_client import Client
-from swarmcache.command_line.listing import shown_path, size_text
+from swarmcache.command_line.listing import shown_path
+from swarmcache.command_line.sizes import size_text
 from swarmcache.config import START_TRACKER, Config, load, load_secrets
 from swarmcache.copying.tree_walk import walk
 from swarmcache.disk import check_places

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from swarmcache.command_line.get import say
-from swarmcache.command_line.listing import printing, shown_path, size_text
+from swarmcache.command_line.listing import printing, shown_path
+from swarmcache.command_line.sizes import size_text
 from swarmcache.copying.tree_walk import walk
 from swarmcache.copying.write_beside import LeftOver, remove_left_over
 

@@ -14,14 +14,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from rich.filesize import pick_unit_and_suffix
-
 from swarmcache.client.local_protocol import CachedFile, Outcome
 from swarmcache.command_line.get import abandon_stdout
+from swarmcache.command_line.sizes import size_text
 from swarmcache.errors import LocalError
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86400
-BINARY_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
 HEADINGS = ("size", "age", "used", "replicas", "state", "pinned by", "path")
 WIDTHS = (">10", ">5", ">5", ">8", "<8", "<10", "")
 
@@ -40,12 +38,6 @@ def _shown_character(character: str) -> str:
     if character == "\\" or not character.isprintable():
         return character.encode("unicode_escape").decode()
     return character
-
-
-def size_text(size_bytes: int) -> str:
-    """A size for people, rounded: "1.5 GiB"."""
-    unit, suffix = pick_unit_and_suffix(size_bytes, BINARY_UNITS, 1024)
-    return f"{size_bytes} B" if unit == 1 else f"{size_bytes / unit:.1f} {suffix}"
 
 
 def duration_text(duration_s: float) -> str:

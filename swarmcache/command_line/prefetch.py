@@ -26,7 +26,8 @@ from swarmcache.client.local_protocol import (
 from swarmcache.client.locate import files_of
 from swarmcache.command_line.display import TransferDisplay
 from swarmcache.command_line.get import say
-from swarmcache.command_line.listing import JsonArray, path_fields, printing, size_text
+from swarmcache.command_line.listing import JsonArray, path_fields, printing
+from swarmcache.command_line.sizes import size_text
 from swarmcache.errors import INTERRUPTED, SourceUnreadable
 
 EXIT_UNREADABLE = 1

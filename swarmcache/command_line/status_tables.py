@@ -14,7 +14,8 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from swarmcache.command_line.listing import duration_text, shown_path, size_text
+from swarmcache.command_line.listing import duration_text, shown_path
+from swarmcache.command_line.sizes import size_text
 
 ID_DIGITS = 12  # of the 64 of a version id: enough to tell files apart by eye
 
