@@ -29,7 +29,7 @@ def main() -> int:
     """Run what was asked for. 1 where a benchmark itself failed; a missed target is no failure."""
     arguments = _parse()
     clean_environment()
-    options = Options(arguments.runs, arguments.quick, arguments.files)
+    options = Options(arguments.runs, arguments.quick, arguments.files, arguments.rate_mbit)
     figures: list[Figure] = []
     skipped: dict[str, str] = {}
     failed: list[str] = []
@@ -68,6 +68,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--json", action="store_true", help="one JSON object, for programs")
     parser.add_argument("--runs", type=int, help="how often to measure; default: as each needs")
     parser.add_argument("--files", type=int, help="files of many_files, small_files")
+    parser.add_argument("--rate-mbit", type=int, help=f"links of swarm; default: {swarm.RATE_MBIT}")
     parser.add_argument("--quick", action="store_true", help="the smallest variants, as a check")
     arguments = parser.parse_args()
     for name in arguments.names:
@@ -77,6 +78,8 @@ def _parse() -> argparse.Namespace:
         parser.error("--runs: expected a number from 1 on")
     if arguments.files is not None and arguments.files < many_files.FILES_MIN:
         parser.error(f"--files: expected a number from {many_files.FILES_MIN} on")
+    if arguments.rate_mbit is not None and arguments.rate_mbit < swarm.RATE_MBIT_MIN:
+        parser.error(f"--rate-mbit: expected a number from {swarm.RATE_MBIT_MIN} on")
     return arguments
 
 

@@ -22,12 +22,14 @@ class Skipped(Exception):
 class Options:
     """What the command line asks for. ``quick``: the smallest variant, which measures nothing.
 
-    ``files``: how many files ``many_files`` and ``small_files`` have.
+    ``files``: how many files ``many_files`` and ``small_files`` have. ``rate_mbit``: of the
+    links of ``swarm``.
     """
 
     runs: int | None = None
     quick: bool = False
     files: int | None = None
+    rate_mbit: int | None = None
 
     def choose_runs(self, usual: int) -> int:
         """How often to repeat a measurement whose usual number of runs is given."""

@@ -3,6 +3,8 @@
 In a cluster in a box (``tests/box.py``), every link 200 Mbit/s each way, disks in memory. Beside
 it, in the same box, one node copies a file of the same size with ``cp`` through the network file
 system: what it misses to the same bound is what protocols cost even when nobody shares anything.
+All hosts share this machine's processors: where those are the limit, ``--rate-mbit`` slows the
+links until they are the limit again.
 
 And once more, with a daemon killed when half of the file has left the file server. All nodes are
 reading leased ranges then, so it takes with it a lease, what it has read under it, and what it has
@@ -31,7 +33,9 @@ RUNS = 3
 NODES = 8
 QUICK_NODES = 2
 SIZE_BYTES = 256 * MIB
-RATE_MBIT = 200.0
+RATE_MBIT = 200
+# Over slower links the file would hardly arrive within ``END_S_MAX``.
+RATE_MBIT_MIN = 25
 SLOTS_MAX = 8
 CONNECT_S_MAX = 20.0
 END_S_MAX = 120.0
@@ -62,21 +66,16 @@ def measure(options: Options) -> list[Figure]:
         raise Skipped(f"no cluster in a box: {reasons}")
     nodes = QUICK_NODES if options.quick else NODES
     size_bytes = MIB if options.quick else SIZE_BYTES
-    runs = [_run(nodes, size_bytes) for _ in range(options.choose_runs(RUNS))]
-    return _figures(runs, nodes, size_bytes)
+    rate_mbit = options.rate_mbit or RATE_MBIT
+    runs = [_run(nodes, size_bytes, rate_mbit) for _ in range(options.choose_runs(RUNS))]
+    return _figures(runs, nodes, size_bytes, rate_mbit)
 
 
-def bound_s(nodes: int, size_bytes: int) -> float:
-    """The least time in which all nodes can have the file, where every link has the same rate."""
-    rate_bytes_per_s = RATE_MBIT * 1e6 / 8
-    return size_bytes / rate_bytes_per_s * max(1.0, nodes / (1 + nodes))
-
-
-def _figures(runs: Sequence[Run], nodes: int, size_bytes: int) -> list[Figure]:
+def _figures(runs: Sequence[Run], nodes: int, size_bytes: int, rate_mbit: int) -> list[Figure]:
     swarm = f"swarm of {nodes}"
-    bound = bound_s(nodes, size_bytes)
-    efficiency = Spread.of([bound / run.last_s for run in runs])
-    of_copies = Spread.of([bound_s(1, size_bytes) / run.copy_s for run in runs])
+    bound_s = size_bytes * 8 / (rate_mbit * 1e6)  # each byte leaves the file server once
+    efficiency = Spread.of([bound_s / run.last_s for run in runs])
+    of_copies = Spread.of([bound_s / run.copy_s for run in runs])
     link = Spread.of([run.link_bytes / size_bytes for run in runs])
     file = Spread.of([run.file_bytes / size_bytes for run in runs])
     readers = Spread.of([float(run.readers_peak) for run in runs])
@@ -87,7 +86,7 @@ def _figures(runs: Sequence[Run], nodes: int, size_bytes: int) -> list[Figure]:
             Spread.of([run.last_s for run in runs]),
             "s",
             "the fluid bound",
-            Spread(bound, bound, bound),
+            Spread(bound_s, bound_s, bound_s),
         ),
         Figure(
             f"{swarm}: efficiency of the last node",
@@ -129,11 +128,11 @@ def _figures(runs: Sequence[Run], nodes: int, size_bytes: int) -> list[Figure]:
     ]
 
 
-def _run(nodes: int, size_bytes: int) -> Run:
+def _run(nodes: int, size_bytes: int, rate_mbit: int) -> Run:
     place = "/dev/shm"
     with (
         tempfile.TemporaryDirectory(dir=place, prefix="swarmcache-bench-") as directory,
-        Box(hosts=nodes, rate_mbit=RATE_MBIT, directory=Path(directory)) as box,
+        Box(hosts=nodes, rate_mbit=rate_mbit, directory=Path(directory)) as box,
     ):
         cluster = Cluster(box, {"file_servers.default.slots_max": SLOTS_MAX})
         cluster.start()
