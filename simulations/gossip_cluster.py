@@ -22,6 +22,7 @@ from simulations.clocks import Clock
 from simulations.engine import Engine
 from swarmcache.gossip.events import (
     CONNECT_S,
+    ConnectOutcome,
     ConnectTried,
     DatagramReceived,
     GossipEffect,
@@ -90,7 +91,8 @@ class GossipNode:
     """A machine with a daemon that gossips. ``sent``: bytes in each second.
 
     ``clock`` is steady. ``wall_error_s``: by how much its wall clock is ahead, from which the next
-    life takes its epoch. ``kernel_answers``: connections are accepted while it is stalled.
+    life takes its epoch. ``kernel_answers``: connections are accepted while it is stalled, and
+    refused while it is dead.
     """
 
     def __init__(self, index: int, settings: GossipSettings) -> None:
@@ -201,8 +203,9 @@ class GossipCluster:
             view.version += 1
             node.machine._timers.set(("publish", 0), self._rng.random() * period_s)
 
-    def kill(self, node: GossipNode) -> None:
-        """The daemon ends, and says nothing."""
+    def kill(self, node: GossipNode, *, kernel_answers: bool = False) -> None:
+        """The daemon ends, and says nothing: alone, as after SIGKILL, or with its machine."""
+        node.kernel_answers = kernel_answers
         node.alive = False
         node.life += 1
 
@@ -310,11 +313,15 @@ class GossipCluster:
     def _connect(self, node: GossipNode, effect: TryConnect, now_s: float) -> None:
         target = self.by_name[effect.node]
         accepts = target.alive and (target.kernel_answers or not target.stalled)
-        there = self._arrives(node, target) and accepts
-        ok = there and self._arrives(target, node)
-        refused = self._arrives(node, target) and not target.alive
-        at_s = now_s + (2 * self.settings.latency_s if ok or refused else CONNECT_S)
-        self.engine.at(at_s, self._connected, (node, node.life, ConnectTried(effect.node, ok)))
+        refuses = not target.alive and target.kernel_answers
+        outcome = ConnectOutcome.UNKNOWN
+        if self._arrives(node, target) and accepts and self._arrives(target, node):
+            outcome = ConnectOutcome.ACCEPTED
+        if self._arrives(node, target) and refuses and self._arrives(target, node):
+            outcome = ConnectOutcome.REFUSED
+        after_s = CONNECT_S if outcome is ConnectOutcome.UNKNOWN else 2 * self.settings.latency_s
+        tried = ConnectTried(effect.node, outcome)
+        self.engine.at(now_s + after_s, self._connected, (node, node.life, tried))
 
     def _connected(self, argument: tuple[GossipNode, int, ConnectTried]) -> None:
         node, life, event = argument

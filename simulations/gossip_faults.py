@@ -65,7 +65,7 @@ class GossipFaults:
     # --- daemons ----------------------------------------------------------------------------------
 
     def _kill(self, node: GossipNode, fault: Fault) -> None:
-        self._cluster.kill(node)
+        self._cluster.kill(node, kernel_answers=fault.kind in HOST_STAYS)
         if fault.kind in FOR_GOOD:
             self._survivors -= 1
         else:
@@ -139,6 +139,7 @@ OF_DAEMONS: dict[str, Callable[[GossipFaults, GossipNode, Fault], None]] = {
     "node removed": GossipFaults._leave,
 }
 FOR_GOOD = ("node lost", "node removed")
+HOST_STAYS = ("daemon killed", "daemon upgraded")
 OF_NETWORK: dict[str, Callable[[GossipFaults, GossipNode, Fault], None]] = {
     "cut inwards": GossipFaults._cut_inwards,
     "cut outwards": GossipFaults._cut_outwards,

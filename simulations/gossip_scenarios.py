@@ -278,7 +278,7 @@ def leave(run: Run, duration_s: float) -> Figures:
 
 
 def crash(run: Run, duration_s: float) -> Figures:
-    """Daemons are killed: how long until all know."""
+    """Machines fail, so that not even a connection is refused: how long until all know."""
     return _end_some("crash", run, duration_s, announced=False)
 
 

@@ -10,6 +10,7 @@ import pytest
 from swarmcache.gossip import machine as gossip
 from swarmcache.gossip.claims import RECORD_AGE_MAX_S, REMEMBER_S, WARNED_S
 from swarmcache.gossip.events import (
+    ConnectOutcome,
     ConnectTried,
     DatagramReceived,
     GossipEffect,
@@ -474,11 +475,11 @@ def test_who_clears_itself_while_it_is_tried_is_not_declared_dead() -> None:
     assert alone.state("other2:1") is MemberState.ALIVE
 
 
-def connect_all(alone: Alone, node: str) -> None:
-    """The kernel of this node accepts all connections."""
+def connect_all(alone: Alone, node: str, outcome: ConnectOutcome) -> None:
+    """This becomes of all connections to this node."""
     for effect in alone.effects:
         if isinstance(effect, TryConnect) and effect.node == node:
-            alone.tell(ConnectTried(node, ok=True))
+            alone.tell(ConnectTried(node, outcome))
     alone.effects.clear()
 
 
@@ -488,12 +489,31 @@ def test_an_accepted_connection_saves_a_node_as_long_as_it_says_something_now_an
 
     for second in range(100):
         alone.pass_time(1.0, silent=node)
-        connect_all(alone, node)
+        connect_all(alone, node, ConnectOutcome.ACCEPTED)
         if second < 20:
             alone.hear(alone.names[0], alone.status(node, second + 2))
             assert alone.state(node) is MemberState.ALIVE
 
     assert alone.state(node) is MemberState.DEAD
+
+
+@pytest.mark.parametrize(
+    ("outcome", "state"),
+    [(ConnectOutcome.REFUSED, MemberState.DEAD), (ConnectOutcome.UNKNOWN, MemberState.SUSPECT)],
+)
+def test_who_refuses_connections_is_dead_in_five_seconds_though_nobody_else_accuses_it(
+    outcome: ConnectOutcome, state: MemberState
+) -> None:
+    alone = Alone(4)
+    node = alone.names[2]
+    while TryConnect(node) not in alone.effects:
+        alone.pass_time(0.1, silent=node)
+
+    for _ in range(50):
+        connect_all(alone, node, outcome)
+        alone.pass_time(0.1, silent=node)
+
+    assert alone.state(node) is state
 
 
 def test_who_was_declared_dead_does_not_come_back_by_an_old_record_however_late() -> None:

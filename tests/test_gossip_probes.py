@@ -44,6 +44,17 @@ def test_who_does_not_answer_is_asked_again_and_then_others_are(trial: bool, rou
     assert verdict is not None and (verdict.probe.target, verdict.alive) == (TARGET, False)
 
 
+def test_a_helper_may_still_find_one_whose_firewall_has_refused_a_connection() -> None:
+    probes = Probes(Random(1), Timers())
+    probe = probes.begin(TARGET, 0.0, trial=False)
+    assert probe is not None
+    probes.next_round(probe, 0.0)
+
+    probes.refused(TARGET)
+
+    assert probes.acked(probe.number) == Verdict(probe, alive=True, fair=True)
+
+
 def test_who_has_slept_forgets_its_probes_and_is_more_patient_with_others() -> None:
     timers: Timers[tuple[str, int]] = Timers()
     probes = Probes(Random(1), timers)

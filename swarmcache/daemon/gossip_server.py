@@ -31,6 +31,7 @@ from swarmcache.gossip.datagram_auth import (
 )
 from swarmcache.gossip.events import (
     CONNECT_S,
+    ConnectOutcome,
     ConnectTried,
     DatagramReceived,
     GossipEffect,
@@ -205,7 +206,7 @@ class GossipServer:
             self._connects += 1
             self._spawn(self._connect(node))
         else:
-            self._shell.handle(ConnectTried(node, False))
+            self._shell.handle(ConnectTried(node, ConnectOutcome.UNKNOWN))
 
     async def _connect(self, node: str) -> None:
         """Whether the node's control port takes a connection."""
@@ -221,14 +222,16 @@ class GossipServer:
             async with asyncio.timeout(CONNECT_S):
                 address = await found
                 _, writer = await asyncio.open_connection(*address[:2])
+        except ConnectionRefusedError:
+            outcome = ConnectOutcome.REFUSED
         except OSError:  # TimeoutError is one
-            ok = False
+            outcome = ConnectOutcome.UNKNOWN
         else:
-            ok = True
+            outcome = ConnectOutcome.ACCEPTED
             writer.transport.abort()
         finally:
             self._connects -= 1
-        self._shell.handle(ConnectTried(node, ok))
+        self._shell.handle(ConnectTried(node, outcome))
 
     # --- now and then ----------------------------------------------------------------------------
 

@@ -56,7 +56,7 @@ ACCUSE_EVERY_S = 1.0
 # A suspect's record clears it if it was made so long after the accusation: ages are rounded, and
 # leave out the ways through the network.
 MARGIN_S = 1.0
-# A verdict follows its accusation after 5 s at the earliest. Those that were held up together come
+# A verdict follows its accusation after more than 3 s. Those that were held up together come
 # within less than this.
 WARNED_S = 2.0
 EVERYBODY = ID_BYTES * 8  # the reach (``View.reach``) of what this node itself claims
@@ -82,13 +82,14 @@ class Claim(NamedTuple):
 class Suspicion:
     """Of a member: since when. ``origins``: who has accused it, and with which ``reach`` this node
     was told. ``mine``: this node has, and will judge. ``heard_s``: since when it is suspected
-    here. ``doubted_s``: when a verdict came that was doubted."""
+    here. ``doubted_s``: when a verdict came that was doubted. ``sure``: see ``Claims.accuse``."""
 
     claim: Claim
     origins: dict[int, int]
     mine: bool
     heard_s: float
     doubted_s: float = -math.inf
+    sure: bool = False
 
     def bears_out(self, verdict: Claim, now_s: float) -> bool:
         """Whether the suspect had time to clear itself here, and this verdict is none of those that
@@ -134,8 +135,9 @@ class Claims:
 
     # --- what this node itself has found out ----------------------------------------------------
 
-    def accuse(self, index: int, now_s: float) -> Claim | None:
-        """This member does not answer: what to tell it and all others, if anything."""
+    def accuse(self, index: int, now_s: float, *, sure: bool = False) -> Claim | None:
+        """This member does not answer: what to tell it and all others, if anything. Who is ``sure``
+        waits for no other accusers."""
         if now_s - self._accused_s < ACCUSE_EVERY_S:
             return None
         self._accused_s = now_s
@@ -148,7 +150,7 @@ class Claims:
             epoch = suspicion.claim.epoch
         seq = view.seq(index)
         claim = Claim(RumourKind.SUSPECT, subject, epoch, seq, view.own_id, now_s)
-        self._suspect(claim, index, EVERYBODY, now_s)
+        self._suspect(claim, index, EVERYBODY, now_s, sure=sure)
         return claim
 
     def convict(self, index: int, now_s: float) -> Claim:
@@ -257,7 +259,9 @@ class Claims:
 
     # --- what is remembered of it ---------------------------------------------------------------
 
-    def _suspect(self, claim: Claim, index: int, reach: int, now_s: float) -> None:
+    def _suspect(
+        self, claim: Claim, index: int, reach: int, now_s: float, *, sure: bool = False
+    ) -> None:
         """Take note of an accusation."""
         subject = claim.subject
         suspicion = self._suspicions.get(subject)
@@ -266,8 +270,11 @@ class Claims:
             self._view.set_suspected(index, suspected=True)
         suspicion.origins[claim.origin] = reach
         suspicion.mine = suspicion.mine or claim.origin == self._view.own_id
+        suspicion.sure = suspicion.sure or sure
         since_s = suspicion.claim.since_s
-        if suspicion.mine:
+        if suspicion.sure:
+            at_s = since_s + self.suspicion_s(CONFIRMATIONS)
+        elif suspicion.mine:
             at_s = since_s + self.suspicion_s(len(suspicion.origins) - 1)
         else:  # the others judge, unless they are gone themselves
             at_s = since_s + self.suspicion_s(0) + self._rng.random() * self.suspicion_s(0)

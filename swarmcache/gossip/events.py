@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum
 from typing import TypeAlias
 
 from swarmcache.gossip.records import NodeStatus
@@ -37,12 +38,20 @@ class SeedsKnown:
     addresses: list[str]
 
 
+class ConnectOutcome(Enum):
+    """``REFUSED``: the host says that nobody listens. ``UNKNOWN``: it has said nothing."""
+
+    ACCEPTED = 1
+    REFUSED = 2
+    UNKNOWN = 3
+
+
 @dataclass(slots=True)
 class ConnectTried:
-    """What became of ``TryConnect``: whether the connection was accepted."""
+    """What became of ``TryConnect``."""
 
     node: str
-    ok: bool
+    outcome: ConnectOutcome
 
 
 @dataclass(slots=True)

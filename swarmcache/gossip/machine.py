@@ -31,6 +31,7 @@ from swarmcache.errors import BadMessage
 from swarmcache.gossip.answers import Answers
 from swarmcache.gossip.claims import RECORD_AGE_MAX_S, Claim, Claims, Heard
 from swarmcache.gossip.events import (
+    ConnectOutcome,
     ConnectTried,
     DatagramReceived,
     GossipEffect,
@@ -98,8 +99,7 @@ from swarmcache.gossip.view import MEMBERS_MAX, Newcomer, View
 from swarmcache.timers import Timers
 
 # Bytes that a node sends at most, and what part of that is meant for status. In ten seconds after a
-# pause it is 15.8 kB/s at most. With 1,000 nodes and a status every 11 s they take half of it. Of
-# 1,000 that start at once and lose 25 % of all packets the last one knows all after 20.5 s.
+# pause it is 15.8 kB/s at most. With 1,000 nodes and a status every 11 s they take half of it.
 BUDGET_BYTES_PER_S = 13_500.0
 STATUS_BYTES_PER_S = 6_000.0
 # What one status costs each node: 32 bytes, its part of datagrams and of what confirms them, and of
@@ -188,9 +188,7 @@ class Gossip:
             case TimePassed():
                 pass  # as after everything else
             case ConnectTried():
-                if event.ok and self._is_fresh(ring_id(event.node), now_s):
-                    for verdict in self._probes.connected(ring_id(event.node)):
-                        self._judge(verdict, now_s, effects)
+                self._take_connect(event, now_s, effects)
             case StatusMeasured():
                 self._measure(event.status, now_s)
             case SeedsKnown():
@@ -701,6 +699,14 @@ class Gossip:
         if verdict is not None:
             self._judge(verdict, now_s, effects)
 
+    def _take_connect(self, tried: ConnectTried, now_s: float, effects: list[GossipEffect]) -> None:
+        subject = ring_id(tried.node)
+        if tried.outcome is ConnectOutcome.REFUSED:
+            self._probes.refused(subject)
+        elif tried.outcome is ConnectOutcome.ACCEPTED and self._is_fresh(subject, now_s):
+            for verdict in self._probes.connected(subject):
+                self._judge(verdict, now_s, effects)
+
     def _ask_for_unconfirmed(self) -> None:
         """Who does not confirm what it is sent is probed next."""
         for subject in self._spread.unconfirmed:
@@ -735,7 +741,7 @@ class Gossip:
             self._lose(subject)
             self._tell_all(claim, now_s, effects)
         else:
-            accusation = self._claims.accuse(index, now_s)
+            accusation = self._claims.accuse(index, now_s, sure=probe.refused)
             if accusation is not None:
                 self._tell_all(accusation, now_s, effects)
 

@@ -52,7 +52,7 @@ HELP_S = 2.0
 class Probe:
     """``trial``: of a suspect that is about to be declared dead. ``pings``: sent before anybody is
     asked to help; ``rounds``: of asking ``helpers``. ``heard``: somebody has said something since
-    the probe began, so this node is not cut off."""
+    the probe began, so this node is not cut off. ``refused``: a connection was."""
 
     target: int
     number: int
@@ -63,6 +63,7 @@ class Probe:
     helpers: int = 0
     nacks: int = 0
     heard: bool = False
+    refused: bool = False
 
 
 @dataclass(slots=True)
@@ -184,6 +185,13 @@ class Probes:
             self.timers.set(("ping", probe.number), None)
             yield Verdict(probe, alive=True, fair=True)
 
+    def refused(self, target: int) -> None:
+        """A connection was refused, which no loss of packets explains: this round is the last one.
+        A firewall between the two would explain it, so the helpers still have their say."""
+        for probe in self._probes.values():
+            if probe.target == target and probe.rounds:
+                probe.refused = True
+
     def due(self, number: int, now_s: float) -> Probe | Verdict:
         """The deadline of a "ping" has come: the probe needs another ping (while it has had no
         ``rounds``), or help, or here is its verdict."""
@@ -192,7 +200,7 @@ class Probes:
             probe.pings += 1
             self.timers.set(("ping", number), now_s + DIRECT_S * self.patience)
             return probe
-        if probe.rounds == (TRIAL_ROUNDS if probe.trial else ROUNDS):
+        if probe.refused or probe.rounds == (TRIAL_ROUNDS if probe.trial else ROUNDS):
             del self._probes[number]
             return self._without_answer(probe)
         self.next_round(probe, now_s)
