@@ -64,6 +64,14 @@ def test_a_member_whose_address_nobody_knows_any_more_is_forgotten() -> None:
         assert "is gone" in (run_seed(5388).failure or "")
 
 
+def test_a_suspect_whose_relays_do_not_hear_it_clears_itself_with_each_who_asks() -> None:
+    bug = PlantedBug("not asked", "gossip.machine:Gossip._ask_suspect", "ASKING_SUSPECT_MAX", "0")
+
+    assert run_seed(689).failure is None
+    with planted(bug):
+        assert "for dead" in (run_seed(689).failure or "")
+
+
 def test_a_failure_is_shown_with_its_cause_and_its_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -475,6 +475,16 @@ def test_who_clears_itself_while_it_is_tried_is_not_declared_dead() -> None:
     assert alone.state("other2:1") is MemberState.ALIVE
 
 
+@pytest.mark.parametrize(("beyond", "times"), [(0, 1), (1, 0)])
+def test_a_suspect_is_asked_by_all_only_where_it_can_answer_all(beyond: int, times: int) -> None:
+    alone = Alone(gossip.ASKING_SUSPECT_MAX + beyond)
+    accusation = alone.rumour(RumourKind.SUSPECT, alone.names[2])
+
+    effects = alone.hear(alone.names[0], accusation) + alone.hear(alone.names[1], accusation)
+
+    assert [to for to, _ in sections_to(effects, Rumours)] == [alone.names[2]] * times
+
+
 def connect_all(alone: Alone, node: str, outcome: ConnectOutcome) -> None:
     """This becomes of all connections to this node."""
     for effect in alone.effects:

@@ -122,6 +122,9 @@ CONTACTS_MAX = 4
 # For so long a node that knew nobody goes on greeting those who were named to it. Some of them may
 # be gone for good, and it repairs nothing meanwhile.
 JOIN_S = 15.0
+# So many can all ask a suspect, once for each of three accusers: it answers with about a second of
+# its budget. Among more it has more time to get through.
+ASKING_SUSPECT_MAX = 32
 # Woken this much too late, the node itself has slept.
 SLEPT_S = 1.0
 assert RECORD_AGE_MAX_S > HUNG_PERIODS * PERIOD_MAX_S
@@ -781,7 +784,16 @@ class Gossip:
             elif heard is not Heard.KNOWN:
                 if heard is Heard.GONE:
                     self._lose(claim.subject)
+                elif claim.kind is RumourKind.SUSPECT:
+                    self._ask_suspect(claim.subject, now_s, effects)
                 self._spread.say(claim, section.limit, now_s)
+
+    def _ask_suspect(self, subject: int, now_s: float, effects: list[GossipEffect]) -> None:
+        """Its contradiction may be held up for longer than the verdict: by relays that do not hear
+        it, which is why they accuse it. So it is told from here, and answers to here."""
+        suspicion = self._claims.suspicion_of(subject)
+        if suspicion is not None and len(self._view) <= ASKING_SUSPECT_MAX:
+            self._post.send(subject, _for_one(subject, suspicion, now_s), effects)
 
     def _contradict(
         self, claim: Claim, sender: int, now_s: float, effects: list[GossipEffect]
