@@ -108,17 +108,25 @@ class Reader:
         connection.close()
 
     def _come_late(self, source: Path) -> None:
-        """What comes later finds the file, or nothing: never half of it, or another one."""
+        """What comes later finds the file, or nothing: never half of it, or another one.
+
+        A slow daemon evicts few files within ``min_age``, so whoever has never found nothing comes
+        again and again, after one request each time.
+        """
         path, _ = self._get(source)
         if path is None:
             return
         self._keep_busy_until(time.monotonic() + 1.5 * self._min_age_s)
-        try:
-            data = Path(path).read_bytes()
-        except FileNotFoundError:
-            self.happened["gone after min_age"] += 1
-        else:
-            self._check(source, data, "there after min_age")
+        for _ in self._sources:
+            try:
+                data = Path(path).read_bytes()
+            except FileNotFoundError:
+                self.happened["gone after min_age"] += 1
+            else:
+                self._check(source, data, "there after min_age")
+            if self.happened["gone after min_age"]:
+                return
+            self._get(self._rng.choice(self._sources))
 
     def _use_others(self) -> None:
         for _ in range(self._rng.randrange(OTHERS_MAX)):
