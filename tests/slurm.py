@@ -74,6 +74,8 @@ class Slurm:
             "SlurmdParameters=config_overrides",
             "SchedulerParameters=batch_sched_delay=0,sched_interval=1,bf_interval=1",
             "ReturnToService=2",
+            # A job that is cancelled while it starts misses SIGTERM, and would get 30 s to end.
+            "KillWait=1",
         ]
         for node in self._box.nodes:
             weight = weights[node.name]
