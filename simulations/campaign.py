@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice, repeat
 from typing import TypeAlias
 
@@ -82,12 +83,20 @@ def main(arguments: list[str]) -> int:
     )
     count = quantity(parse_count)
     parser.add_argument("--gossip", action="store_true", help="of the gossip, not of swarms")
+    parser.add_argument("--nodes", type=count, help="with --gossip: so many, not 2 to 24")
     parser.add_argument("--seeds", type=count, default=1000, help="how many")
     parser.add_argument("--first-seed", type=int, default=1, help="where they begin")
     parser.add_argument("--processes", type=count, default=1, help="how many run at once")
     parser.add_argument("--json", action="store_true", help="one line of JSON")
     asked = parser.parse_args(arguments)
-    run_seed = gossip_seed_run.run_seed if asked.gossip else seed_run.run_seed
+    run_seed: RunSeed = seed_run.run_seed
+    command = parser.prog
+    if asked.gossip:
+        run_seed = partial(gossip_seed_run.run_seed, nodes=asked.nodes)
+        command += " --gossip" + (f" --nodes {asked.nodes}" if asked.nodes else "")
+    if asked.nodes and not (asked.gossip and 2 <= asked.nodes <= gossip_seed_run.NODES_MAX):
+        expected = f"2 to {gossip_seed_run.NODES_MAX}, with --gossip"
+        parser.error(f"--nodes {asked.nodes}: expected {expected}")
     tally = Tally()
     seeds = range(asked.first_seed, asked.first_seed + asked.seeds)
     for outcome in outcomes(run_seed, seeds, asked.processes):
@@ -104,7 +113,6 @@ def main(arguments: list[str]) -> int:
         print(describe(tally))
     if tally.failed is None:
         return 0
-    command = parser.prog + (" --gossip" if asked.gossip else "")
     print(explain(run_seed, tally.failed, command), file=sys.stderr)
     return 1
 

@@ -31,6 +31,7 @@ RESTART_S = 10.0
 STALLED_S = 5.0
 STALLED_EVERY_S = 30.0
 SICK_LOSS = 0.9
+DEAF_PART = 0.4
 CRASH_MAX_S = 60.0
 RESTART = "restart"
 # So many ages are looked at at once, of 100 nodes at most.
@@ -93,7 +94,7 @@ class Run:
         for name in change.dead:
             dead = self.cluster.by_name[name]
             self.deaths.setdefault(name, {})[node.name] = now_s
-            if dead.alive and dead.side == node.side:
+            if dead.alive and node.is_linked_to(dead) and dead.is_linked_to(node):
                 self.convictions.setdefault((name, dead.life), now_s)
 
     def _name_seeds(self, node: GossipNode) -> None:
@@ -359,6 +360,22 @@ def partition(run: Run, duration_s: float) -> Figures:
     return {"known_apart_mean": apart, **_until_all_known(run, HEAL_MAX_S)}
 
 
+def one_way_cut(run: Run, duration_s: float) -> Figures:
+    """For ``duration_s`` two nodes in five are heard by the others and do not hear them, so they
+    declare those dead: does anybody else believe it? Then: how long until all is well?"""
+    run.settle()
+    nodes = run.cluster.live()
+    deaf = {node.index for node in run.rng.sample(nodes, round(DEAF_PART * len(nodes)))}
+    for node in nodes:
+        if node.index not in deaf:
+            node.wire.cut = deaf
+    run.run(duration_s)
+    run.sent_from_s = run.cluster.now_s
+    for node in nodes:
+        node.wire.cut = set()
+    return _until_all_known(run, HEAL_MAX_S)
+
+
 def restart(run: Run, duration_s: float) -> Figures:
     """All daemons start within 10 s, and know nobody but whom the tracker names to them."""
     for node in run.cluster.nodes:
@@ -377,6 +394,7 @@ GOSSIP_SCENARIOS: dict[str, tuple[Callable[[Run, float], Figures], float]] = {
     "stalls": (stalls, 600.0),
     "sick_node": (sick_node, 120.0),
     "partition": (partition, APART_S),
+    "one_way_cut": (one_way_cut, 120.0),
     RESTART: (restart, 240.0),
 }
 

@@ -3,7 +3,7 @@
 All daemons start, and things go wrong (``gossip_faults.py``). Within ``SETTLE_MAX_S`` of the end
 of the last fault every node must know who is alive, as they are now, and nobody else. Then it has
 to stay so, for few bytes. At no time may a node to which nothing happens be taken for dead by
-another such node, unless most are in trouble just then: they have to pass on that it contradicts.
+another such node, however many others are in trouble.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from simulations.clocks import Clock
 from simulations.engine import SimulationFailed
 from simulations.faults import Fault
 from simulations.gossip_cluster import DATAGRAM_BYTES_MAX, GossipNode, GossipSettings
-from simulations.gossip_faults import FOR_GOOD, OF_DAEMONS, OF_NETWORK, GossipFaults, struck
+from simulations.gossip_faults import OF_DAEMONS, OF_NETWORK, GossipFaults, struck
 from simulations.gossip_scenarios import WINDOW_S, Run
 from simulations.seed_run import Outcome
 from swarmcache.gossip.events import MembersChanged
@@ -37,6 +37,8 @@ CLOCK_SPREAD_S = 1000.0
 CLOCK_DRIFT = 0.0005
 CHECK_EVERY = 10
 EVENTS_MAX = 2_000_000
+# ``REST_BYTES_PER_S_MAX`` and ``EVENTS_MAX`` hold for so many.
+NODES_MAX = 100
 # Twice what a cluster may take that has just been started.
 SETTLE_MAX_S = 120.0
 RIGHT_S = 30.0
@@ -58,11 +60,12 @@ class GossipPlan:
     faults: tuple[Fault, ...]
 
 
-def draw(seed: int) -> GossipPlan:
-    """What this seed stands for. One fault of three strikes several nodes."""
+def draw(seed: int, nodes: int | None = None) -> GossipPlan:
+    """What this seed stands for, with so many nodes or 2 to 24. One fault of three strikes
+    several."""
     rng = Random(f"gossip plan {seed}")
     theme = rng.choice(list(THEMES))
-    nodes = rng.choice((2, 3, 4, 5, 6, 8, 12, 24))
+    nodes = nodes or rng.choice((2, 3, 4, 5, 6, 8, 12, 24))
     faults = []
     for _ in range(rng.randint(1, FAULTS_MAX)):
         count = rng.choice((1, 1, rng.randint(1, nodes)))
@@ -74,9 +77,9 @@ def draw(seed: int) -> GossipPlan:
     return GossipPlan(theme, settings, tuple(sorted(faults, key=lambda fault: fault.at_s)))
 
 
-def run_seed(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
+def run_seed(seed: int, faults: Sequence[Fault] | None = None, nodes: int | None = None) -> Outcome:
     """Run what this seed stands for, or what is left of it with these faults only."""
-    plan = draw(seed)
+    plan = draw(seed, nodes)
     return run_plan(plan if faults is None else replace(plan, faults=tuple(faults)))
 
 
@@ -158,14 +161,8 @@ class _CheckedRun(Run):
 
     def _may_bury(self, node: GossipNode, other: GossipNode) -> bool:
         nodes, now_s = self.cluster.nodes, self.cluster.now_s
-        in_trouble: set[GossipNode] = set()
-        for fault in self._planned:
-            victims = struck(nodes, fault) if fault.at_s <= now_s else ()
-            if node in victims or other in victims:
-                return True
-            if fault.kind in FOR_GOOD or now_s <= fault.at_s + fault.duration_s:
-                in_trouble.update(victims)
-        return 2 * len(in_trouble) > len(nodes)
+        victims = [struck(nodes, fault) for fault in self._planned if fault.at_s <= now_s]
+        return any(node in each or other in each for each in victims)
 
     def _errors(self, node: GossipNode) -> Iterator[str]:
         """What this node believes that is not so."""

@@ -534,4 +534,10 @@ BUGS = (
         " and now_s < self._joins_until_s",
         "",
     ),
+    PlantedBug(
+        "charges are told to those who are not heard",
+        "gossip.spread:Spread._may_tell",
+        "heard_s >= claim.since_s - HEARD_S",
+        "True",
+    ),
 )

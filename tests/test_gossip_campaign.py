@@ -21,8 +21,10 @@ BY_NAME = {bug.name: bug for bug in BUGS}
     ("seed", "bug", "complaint"),
     [
         (35, "every verdict is believed", "for dead"),
-        (39, "who is gone is greeted for ever", "go to nodes that are gone"),
+        (1, "who is gone is greeted for ever", "go to nodes that are gone"),
+        (39, "who is gone is greeted for ever", "lacks the profile"),
         (68, "survivors ask the dead for help", "does not know that"),
+        (689, "charges are told to those who are not heard", "for dead"),
     ],
 )
 def test_a_seed_that_has_found_a_bug_fails_with_it_and_only_with_it(
@@ -42,20 +44,6 @@ def test_two_nodes_quarrel_about_a_third_only_where_neither_rule_ends_it() -> No
         assert run_seed(199).failure is not None
 
 
-def test_who_is_buried_just_when_its_next_trial_is_due_is_not_tried_for_ever() -> None:
-    bug = PlantedBug(
-        "deadlines that were taken back still come",
-        "gossip.machine:Gossip.handle",
-        "while (due := self._timers.pop_first_due(now_s)) is not None:",
-        "for due in (d for all_due in iter(lambda: self._timers.pop_due(now_s), []) "
-        "for d in all_due):",
-    )
-
-    assert run_seed(4145).failure is None
-    with planted(bug):
-        assert "go to nodes that are gone" in (run_seed(4145).failure or "")
-
-
 def test_a_member_whose_address_nobody_knows_any_more_is_forgotten() -> None:
     bug = PlantedBug("kept", "gossip.machine:Gossip._work", "self._forget_unreachable(now_s)", "")
 
@@ -64,23 +52,25 @@ def test_a_member_whose_address_nobody_knows_any_more_is_forgotten() -> None:
         assert "is gone" in (run_seed(5388).failure or "")
 
 
-def test_a_suspect_whose_relays_do_not_hear_it_clears_itself_with_each_who_asks() -> None:
-    bug = PlantedBug("not asked", "gossip.machine:Gossip._ask_suspect", "ASKING_SUSPECT_MAX", "0")
-
-    assert run_seed(689).failure is None
-    with planted(bug):
-        assert "for dead" in (run_seed(689).failure or "")
-
-
 def test_a_failure_is_shown_with_its_cause_and_its_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with planted(BY_NAME["the daemon is not told of a death"]):
-        assert campaign.main(["--gossip", "--seeds", "20"]) == 1
+        assert campaign.main(["--gossip", "--nodes", "5", "--seeds", "20"]) == 1
 
     said = capsys.readouterr().err
     assert "fails with 1 of its" in said
-    assert "repeat it with: python -m simulations campaign --gossip --first-seed" in said
+    assert "repeat it with: python -m simulations campaign --gossip --nodes 5 --first-seed" in said
+
+
+@pytest.mark.parametrize("asked", ["--nodes 8", "--gossip --nodes 1", "--gossip --nodes 101"])
+def test_a_size_that_the_campaign_cannot_have_is_refused(
+    asked: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        campaign.main(asked.split())
+
+    assert "expected 2 to 100, with --gossip" in capsys.readouterr().err
 
 
 def test_the_end_of_one_fault_of_the_network_does_not_end_another() -> None:

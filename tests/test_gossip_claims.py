@@ -156,6 +156,14 @@ def test_a_verdict_without_warning_is_passed_on_once_and_tried_here(with_accusat
     assert 0 <= node.tried_at_s() - 10.0 - WARNED_S <= node.claims.suspicion_s(CONFIRMATIONS)
 
 
+def test_a_verdict_that_was_held_up_for_longer_than_its_accusation_is_doubted() -> None:
+    node = Node()
+    node.claims.hear(claim(RumourKind.SUSPECT, 1.0), NEAR, 10.0)
+
+    assert node.claims.hear(claim(RumourKind.DEAD, 9.0), NEAR, 20.0) is Heard.NEWS
+    assert node.is_suspected()
+
+
 def test_after_a_verdict_that_was_doubted_a_later_one_is_believed() -> None:
     node = Node()
     node.hear(RumourKind.DEAD, 10.0)

@@ -69,8 +69,8 @@ from swarmcache.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.gossip.repair import Repair
-from swarmcache.gossip.spread import CONFIRM_S, CONFIRM_WAITS, RECEIPTS, WAIT_NEAR_S
+from swarmcache.gossip.repair import HURRY_ROUNDS, Repair
+from swarmcache.gossip.spread import CONFIRM_S, CONFIRM_WAITS, HEARD_S, RECEIPTS, WAIT_NEAR_S
 from swarmcache.messages import NodeAddress
 
 EPOCH = 1_000
@@ -457,13 +457,15 @@ def test_nobody_is_declared_dead_without_being_asked_once_more_also_over_tcp() -
     assert any(first_of_last < i < last for i in tried)
 
 
-def test_who_clears_itself_while_it_is_tried_is_not_declared_dead() -> None:
-    def silent_for(duration_s: float) -> Alone:
-        alone = Alone(4)
-        while alone.now_s < duration_s and alone.state("other2:1") is not MemberState.DEAD:
-            alone.pass_time(0.1, silent="other2:1")
-        return alone
+def silent_for(duration_s: float) -> Alone:
+    """``other2:1`` has not answered for so long, or until it was declared dead."""
+    alone = Alone(4)
+    while alone.now_s < duration_s and alone.state("other2:1") is not MemberState.DEAD:
+        alone.pass_time(0.1, silent="other2:1")
+    return alone
 
+
+def test_who_clears_itself_while_it_is_tried_is_not_declared_dead() -> None:
     condemned = silent_for(100.0)
     assert condemned.state("other2:1") is MemberState.DEAD
     alone = silent_for(condemned.now_s - 0.5)
@@ -475,14 +477,62 @@ def test_who_clears_itself_while_it_is_tried_is_not_declared_dead() -> None:
     assert alone.state("other2:1") is MemberState.ALIVE
 
 
-@pytest.mark.parametrize(("beyond", "times"), [(0, 1), (1, 0)])
-def test_a_suspect_is_asked_by_all_only_where_it_can_answer_all(beyond: int, times: int) -> None:
-    alone = Alone(gossip.ASKING_SUSPECT_MAX + beyond)
-    accusation = alone.rumour(RumourKind.SUSPECT, alone.names[2])
+def test_who_is_buried_just_when_its_next_trial_is_due_is_not_tried_for_ever() -> None:
+    """As with seed 4145 of the campaign, whose trace has changed since."""
+    alone = silent_for(silent_for(100.0).now_s - 0.1)
+    assert alone.state("other2:1") is MemberState.SUSPECT
 
-    effects = alone.hear(alone.names[0], accusation) + alone.hear(alone.names[1], accusation)
+    alone.now_s += 0.9  # both deadlines have come
+    alone.tell(TimePassed())
+    assert alone.state("other2:1") is MemberState.DEAD
+    alone.effects.clear()
+    alone.pass_time(10.0, silent="other2:1")
 
-    assert [to for to, _ in sections_to(effects, Rumours)] == [alone.names[2]] * times
+    assert TryConnect("other2:1") not in alone.effects
+
+
+def told_to(alone: Alone, node: str) -> list[RumourKind]:
+    return [
+        rumour.kind
+        for to, section in sections_to(alone.effects, Rumours)
+        if to == node and isinstance(section, Rumours)
+        for rumour in section.rumours
+    ]
+
+
+@pytest.mark.parametrize("kind", [RumourKind.SUSPECT, RumourKind.DEAD])
+def test_a_charge_is_kept_from_a_relay_until_that_is_heard(kind: RumourKind) -> None:
+    alone = quiet_for_a_while(2)
+    subject, relay = alone.names
+    alone.pass_time(2 * HEARD_S)
+    alone.effects.clear()
+
+    alone.hear(subject, alone.rumour(kind, subject, limit=EVERYBODY))
+    alone.pass_time(1.9)
+    assert relay in dict(sections_to(alone.effects, Ping)) and told_to(alone, relay) == []
+    alone.hear(relay, encode_received(numbered_to(alone, relay)))
+
+    assert told_to(alone, relay) == [kind]
+
+
+def test_that_somebody_has_left_waits_for_nobody() -> None:
+    alone = quiet_for_a_while(2)
+    subject, relay = alone.names
+    alone.pass_time(2 * HEARD_S)
+
+    alone.hear(subject, alone.rumour(RumourKind.LEFT, subject, limit=EVERYBODY))
+
+    assert told_to(alone, relay) == [RumourKind.LEFT]
+
+
+def test_a_charge_rides_on_the_answer_to_a_ping() -> None:
+    alone = Alone(2)
+    subject, other = alone.names
+    alone.hear(subject, alone.rumour(RumourKind.SUSPECT, subject))
+
+    alone.hear(other, encode_ping(1, other))
+
+    assert told_to(alone, other) == [RumourKind.SUSPECT]
 
 
 def connect_all(alone: Alone, node: str, outcome: ConnectOutcome) -> None:
@@ -623,8 +673,8 @@ def test_status_keeps_to_the_budget_and_a_death_goes_all_the_same() -> None:
 
     alone.effects.clear()
     death = alone.rumour(RumourKind.DEAD, alone.names[5], seq=99, limit=EVERYBODY)
-    alone.hear(alone.names[0], death)
-    alone.pass_time(0.01)
+    for relay, _ in sections_to(alone.hear(alone.names[0], death), Numbered):
+        alone.hear(relay, encode_received(numbered_to(alone, relay)))
 
     told = [address for address, _ in sections_to(alone.effects, Rumours)]
     assert len(set(told)) == 5
@@ -705,24 +755,35 @@ def test_while_many_come_to_a_large_cluster_who_they_are_goes_before_how_disks_a
     assert sections_to(alone.effects, ProfilesWanted) != []
 
 
+def introductions_of(names: list[str]) -> list[bytes]:
+    members = []
+    for name in names:
+        body = status_body(NodeStatus(), profile_tag(profile_of(name)))
+        record = pack_status(StatusRecord(ring_id(name), EPOCH, 1, 0, body))
+        members.append((record, profile_of(name)))
+    return list(encode_introductions(members))
+
+
+def test_a_node_in_a_hurry_asks_those_whom_it_has_heard_of_last() -> None:
+    alone = Alone(120)
+    names = [f"new{number}:1" for number in range(40)]
+
+    alone.hear("other0:1", *introductions_of(names))
+    alone.effects.clear()
+    alone.pass_time(4.0)
+
+    asked = [to for to, _ in sections_to(alone.effects, IntroductionsWanted)]
+    assert set(asked[:HURRY_ROUNDS]) <= set(names) and len(asked) >= HURRY_ROUNDS
+
+
 def test_a_node_that_invents_members_does_not_get_beyond_what_the_table_can_hold(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(gossip, "MEMBERS_MAX", 20)
     alone = Alone(2)
     names = [f"invented{number}:1" for number in range(30)]
-    bodies = [status_body(NodeStatus(), profile_tag(profile_of(name))) for name in names]
-    records = [
-        pack_status(StatusRecord(ring_id(name), EPOCH, 1, 0, body))
-        for name, body in zip(names, bodies, strict=True)
-    ]
 
-    alone.hear(
-        "other0:1",
-        *encode_introductions(
-            [(record, profile_of(name)) for record, name in zip(records, names, strict=True)]
-        ),
-    )
+    alone.hear("other0:1", *introductions_of(names))
 
     assert alone.machine.members.live_count() == 20
 

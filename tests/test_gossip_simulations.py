@@ -78,6 +78,13 @@ def test_two_halves_know_each_other_again_within_30_seconds() -> None:
     assert figure(result, "known_all_s") <= 30.0
 
 
+def test_nobody_believes_the_verdicts_of_nodes_that_do_not_hear_the_others() -> None:
+    result = run("one_way_cut", 30.0, nodes=40, loss=0.0)
+
+    assert figure(result, "false_convictions") == 0
+    assert figure(result, "known_all_s") <= 30.0
+
+
 def test_all_know_all_within_a_minute_when_all_were_restarted() -> None:
     result = run("restart", 60.0)
 

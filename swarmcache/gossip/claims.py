@@ -7,9 +7,9 @@ says so. A suspect has a while to clear itself, the shorter the more accuse it (
 Phillips, Currey 2018); when that is over, it is tried by whoever has accused it, and by others only
 much later, for the case that those are gone themselves.
 
-That a member is dead is believed only where it has been suspected for a while. Otherwise the
-verdict may be of nodes that were cut off, and its subject never heard the accusation: it is
-*doubted*, and counts as a suspicion that this node tries itself.
+That a member is dead is believed only where it had been suspected for a while when the verdict was
+made. Otherwise that may be of nodes that were cut off, and its subject never heard the accusation:
+it is *doubted*, and counts as a suspicion that this node tries itself.
 
 Invariants:
 
@@ -56,8 +56,7 @@ ACCUSE_EVERY_S = 1.0
 # A suspect's record clears it if it was made so long after the accusation: ages are rounded, and
 # leave out the ways through the network.
 MARGIN_S = 1.0
-# A verdict follows its accusation after more than 3 s. Those that were held up together come
-# within less than this.
+# A verdict follows its accusation after more than 3 s, so this leaves it a second to get here.
 WARNED_S = 2.0
 EVERYBODY = ID_BYTES * 8  # the reach (``View.reach``) of what this node itself claims
 assert REMEMBER_S > RECORD_AGE_MAX_S
@@ -72,6 +71,11 @@ class Claim(NamedTuple):
     seq: int
     origin: int
     since_s: float
+
+    @property
+    def is_charge(self) -> bool:
+        """Whether others say it of its subject, and so may be wrong."""
+        return self.kind is not RumourKind.LEFT
 
     def packed(self, now_s: float) -> bytes:
         """As it travels now."""
@@ -91,10 +95,10 @@ class Suspicion:
     doubted_s: float = -math.inf
     sure: bool = False
 
-    def bears_out(self, verdict: Claim, now_s: float) -> bool:
-        """Whether the suspect had time to clear itself here, and this verdict is none of those that
-        were on their way when one was doubted."""
-        return now_s >= self.heard_s + WARNED_S and verdict.since_s > self.doubted_s + MARGIN_S
+    def bears_out(self, verdict: Claim) -> bool:
+        """Whether the suspect had time to clear itself here before this verdict was made, which is
+        none of those that were on their way when one was doubted."""
+        return verdict.since_s >= max(self.heard_s + WARNED_S, self.doubted_s + MARGIN_S)
 
 
 @dataclass(slots=True)
@@ -207,7 +211,7 @@ class Claims:
         if _refutes(view.epoch(index), view.seq(index), view.made_s[index], claim):
             return Heard.REFUTED
         suspicion = self._suspicions.get(claim.subject)
-        if claim.kind is RumourKind.DEAD and not (suspicion and suspicion.bears_out(claim, now_s)):
+        if claim.kind is RumourKind.DEAD and not (suspicion and suspicion.bears_out(claim)):
             return self._doubt(claim, index, reach, now_s)
         if claim.kind is not RumourKind.SUSPECT:
             self._bury(claim, index, reach, now_s)

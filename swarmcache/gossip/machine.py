@@ -122,9 +122,6 @@ CONTACTS_MAX = 4
 # For so long a node that knew nobody goes on greeting those who were named to it. Some of them may
 # be gone for good, and it repairs nothing meanwhile.
 JOIN_S = 15.0
-# So many can all ask a suspect, once for each of three accusers: it answers with about a second of
-# its budget. Among more it has more time to get through.
-ASKING_SUSPECT_MAX = 32
 # Woken this much too late, the node itself has slept.
 SLEPT_S = 1.0
 assert RECORD_AGE_MAX_S > HUNG_PERIODS * PERIOD_MAX_S
@@ -161,7 +158,7 @@ class Gossip:
         self.members = Members(self._own, self._view, self._claims.gone, rng)
         self._post = Post(self.members, budget_bytes_per_s)
         self._spread = Spread(self._view, self.members, self._post, self._timers)
-        self._probes = Probes(rng, self._timers)
+        self._probes = Probes(self._timers)
         self._differences = Repair(self._view, rng)
         self._answers = Answers(self._view, self.members, self._post, self._differences)
         self._unprofiled = MissingProfiles()
@@ -608,7 +605,7 @@ class Gossip:
             self._greet(self._rng.choice(strangers), now_s, effects)
             self._again("repair", SOON_S, now_s)
             return
-        for peer in self.members.some(1):
+        for peer in self.members.some(1, latest=self._differences.asked_part()):
             self._ask(peer, question, now_s, effects)
         self._again("repair", self._differences.pause_s(self._post.budget.saved(now_s)), now_s)
 
@@ -639,7 +636,7 @@ class Gossip:
     def _begin_probe(
         self, target: int, now_s: float, effects: list[GossipEffect], *, trial: bool
     ) -> Probe | None:
-        probe = self._probes.begin(target, now_s, trial=trial)
+        probe = self._probes.begin(target, len(self._view) + 1, now_s, trial=trial)
         if probe is not None:
             self._ping(target, probe.number, now_s, effects)
         return probe
@@ -650,7 +647,8 @@ class Gossip:
         suspicion = self._claims.suspicion_of(target)
         if suspicion is not None:
             payload += _for_one(target, suspicion, now_s)
-        self._post.send(target, payload + self._spread.riders(target, now_s), effects)
+        payload += self._spread.riders(target, now_s, heard=False)
+        self._post.send(target, payload, effects)
 
     def _ask_others(self, probe: Probe, now_s: float, effects: list[GossipEffect]) -> None:
         """No direct answer yet: ask through others, and over TCP at once."""
@@ -670,7 +668,7 @@ class Gossip:
         self, ping: Ping | PingFor, sender: int, now_s: float, effects: list[GossipEffect]
     ) -> None:
         if isinstance(ping, Ping):
-            payload = encode_ack(ping.number) + self._spread.riders(sender, now_s)
+            payload = encode_ack(ping.number) + self._spread.riders(sender, now_s, heard=True)
             if ring_id(ping.address) == sender:
                 self._post.send_to(ping.address, payload, effects)
                 if self.members.profile_of(sender) is None:
@@ -784,16 +782,7 @@ class Gossip:
             elif heard is not Heard.KNOWN:
                 if heard is Heard.GONE:
                     self._lose(claim.subject)
-                elif claim.kind is RumourKind.SUSPECT:
-                    self._ask_suspect(claim.subject, now_s, effects)
                 self._spread.say(claim, section.limit, now_s)
-
-    def _ask_suspect(self, subject: int, now_s: float, effects: list[GossipEffect]) -> None:
-        """Its contradiction may be held up for longer than the verdict: by relays that do not hear
-        it, which is why they accuse it. So it is told from here, and answers to here."""
-        suspicion = self._claims.suspicion_of(subject)
-        if suspicion is not None and len(self._view) <= ASKING_SUSPECT_MAX:
-            self._post.send(subject, _for_one(subject, suspicion, now_s), effects)
 
     def _contradict(
         self, claim: Claim, sender: int, now_s: float, effects: list[GossipEffect]

@@ -109,12 +109,14 @@ class Members:
             return self._view.packed(index, now_s)
         return self._own.packed(now_s) if subject == self._own.subject else None
 
-    def some(self, count: int) -> list[int]:
-        """So many members that can be reached, if there are so many; by chance."""
+    def some(self, count: int, *, latest: float = 1.0) -> list[int]:
+        """So many members that can be reached, if there are so many; by chance, out of that part
+        of all which has become known ``latest``."""
         view = self._view
+        first = int((1.0 - latest) * len(view))
         found: list[int] = []
         for _ in range(8 * count if len(view) else 0):
-            index = self._rng.randrange(len(view))
+            index = self._rng.randrange(first, len(view))
             subject = view.subject(index)
             if view.profiles[index] and not view.suspected[index] and subject not in found:
                 found.append(subject)

@@ -15,10 +15,10 @@ Invariants: a probe ends in one verdict; ``health`` lies between 0 (well) and ``
 
 from __future__ import annotations
 
-from array import array
+import math
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from random import Random
 
 from swarmcache.gossip.view import View
 from swarmcache.timers import Timers
@@ -33,7 +33,7 @@ INDIRECT_S = 0.75
 # Where a quarter of all packets gets lost, a node that is there fails to answer in one round of
 # asking others 6 times in 100, in two rounds once in 500. Before it is declared dead it gets
 # one more: in a cluster that has just started hardly any helper knows where it is.
-ROUNDS = 2
+ROUNDS_MIN = 2
 TRIAL_ROUNDS = 3
 HELPERS = 3
 HEALTH_MAX = 8
@@ -51,13 +51,15 @@ HELP_S = 2.0
 @dataclass(slots=True)
 class Probe:
     """``trial``: of a suspect that is about to be declared dead. ``pings``: sent before anybody is
-    asked to help; ``rounds``: of asking ``helpers``. ``heard``: somebody has said something since
-    the probe began, so this node is not cut off. ``refused``: a connection was."""
+    asked to help; ``rounds``: of asking ``helpers``, up to ``rounds_max``. ``heard``: somebody has
+    said something since the probe began, so this node is not cut off. ``refused``: a connection
+    was."""
 
     target: int
     number: int
     trial: bool
     began_s: float
+    rounds_max: int
     pings: int = 1
     rounds: int = 0
     helpers: int = 0
@@ -75,10 +77,6 @@ class Verdict:
     fair: bool
 
 
-def _nobody() -> array[int]:
-    return array("Q")
-
-
 @dataclass(slots=True)
 class Probes:
     """All probes of one node that are under way.
@@ -88,13 +86,13 @@ class Probes:
     "help".
     """
 
-    rng: Random
     timers: Timers[tuple[str, int]]
     health: int = 0
     _helping: dict[int, tuple[int, int]] = field(default_factory=dict)
     _probes: dict[int, Probe] = field(default_factory=dict)
     _heard_s: dict[int, float] = field(default_factory=dict)  # the latest one last
-    _round: array[int] = field(default_factory=_nobody)
+    _first: dict[int, None] = field(default_factory=dict)  # the next one last
+    _step: int = -1  # places on the ring between this node and whose turn it was last
     _numbers: int = 0
 
     @property
@@ -112,31 +110,45 @@ class Probes:
         return self._numbers
 
     def next_target(self, view: View) -> int | None:
-        """Everybody's turn comes once in each round, in an order of its own."""
-        for _ in range(2):
-            while self._round:
-                target = self._round.pop()
-                index = view.find(target)
-                if index >= 0 and view.profiles[index] is not None and not self.asks_for(target):
-                    return target
-            self._round = view.ring[:]  # 8 bytes each; a list of them takes 40
-            self.rng.shuffle(self._round)
+        """Everybody's turn comes once in each round, in the order of the ring from this node on.
+
+        So nodes that have started together probe different members at any time, and nobody waits
+        for longer than a round; with SWIM's shuffled lists it can be two.
+        """
+        while self._first:
+            target, _ = self._first.popitem()
+            if self._can_ask(target, view):
+                return target
+        own, count = bisect_left(view.ring, view.own_id), len(view)
+        for _ in range(count):
+            self._step = (self._step + 1) % count
+            target = view.ring[(own + self._step) % count]
+            if self._can_ask(target, view):
+                return target
         return None
+
+    def _can_ask(self, target: int, view: View) -> bool:
+        index = view.find(target)
+        return index >= 0 and view.profiles[index] is not None and not self.asks_for(target)
 
     def ask_next(self, target: int) -> None:
         """There is reason to ask for this one first."""
-        if len(self._round) < 2 or target not in self._round[-4:]:
-            self._round.append(target)
+        self._first[target] = None
 
     def asks_for(self, target: int) -> bool:
         """It is being probed."""
         return any(probe.target == target for probe in self._probes.values())
 
-    def begin(self, target: int, now_s: float, *, trial: bool) -> Probe | None:
-        """A probe, whose ping is to be sent with its number; None if there are too many."""
+    def begin(self, target: int, nodes: int, now_s: float, *, trial: bool) -> Probe | None:
+        """A probe, whose ping is to be sent with its number; None if there are too many.
+
+        Everybody hears of each false suspicion, and ten times as many ``nodes`` make ten times as
+        many probes. One more round for each such factor keeps what that costs a node from growing.
+        """
         if len(self._probes) >= PROBES_MAX:
             return None
-        probe = Probe(target, self.new_number(), trial, now_s)
+        rounds_max = TRIAL_ROUNDS if trial else max(ROUNDS_MIN, math.ceil(math.log10(nodes)))
+        probe = Probe(target, self.new_number(), trial, now_s, rounds_max)
         self._probes[probe.number] = probe
         self.timers.set(("ping", probe.number), now_s + DIRECT_S * self.patience)
         return probe
@@ -200,7 +212,7 @@ class Probes:
             probe.pings += 1
             self.timers.set(("ping", number), now_s + DIRECT_S * self.patience)
             return probe
-        if probe.refused or probe.rounds == (TRIAL_ROUNDS if probe.trial else ROUNDS):
+        if probe.refused or probe.rounds == probe.rounds_max:
             del self._probes[number]
             return self._without_answer(probe)
         self.next_round(probe, now_s)

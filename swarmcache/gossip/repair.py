@@ -11,7 +11,8 @@ Pure logic: says what to ask and what to answer, and sends nothing (``machine.py
 * In a large cluster that takes many answers, of which some get lost, and a member that was
   overlooked may tell its next status only minutes later. There a node to which an answer names
   several *hurries*: it asks every ``HURRY_S`` while its budget allows, until it has been around the
-  ring ``HURRY_ROUNDS`` times in vain.
+  ring ``HURRY_ROUNDS`` times in vain. It asks those whom it has heard of last: the first ones are
+  known to all, and have no budget left to answer. After a partition they are of the other side.
 * Who has heard of hardly anybody lacks few at most, and asks less and less often, but not while
   those who answer know something else. The question has sums over all that it knows: one member
   that is missing, or has begun another life, shows in them.
@@ -46,6 +47,8 @@ HURRY_S = 0.125
 HURRY_SAVED = 0.4
 # Fewer than 1 in 100,000 missing members are overlooked so often in a row (``MARKS_EACH``).
 HURRY_ROUNDS = 8
+# With a smaller part, a few who join a large cluster would be asked by far too many.
+HURRY_ASKED_PART = 0.25
 # Up to so many know one another within seconds anyway.
 UNHURRIED_MAX = 100
 # One who comes is told to everybody. When more have come since the last question, some may have
@@ -107,6 +110,10 @@ class Repair:
     def pause_s(self, saved: float) -> float:
         """Until the next question. ``saved``: the part of the budget that is there."""
         return HURRY_S if self._hurries() and saved >= HURRY_SAVED else self._pause_s
+
+    def asked_part(self) -> float:
+        """Who may be asked: this part of all members, those that have become known last."""
+        return HURRY_ASKED_PART if self._hurries() else 1.0
 
     def _hurries(self) -> bool:
         return self._hurry_left > 0 and self._unanswered < UNANSWERED_MAX

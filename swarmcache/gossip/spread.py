@@ -16,6 +16,11 @@ have confirmed them too, and go again only then, or when a later one is confirme
 Whoever confirms nothing any more loses its part to the next member of it. What gets lost
 nevertheless is found by repair (``machine.py``).
 
+A *charge* (that a member is suspected, or dead) is told only to those who were heard since the
+trouble began. Others get the datagram without it, and the charge when they have confirmed that.
+Nodes that speak to the rest and do not hear it find all of it dead, and so many relays may be among
+them that contradictions do not get through: this keeps their charges on their side.
+
 A member's address is in its profile, which does not travel along: whoever gets a record of somebody
 unknown asks its sender for it, and passes the record on when it has come.
 
@@ -34,6 +39,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple, TypeVar
 
 from swarmcache.gossip.claims import Claim
@@ -73,6 +79,9 @@ LATE_TRIES_MAX = 4
 # A member that has confirmed nothing is asked to pass nothing on for so long, or until it is heard.
 SILENT_S = 5.0
 PASSED_OVER_MAX = 4
+# Who has confirmed something this long before a charge was heard while its subject was silent: a
+# probe takes 2 s to fail (``probes.py``).
+HEARD_S = 1.5
 # Statuses wait for each other so long at most on the way to the nearest finger, which gets half of
 # all, and so long on the way to the farthest ones, which get few.
 WAIT_NEAR_S = 1.2
@@ -120,12 +129,14 @@ class Cargo:
 
 @dataclass(slots=True)
 class Flight:
-    """A numbered datagram that is not confirmed yet. ``began_s``: of the first of its ``tries``."""
+    """A numbered datagram that is not confirmed yet. ``began_s``: of the first of its ``tries``.
+    ``withheld``: the charges of its cargo that were left out, by limit."""
 
     target: int
     cargo: Cargo
     began_s: float
     tries: int = 1
+    withheld: list[tuple[int, Claim]] = field(default_factory=list)
 
 
 class Spread:
@@ -253,9 +264,11 @@ class Spread:
         if len(self._rides) < RIDES_MAX:
             self._rides[claim] = RIDES
 
-    def riders(self, target: int, now_s: float) -> bytes:
-        """What else is to be said in a short datagram to ``target``: some sections, or none."""
-        riders = list(self._rides)[:RIDERS]
+    def riders(self, target: int, now_s: float, *, heard: bool) -> bytes:
+        """What else is to be said in a short datagram to ``target``: some sections, or none.
+        ``heard``: it answers one of the target's, so charges may be among them."""
+        fit = (each for each in self._rides if heard or not each.is_charge)
+        riders = list(islice(fit, RIDERS))
         if not riders:
             return b""
         for claim in riders:
@@ -298,6 +311,8 @@ class Spread:
                 self._timers.set(("flight", number), None)
                 if self._view.find(sender) >= 0:
                     self._confirmed_s[sender] = now_s
+                    for limit, charge in flight.withheld:
+                        self.pass_claims([Leg(sender, limit, 0.0)], [charge], now_s)
         first = min(numbers, default=0) if len(numbers) >= RECEIPTS else 0
         last = max(numbers, default=0)
         for number, flight in self._flights.items():
@@ -440,8 +455,16 @@ class Spread:
         cargo = flight.cargo
         self._numbers = (self._numbers + 1) & 0xFFFFFFFF
         sections = [encode_numbered(self._numbers)]
+        flight.withheld.clear()
         for limit, claims in cargo.claims.items():
-            sections.append(encode_rumours(limit, [each.packed(now_s) for each in claims]))
+            rumours = []
+            for claim in claims:
+                if self._may_tell(flight.target, claim):
+                    rumours.append(claim.packed(now_s))
+                else:
+                    flight.withheld.append((limit, claim))
+            if rumours:
+                sections.append(encode_rumours(limit, rumours))
         packed = self._members.packed
         for limit, subjects in cargo.statuses.items():
             records = [packed(subject, now_s) for subject in subjects]
@@ -453,6 +476,10 @@ class Spread:
         late = max(flight.tries - TRIES_MAX, 0)
         confirm_s = CONFIRM_S * 2**late + CONFIRM_WAITS * cargo.wait_s
         self._timers.set(("flight", self._numbers), now_s + confirm_s)
+
+    def _may_tell(self, target: int, claim: Claim) -> bool:
+        heard_s = self._confirmed_s.get(target, -math.inf)
+        return not claim.is_charge or heard_s >= claim.since_s - HEARD_S
 
     def check(self) -> None:
         """Assert the invariants."""
