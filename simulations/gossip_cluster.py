@@ -116,10 +116,6 @@ class GossipNode:
         self.status = some_status(Random(f"{settings.seed} {self.name} status"))
         self.machine = self.new_machine(0.0)
 
-    def is_linked_to(self, target: GossipNode) -> bool:
-        """Whether anything that this node sends can get there."""
-        return self.side == target.side and target.index not in self.wire.cut
-
     def new_machine(self, now_s: float) -> Gossip:
         """The machine of another life."""
         profile = NodeProfile(
@@ -297,7 +293,7 @@ class GossipCluster:
             self.engine.at(now_s + latency_s, self._deliver, arrival)
 
     def _arrives(self, node: GossipNode, target: GossipNode) -> bool:
-        if not node.is_linked_to(target):
+        if node.side != target.side or target.index in node.wire.cut:
             return False
         return not (self._happens(self.settings.loss) or self._happens(node.wire.loss))
 

@@ -71,7 +71,7 @@ class GossipResult:
 
 class Run:
     """A cluster under observation. ``known`` and ``ages_s``: see ``GossipResult``.
-    ``sent_from_s``: since when bytes count."""
+    ``sent_from_s``: since when bytes count. ``deaf``: who has been behind a one-way cut."""
 
     def __init__(self, settings: GossipSettings, *, acquainted: bool = True) -> None:
         self.cluster = GossipCluster(settings)
@@ -81,6 +81,7 @@ class Run:
         self.known: list[list[float]] = []
         self.ages_s: list[float] = []
         self.sent_from_s = 0.0
+        self.deaf: set[GossipNode] = set()
         self.cluster.on_change = self.changed
         if acquainted:
             self.cluster.start_acquainted()
@@ -94,7 +95,8 @@ class Run:
         for name in change.dead:
             dead = self.cluster.by_name[name]
             self.deaths.setdefault(name, {})[node.name] = now_s
-            if dead.alive and node.is_linked_to(dead) and dead.is_linked_to(node):
+            together = dead.side == node.side and (dead in self.deaf) == (node in self.deaf)
+            if dead.alive and together:
                 self.convictions.setdefault((name, dead.life), now_s)
 
     def _name_seeds(self, node: GossipNode) -> None:
@@ -365,12 +367,12 @@ def one_way_cut(run: Run, duration_s: float) -> Figures:
     declare those dead: does anybody else believe it? Then: how long until all is well?"""
     run.settle()
     nodes = run.cluster.live()
-    deaf = {node.index for node in run.rng.sample(nodes, round(DEAF_PART * len(nodes)))}
+    run.deaf = set(run.rng.sample(nodes, round(DEAF_PART * len(nodes))))
+    cut = {node.index for node in run.deaf}
     for node in nodes:
-        if node.index not in deaf:
-            node.wire.cut = deaf
+        if node not in run.deaf:
+            node.wire.cut = cut
     run.run(duration_s)
-    run.sent_from_s = run.cluster.now_s
     for node in nodes:
         node.wire.cut = set()
     return _until_all_known(run, HEAL_MAX_S)
