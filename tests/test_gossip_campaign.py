@@ -52,15 +52,16 @@ def test_a_member_whose_address_nobody_knows_any_more_is_forgotten() -> None:
         assert "is gone" in (run_seed(5388).failure or "")
 
 
+@pytest.mark.parametrize("asked", ["--gossip", "--gossip --nodes 5"])
 def test_a_failure_is_shown_with_its_cause_and_its_command(
-    capsys: pytest.CaptureFixture[str],
+    asked: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with planted(BY_NAME["the daemon is not told of a death"]):
-        assert campaign.main(["--gossip", "--nodes", "5", "--seeds", "20"]) == 1
+        assert campaign.main([*asked.split(), "--seeds", "20"]) == 1
 
     said = capsys.readouterr().err
     assert "fails with 1 of its" in said
-    assert "repeat it with: python -m simulations campaign --gossip --nodes 5 --first-seed" in said
+    assert f"repeat it with: python -m simulations campaign {asked} --first-seed" in said
 
 
 @pytest.mark.parametrize("asked", ["--nodes 8", "--gossip --nodes 1", "--gossip --nodes 101"])

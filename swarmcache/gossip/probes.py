@@ -32,7 +32,7 @@ DIRECT_PINGS = 2
 INDIRECT_S = 0.75
 # Where a quarter of all packets gets lost, a node that is there fails to answer in one round of
 # asking others 6 times in 100, in two rounds once in 500. Before it is declared dead it gets
-# one more: in a cluster that has just started hardly any helper knows where it is.
+# three: in a cluster that has just started hardly any helper knows where it is.
 ROUNDS_MIN = 2
 TRIAL_ROUNDS = 3
 HELPERS = 3

@@ -79,8 +79,8 @@ LATE_TRIES_MAX = 4
 # A member that has confirmed nothing is asked to pass nothing on for so long, or until it is heard.
 SILENT_S = 5.0
 PASSED_OVER_MAX = 4
-# Who has confirmed something this long before a charge was heard while its subject was silent: a
-# probe takes 2 s to fail (``probes.py``).
+# A probe takes 2 s to fail (``probes.py``). So a confirmation that came at most this long before a
+# charge was made has come since the trouble began.
 HEARD_S = 1.5
 # Statuses wait for each other so long at most on the way to the nearest finger, which gets half of
 # all, and so long on the way to the farthest ones, which get few.
