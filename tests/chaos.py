@@ -48,6 +48,7 @@ from swarmcache.storage.partial_store import UNCOUNTED_MAX_BYTES
 from tests.box import open_pidfd
 from tests.cache_checks import missing, strays
 from tests.changing_sources import Sources, digest_at, digest_of
+from tests.descriptors import open_descriptors
 from tests.disk_helpers import REPOSITORY
 
 NODES = 3
@@ -183,19 +184,11 @@ class Server:
         self.process.send_signal(signal.SIGCONT)
         self.faulty = False
 
-    def descriptors(self) -> dict[int, str]:
-        """What each of its descriptors leads to."""
-        found = {}
-        for entry in Path(f"/proc/{self.process.pid}/fd").iterdir():
-            with suppress(FileNotFoundError):
-                found[int(entry.name)] = os.readlink(entry)
-        return found
-
     def cut_connections(self, rng: Random) -> None:
         """End about half of its connections to other nodes, as a fault in the network does."""
         libc = ctypes.CDLL(None)
         pidfd = open_pidfd(self.process.pid)
-        for number, leads_to in sorted(self.descriptors().items()):
+        for number, leads_to in sorted(open_descriptors(self.process.pid).items()):
             if leads_to.startswith("socket:") and rng.random() < 0.5:
                 with socket.socket(
                     fileno=libc.syscall(SYS_PIDFD_GETFD, pidfd, number, 0)
@@ -524,7 +517,7 @@ class Chaos:
         if status is None or status["cluster"] is None:
             return False
         servers = status["cluster"]["file_servers"]
-        leads_to = self._servers[node].descriptors().values()
+        leads_to = open_descriptors(self._servers[node].process.pid).values()
         return not (
             status["node"]["downloads"]
             or status["cluster"]["swarms"]

@@ -30,6 +30,7 @@ from swarmcache.client.local_protocol import LOOK_UP_MAX, Cached, Get, Outcome, 
 from swarmcache.client.local_protocol import Answer as DaemonAnswer
 from swarmcache.storage.partial_store import UNCOUNTED_MAX_BYTES
 from tests.box import wait_until
+from tests.descriptors import has_open, open_descriptors, opened_since
 from tests.local_daemons import PACKAGE_PARENT, LocalDaemons, LocalNode
 from tests.scripted_daemon import Asked, ScriptedDaemon, caching_in
 
@@ -494,14 +495,14 @@ def test_as_many_files_are_open_as_may_be(
     opened, real_open = [0], exchanges.open_source
 
     def open_few(asked: bytes, *, real: bool) -> exchanges.Source:
-        if len(os.listdir("/proc/self/fd")) > before + 10:
+        if len(opened_since(before)) > 10:
             opened[0] += 1
             refused = OSError(24, "Too many open files")
             raise swarmcache.SourceUnreadable(str(refused)) from refused
         return real_open(asked, real=real)
 
     client.get(files[0])
-    before = len(os.listdir("/proc/self/fd"))
+    before = open_descriptors()
     monkeypatch.setattr(exchanges, "open_source", open_few)
 
     answers = client.get_many(files)
@@ -600,8 +601,7 @@ def test_an_interrupted_call_leaves_no_source_open(
     for still in (10, 40):  # noqa: B007 (counted down above)
         with pytest.raises(KeyboardInterrupt):
             client.get_many(files)
-    left = {os.path.realpath(fd) for fd in Path("/proc/self/fd").iterdir()}
-    assert left.isdisjoint(map(str, files))
+    assert not has_open(*files)
 
 
 def test_threads_share_a_client(client: swarmcache.Client, tmp_path: Path) -> None:
@@ -984,7 +984,7 @@ async def test_a_request_ends_with_the_task_that_made_it(tmp_path: Path) -> None
             go_on.wait(DEADLINE_S)
         return caching(request)
 
-    before = len(os.listdir("/proc/self/fd"))
+    before = open_descriptors()
     with ScriptedDaemon(tmp_path / "run", answer) as daemon:
         async with aio.Client(bytes(daemon.path)) as client, asyncio.timeout(DEADLINE_S):
             with pytest.raises(TimeoutError):
@@ -994,7 +994,7 @@ async def test_a_request_ends_with_the_task_that_made_it(tmp_path: Path) -> None
             go_on.set()
             answer_for_second = await client.get(second, strict=True)
         assert text_of(answer_for_second) == "file-1"
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert not opened_since(before)
 
 
 async def test_a_request_for_a_directory_ends_with_its_task_as_well(tmp_path: Path) -> None:

@@ -43,6 +43,7 @@ from swarmcache.client.local_socket import Connection, Connections
 from swarmcache.daemon import look_ups
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from tests.box import wait_until
+from tests.descriptors import has_open, open_descriptors, opened_since
 from tests.disk_helpers import as_stranger, needs_root
 from tests.scripted_daemon import HANG_UP, Asked, EndingDaemons, ScriptedDaemon, caching_in
 
@@ -340,7 +341,7 @@ def test_a_source_that_is_just_being_opened_is_closed_by_who_is_interrupted(
             exchanges.open_source(bytes(source))
     finally:
         sys.setprofile(None)
-    assert source not in {fd.resolve() for fd in Path("/proc/self/fd").iterdir()}
+    assert not has_open(source)
 
 
 @pytest.mark.parametrize("function", [Connection.__init__, Connection.send, Connections.send])
@@ -469,20 +470,17 @@ def test_a_signal_handler_takes_and_releases_holds_while_one_is_waited_for(
 
 
 def test_no_descriptor_is_left_open(run_dir: Path, tmp_path: Path, source: Path) -> None:
-    def open_count() -> int:
-        return len(os.listdir("/proc/self/fd"))
-
-    before = open_count()
+    before = open_descriptors()
     with (
         ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon,
         Client(bytes(daemon.path)) as client,
     ):
         for path in (source, Path("/dev/null"), source / "nothing"):
             client.get(path)
-        connected = open_count()
+        connected = opened_since(before)
 
-    assert connected == before + 3  # the listening socket and both ends of one connection
-    assert open_count() == before
+    assert len(connected) == 3  # the listening socket and both ends of one connection
+    assert not opened_since(before)
 
 
 def test_a_source_that_somebody_has_a_lease_on_is_waited_for(

@@ -18,6 +18,7 @@ import pytest
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.local_socket import Connection, get_line, release_line
 from tests.box import wait_until
+from tests.descriptors import has_open
 from tests.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
 
 pytestmark = pytest.mark.slow
@@ -117,13 +118,8 @@ def test_a_source_that_is_replaced_before_the_daemon_looks_at_it_is_cached_as_it
     with Client(bytes(node.socket)) as client, ThreadPoolExecutor(1) as threads:
         node.process.send_signal(signal.SIGSTOP)
         asked = threads.submit(client.get, source, strict=True)
-        wait_until(lambda: is_open(source), PATIENCE_S, "the client to open it")
+        wait_until(lambda: has_open(source), PATIENCE_S, "the client to open it")
         (tmp_path / "beside").write_bytes(b"new")
         (tmp_path / "beside").rename(source)
         node.process.send_signal(signal.SIGCONT)
         assert Path(asked.result(PATIENCE_S)).read_bytes() == b"new"
-
-
-def is_open(path: Path) -> bool:
-    """Whether this process has it open."""
-    return any(os.path.realpath(each) == str(path) for each in Path("/proc/self/fd").iterdir())

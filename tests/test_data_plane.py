@@ -44,6 +44,7 @@ from swarmcache.network.chunk_server import ChunkServer
 from swarmcache.network.rate_limit import RATE_PIECE_MIN_BYTES, RateLimit
 from swarmcache.swarm.download import DEADLINE_RATE_BYTES_PER_S
 from tests.box import wait_until
+from tests.descriptors import open_descriptors, opened_since
 
 KEY = Keyring([ClusterKey.from_secret(b"a secret")])
 VERSION = b"v" * 32
@@ -177,7 +178,7 @@ async def test_one_connection_serves_many_chunks_and_rests_between(path: Path) -
                 await asyncio.wrap_future(fetch(fetcher, peer, chunk))
 
             # The thread that has sent the last chunk may be about to close its source.
-            wait_until(lambda: len(open_descriptors()) <= len(before), 5.0, "no more descriptors")
+            wait_until(lambda: not opened_since(before), 5.0, "no more descriptors")
 
 
 async def test_no_descriptor_is_left_behind(path: Path) -> None:
@@ -190,11 +191,7 @@ async def test_no_descriptor_is_left_behind(path: Path) -> None:
                 )
                 await asyncio.wrap_future(fetch(fetcher, ("127.0.0.1", 1)))
 
-    assert open_descriptors() == before
-
-
-def open_descriptors() -> list[str]:
-    return sorted(os.listdir("/proc/self/fd"))
+    assert not opened_since(before)
 
 
 async def test_what_write_raises_is_what_the_future_fails_with(path: Path) -> None:
@@ -781,7 +778,7 @@ def test_a_refusal_leaves_the_connection_usable(answer: Answer) -> None:
         before = open_descriptors()
 
         assert fetch(fetcher, peer).result(10) == CHUNK_BYTES
-        assert len(open_descriptors()) <= len(before)
+        assert not opened_since(before)
 
 
 def test_a_peer_that_closed_an_idle_connection_is_asked_on_a_new_one() -> None:

@@ -15,6 +15,7 @@ import pytest
 
 from swarmcache.peer import THREADS_PER_PLACE
 from tests.box import wait_until
+from tests.descriptors import has_open
 from tests.faulty_disk import Fault
 from tests.local_daemons import (
     COMMAND,
@@ -297,11 +298,7 @@ def test_who_asks_while_there_is_no_thread_is_answered_and_gets_copies_afterward
             assert b"can't start new thread" in done.stderr
         scarce.unlink()
 
-        def opened() -> set[str]:
-            descriptors = Path(f"/proc/{node.process.pid}/fd").iterdir()
-            return {os.readlink(fd) for fd in descriptors if fd.is_symlink()}
-
-        wait_until(lambda: opened().isdisjoint(map(str, files)), PATIENCE_S, "closed descriptors")
+        wait_until(lambda: not has_open(*files, pid=node.process.pid), PATIENCE_S, "closed sources")
         node.get(*files)
 
 

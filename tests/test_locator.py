@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import threading
 from collections.abc import Callable, Coroutine
@@ -32,6 +31,7 @@ from swarmcache.disk import Cache, User
 from swarmcache.errors import SourceUnreadable
 from swarmcache.messages import NodeAddress
 from swarmcache.server.compartment_threads import CompartmentThreads
+from tests.descriptors import open_descriptors, opened_since
 
 DEADLINE_S = 20.0
 
@@ -134,11 +134,6 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def open_descriptors() -> int:
-    gc.collect()  # what earlier tests have left open
-    return len(os.listdir("/proc/self/fd"))
-
-
 async def test_a_user_whose_files_hang_keeps_nobody_else_waiting(file: Path) -> None:
     daemon = Daemon()
     before = open_descriptors()
@@ -162,7 +157,7 @@ async def test_a_user_whose_files_hang_keeps_nobody_else_waiting(file: Path) -> 
     assert other.answers == [CopyPath(b"/cache/user2/nfs/file")]
     assert daemon.looking_peak == LOOKS_PER_USER_MAX
     assert all(len(each.answers) == LOCATIONS_FILES_MAX + 1 for each in hanging)
-    assert open_descriptors() == before
+    assert not opened_since(before)
 
 
 async def test_answers_are_in_the_order_of_the_descriptors(file: Path) -> None:
@@ -176,7 +171,7 @@ async def test_answers_are_in_the_order_of_the_descriptors(file: Path) -> None:
     daemon.take(connection, CopyPathOf(b"/any"), *opened("/dev/null", 1))
     await daemon.ended()
     assert connection.answers[-1] == Failed("not a regular file")
-    assert open_descriptors() == before
+    assert not opened_since(before)
 
 
 async def test_a_second_question_before_the_answer_is_refused(file: Path) -> None:
@@ -186,4 +181,4 @@ async def test_a_second_question_before_the_answer_is_refused(file: Path) -> Non
     assert connection.answers == [Failed("one request at a time on a connection")]
     await daemon.ended()
     assert isinstance(connection.answers[-1], End)
-    assert open_descriptors() == before
+    assert not opened_since(before)
