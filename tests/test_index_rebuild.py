@@ -365,10 +365,13 @@ def test_the_log_of_the_index_stays_short_however_much_is_written_and_read(root:
     publish(cache, version, data)
     cache.close()
     index = CacheIndex(str(index_of(root)))
+    change_bytes_max = 16 << 10  # three pages with their headers
+    changes = 0
 
     def write() -> None:
-        for number in range(5000):  # some 60 MiB of log
-            index.touch({version.version_id: float(number)})
+        nonlocal changes
+        for changes in range(5000):  # some 60 MiB of log
+            index.touch({version.version_id: float(changes)})
 
     writer = threading.Thread(target=write)
     writer.start()
@@ -376,12 +379,16 @@ def test_the_log_of_the_index_stays_short_however_much_is_written_and_read(root:
     longest_bytes = 0
     while writer.is_alive():
         index.totals()
+        changes_before = changes
         index.shorten_log()
-        longest_bytes = max(longest_bytes, log.stat().st_size)
+        log_bytes = log.stat().st_size
+        # The writer goes on for however long this thread is held up.
+        written_since_bytes = (changes + 1 - changes_before) * change_bytes_max
+        longest_bytes = max(longest_bytes, log_bytes - written_since_bytes)
     writer.join()
     index.close()
 
-    assert longest_bytes < 3 * LOG_SIZE_MAX_BYTES
+    assert longest_bytes <= LOG_SIZE_MAX_BYTES
 
 
 @needs_root
