@@ -14,6 +14,7 @@ last how often what has happened. If anything was wrong, it exits with 1 and lea
 from __future__ import annotations
 
 import ctypes
+import errno
 import importlib
 import io
 import json
@@ -23,6 +24,7 @@ import select
 import shutil
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -186,18 +188,30 @@ class Server:
 
     def cut_connections(self, rng: Random) -> None:
         """End about half of its connections to other nodes, as a fault in the network does."""
-        libc = ctypes.CDLL(None)
         pidfd = open_pidfd(self.process.pid)
         for number, leads_to in sorted(open_descriptors(self.process.pid).items()):
             if leads_to.startswith("socket:") and rng.random() < 0.5:
-                with socket.socket(
-                    fileno=libc.syscall(SYS_PIDFD_GETFD, pidfd, number, 0)
-                ) as theirs:
-                    if (theirs.family, theirs.type) == (socket.AF_INET, socket.SOCK_STREAM):
-                        with suppress(OSError):  # it listens
-                            theirs.getpeername()
-                            theirs.shutdown(socket.SHUT_RDWR)
+                _cut_connection(pidfd, number)
         os.close(pidfd)
+
+
+def _cut_connection(pidfd: int, number: int) -> None:
+    """End the TCP connection that this descriptor of a process is, if it is one.
+
+    The process may have closed it since it was seen, or use its number for something else.
+    """
+    fd = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_GETFD, pidfd, number, 0)
+    if fd < 0:
+        if ctypes.get_errno() != errno.EBADF:
+            raise OSError(ctypes.get_errno(), f"cannot get descriptor {number} of a server")
+    elif not stat.S_ISSOCK(os.fstat(fd).st_mode):
+        os.close(fd)
+    else:
+        with socket.socket(fileno=fd) as theirs:
+            if (theirs.family, theirs.type) == (socket.AF_INET, socket.SOCK_STREAM):
+                with suppress(OSError):  # it listens
+                    theirs.getpeername()
+                    theirs.shutdown(socket.SHUT_RDWR)
 
 
 # --- all together ---------------------------------------------------------------------------------
