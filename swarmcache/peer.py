@@ -519,6 +519,7 @@ class Daemon:
             "read_bytes": self._read_bytes,
             "uploaded_bytes": self._uploaded_bytes,
             "uploads": self._chunk_server.uploads,
+            "syncing": self._disk.syncing,
             "totals": msgspec.to_builtins(self._state.totals()),
             "peers": [
                 {"node": node, "connected": connected, "distrusted": distrusted}

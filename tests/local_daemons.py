@@ -170,6 +170,16 @@ class LocalNode(Server):
             lambda: self.status()["node"]["tracker_connected"], PATIENCE_S, "a connected tracker"
         )
 
+    def wait_until_idle(self) -> None:
+        """Until the daemon neither makes a copy durable nor sends one, which may both go on after
+        a ``get`` was answered. Until then that copy is in use, and is not evicted."""
+
+        def idle() -> bool:
+            node = self.status()["node"]
+            return not node["syncing"] and not node["uploads"]
+
+        wait_until(idle, PATIENCE_S, "durable copies and no uploads")
+
 
 class LocalDaemons:
     """Ends all that it has started."""

@@ -437,6 +437,7 @@ def test_what_a_client_holds_is_not_evicted_until_its_connection_closes(
         for hit in (False, True):  # held twice, which counts once
             answer = held_get(connection, first)
             assert answer.get("held") is True and answer["hit"] is hit, answer
+        node.wait_until_idle()
 
         refused = node.run("get", second)
 
@@ -447,6 +448,7 @@ def test_what_a_client_holds_is_not_evicted_until_its_connection_closes(
         lambda: not any(f["in_use"] for f in node.listed()), PATIENCE_S, "the hold to be released"
     )
     node.get(second)
+    node.wait_until_idle()
     node.get(third)
     assert names(node.listed()) == ["third"]
 

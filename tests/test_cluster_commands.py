@@ -50,6 +50,8 @@ class Cluster:
         for name in nodes:
             with self.client(name) as client:
                 assert all(each.cached for each in client.get_all(map(os.fsencode, files)))
+        for node in self.nodes.values():
+            node.wait_until_idle()
 
     def client(self, name: str) -> Client:
         return Client(os.fsencode(self.nodes[name].socket))

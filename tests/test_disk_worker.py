@@ -142,10 +142,12 @@ async def test_what_comes_during_a_sync_is_made_durable_by_the_next_one(root: Pa
     for version_id in others:
         worker.add_replica(version_id, made())
     await asyncio.sleep(0)
+    syncing_before = worker.syncing
     cache.go_on.set()
     async with asyncio.timeout(DEADLINE_S):
         await asyncio.gather(*tasks)
 
+    assert (syncing_before, worker.syncing) == (True, False)
     assert cache.synced[0] == [first]
     assert sorted(chain(*cache.synced[1:])) == others and len(cache.synced) <= 3
     shell.stop()

@@ -133,6 +133,7 @@ def test_a_daemon_gives_up_what_another_one_has_rather_than_the_last_replica(
         node, other = (local.start_daemon(name, settings) for name in "ab")
         node.get(*files[:2])
         other.get(files[1])
+        node.wait_until_idle()
 
         node.get(files[2])
 

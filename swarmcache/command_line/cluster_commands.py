@@ -72,8 +72,9 @@ def forget(
     """Take files out of the caches of all nodes.
 
     Those at PATH or below, or what is not used. The sources are left alone. What is pinned or in
-    use stays, is named on stderr, and can be taken away on its node with "rm". For root and the
-    daemon's own user. What is being fetched is no copy yet, and stays.
+    use stays, is named on stderr, and can be taken away on its node with "rm". A copy is also in
+    use while its daemon sends it to a peer or, just after it has come, writes it to the disk. What
+    is being fetched is no copy yet, and stays. For root and the daemon's own user.
 
     Exit code 0: none of it is cached any more. 1: something stays, or a node could not be asked.
     """

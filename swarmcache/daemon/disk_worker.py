@@ -126,6 +126,11 @@ class DiskWorker:
         self._watch.close()
         self._scrubber.stop()
 
+    @property
+    def syncing(self) -> bool:
+        """Whether copies that are in place have yet to be made durable."""
+        return bool(self._in_place)
+
     def partial(self, version_id: bytes) -> Partial | None:
         """The file that is being filled, once there is room for it. Safe to call from a thread."""
         return self._partials.get(version_id)
