@@ -228,19 +228,20 @@ class Gate:
 
 
 @functools.cache
-def _libc() -> ctypes.CDLL:
+def libc() -> ctypes.CDLL:
+    """The C library; ``ctypes.get_errno`` tells why a call of it has failed."""
     return ctypes.CDLL(None, use_errno=True)
 
 
 def open_pidfd(pid: int) -> int:
     """``os.pidfd_open``, which not every Python has: it is readable when the process has ended."""
-    return int(_libc().syscall(SYS_PIDFD_OPEN, pid, 0))
+    return int(libc().syscall(SYS_PIDFD_OPEN, pid, 0))
 
 
 def _children_into(pid_namespace: Path) -> None:
     """Processes that this thread starts from now on are born in the PID namespace."""
     with open(pid_namespace) as file:
-        if _libc().setns(file.fileno(), CLONE_NEWPID) != 0:
+        if libc().setns(file.fileno(), CLONE_NEWPID) != 0:
             raise OSError(ctypes.get_errno(), f"cannot enter {pid_namespace}")
 
 

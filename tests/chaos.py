@@ -47,7 +47,7 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.commands import run
 from swarmcache.errors import SwarmcacheError
 from swarmcache.storage.partial_store import UNCOUNTED_MAX_BYTES
-from tests.box import open_pidfd
+from tests.box import libc, open_pidfd
 from tests.cache_checks import missing, strays
 from tests.changing_sources import Sources, digest_at, digest_of
 from tests.descriptors import open_descriptors
@@ -200,7 +200,7 @@ def _cut_connection(pidfd: int, number: int) -> None:
 
     The process may have closed it since it was seen, or use its number for something else.
     """
-    fd = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_GETFD, pidfd, number, 0)
+    fd = libc().syscall(SYS_PIDFD_GETFD, pidfd, number, 0)
     if fd < 0:
         if ctypes.get_errno() != errno.EBADF:
             raise OSError(ctypes.get_errno(), f"cannot get descriptor {number} of a server")

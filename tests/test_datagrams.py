@@ -6,7 +6,6 @@ import asyncio
 import errno
 import inspect
 import logging
-import os
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -20,6 +19,7 @@ from swarmcache.network import datagrams as module
 from swarmcache.network.datagrams import Address, Datagrams
 from swarmcache.network.resolver import Resolver
 from swarmcache.network.socket_filter import SO_ATTACH_FILTER
+from tests.descriptors import open_descriptors
 
 DEADLINE_S = 10.0
 
@@ -229,13 +229,13 @@ async def test_nothing_is_left_of_a_socket_that_takes_no_more(
     monkeypatch.setattr(module, "SEND_S", 0.2)
     ours, theirs, address = a_socket_that_nobody_reads(tmp_path)
     with theirs:
-        open_before = len(os.listdir("/proc/self/fd"))
+        open_before = len(open_descriptors())
         async with open_datagrams(ours) as (datagrams, _):
             await send_until_it_hangs(datagrams, address, caplog)
 
         for _ in range(3):  # turns of the loop, in which transports end
             await asyncio.sleep(0)
-        assert len(os.listdir("/proc/self/fd")) < open_before  # ours is closed as well
+        assert len(open_descriptors()) < open_before  # ours is closed as well
 
 
 @on_both_loops

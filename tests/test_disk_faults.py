@@ -18,6 +18,7 @@ from swarmcache.errors import LocalError
 from swarmcache.storage.cache_dir import CacheDir, Partial, User
 from swarmcache.storage.partial_store import UNCOUNTED_MAX_BYTES
 from tests.cache_checks import assert_right, assert_sound
+from tests.descriptors import open_descriptors
 from tests.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -279,10 +280,10 @@ def failure_of(root: Path, number: int, fault: Fault) -> str | None:
     """What went wrong when the n-th call failed like that; None when all is as it should be."""
     prepare(root)
     life = Life(root)
-    open_before = len(os.listdir("/proc/self/fd"))
+    open_before = len(open_descriptors())
     try:
         live(life, FaultyDisk(number, fault))
-        assert len(os.listdir("/proc/self/fd")) <= open_before, "a descriptor was left open"
+        assert len(open_descriptors()) <= open_before, "a descriptor was left open"
         live_again(life)
     except Exception as error:
         return f"{type(error).__name__}: {error}"

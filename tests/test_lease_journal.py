@@ -18,6 +18,7 @@ import pytest
 from swarmcache.errors import DirectoryUnusable, LocalError, NoSpace
 from swarmcache.network import lease_journal
 from swarmcache.network.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE, LeaseJournal
+from tests.descriptors import open_descriptors
 from tests.disk_helpers import needs_root
 
 GRANT_AND_WAIT = """
@@ -81,12 +82,12 @@ def test_what_was_out_when_the_tracker_was_killed_may_be_out_still(tmp_path: Pat
 def test_a_second_tracker_is_told_and_takes_no_lease_out_of_the_journal(tmp_path: Path) -> None:
     journal = LeaseJournal(tmp_path)
     journal.grant(5, "node1:7381")
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = len(open_descriptors())
 
     with pytest.raises(DirectoryUnusable, match=r"another tracker uses .*tracker\.state_dir"):
         LeaseJournal(tmp_path)
 
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(open_descriptors()) == descriptors
     journal.grant(6, "node2:7381")
     assert reopened(after_a_kill(tmp_path)) == {5: "node1:7381", 6: "node2:7381"}
     journal.close()
@@ -224,7 +225,7 @@ def test_the_journal_is_complete_again_once_there_is_room(
 ) -> None:
     journal = LeaseJournal(tmp_path)
     journal.grant(5, "node1:7381")
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = len(open_descriptors())
     with no_room(0):
         for lease_id in range(6, 10):
             journal.grant(lease_id, "node2:7381")
@@ -236,7 +237,7 @@ def test_the_journal_is_complete_again_once_there_is_room(
     journal.end(7)
 
     assert [record.levelname for record in caplog.records] == ["ERROR", "WARNING"]
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(open_descriptors()) == descriptors
     assert reopened(after_a_kill(tmp_path)) == {8: "node2:7381", 9: "node2:7381"}
     journal.close()
     assert sorted(os.listdir(tmp_path)) == ["leases", "lock"]
@@ -310,12 +311,12 @@ def test_a_journal_that_cannot_be_written_at_first_is_an_error_and_stays_as_it_i
     journal = LeaseJournal(tmp_path)
     journal.grant(5, "node1:7381")
     journal.close()
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = len(open_descriptors())
 
     with no_room(10), pytest.raises(NoSpace, match="leases"):
         LeaseJournal(tmp_path)
 
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(open_descriptors()) == descriptors
     assert reopened(tmp_path) == {5: "node1:7381"}
 
 

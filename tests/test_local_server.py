@@ -33,19 +33,16 @@ from swarmcache.daemon.local_server import (
 )
 from swarmcache.errors import LocalError
 from tests.box import wait_until
+from tests.descriptors import open_descriptors
 
 GET = b'{"op": "get", "path": "L25mcy9m"}\n'
 STATUS = b'{"op": "status"}\n'
 DEADLINE_S = 10.0
 
 
-def open_descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
-
-
 def wait_for_descriptors(count: int) -> None:
     """Until so many are open: what clients have sent is closed in threads."""
-    wait_until(lambda: open_descriptors() == count, DEADLINE_S, f"{count} descriptors")
+    wait_until(lambda: len(open_descriptors()) == count, DEADLINE_S, f"{count} descriptors")
 
 
 class Daemon:
@@ -115,7 +112,7 @@ class Client:
 
 @pytest.fixture
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
-    before = open_descriptors()
+    before = len(open_descriptors())
     daemon = Daemon(tmp_path / "run" / "daemon.sock")
     yield daemon
     daemon.server.close()
@@ -200,11 +197,11 @@ async def test_a_get_without_a_descriptor_is_refused(daemon: Daemon, client: Cli
 async def test_more_descriptors_than_fit_are_not_kept(
     daemon: Daemon, client: Client, tmp_path: Path
 ) -> None:
-    before = open_descriptors()
+    before = len(open_descriptors())
     sent(client, GET, opened(tmp_path, *range(DESCRIPTORS_MAX + 1)))
     assert (await client.line())["answer"] == "cached"
 
-    assert open_descriptors() - before == DESCRIPTORS_MAX - 1, "kept until the client goes"
+    assert len(open_descriptors()) - before == DESCRIPTORS_MAX - 1, "kept until the client goes"
     client.close()
     async with asyncio.timeout(DEADLINE_S):
         await daemon.closed.wait()
@@ -215,7 +212,7 @@ async def test_more_descriptors_than_fit_are_not_kept(
 async def test_descriptors_without_requests_end_the_connection(
     daemon: Daemon, client: Client, tmp_path: Path
 ) -> None:
-    before = open_descriptors()
+    before = len(open_descriptors())
     for _ in range(2):
         sent(client, b" ", opened(tmp_path, *range(DESCRIPTORS_MAX)))
         await asyncio.sleep(0)
@@ -230,7 +227,7 @@ async def test_descriptors_without_requests_end_the_connection(
 async def test_a_user_leaves_no_more_descriptors_than_their_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = open_descriptors()
+    before = len(open_descriptors())
     monkeypatch.setattr(local_server, "descriptors_per_user_max", lambda: 3)
     daemon = Daemon(tmp_path / "run" / "daemon.sock")
     first, second = Client(daemon.path), Client(daemon.path)
@@ -266,7 +263,7 @@ async def test_descriptors_do_not_wait_long_for_their_request(
     sent(client, GET + STATUS, opened(tmp_path, 0))
     for _ in range(2):
         assert (await client.line())["answer"] == "cached"
-    before = open_descriptors()
+    before = len(open_descriptors())
     sent(client, GET + GET[:-1], opened(tmp_path, 0, 1))
     assert (await client.line())["answer"] == "cached"
 
@@ -516,7 +513,7 @@ async def test_after_a_descriptor_that_cannot_be_closed_the_others_are(
     client.send(STATUS)
     await client.line()
     (connection,) = daemon.connections
-    before = open_descriptors()
+    before = len(open_descriptors())
     never_opened = 1 << 30  # a number that nobody else gets meanwhile
 
     connection.close_files([never_opened, os.open("/", os.O_RDONLY)])

@@ -13,6 +13,7 @@ from swarmcache.client import exchanges
 from swarmcache.client.daemon_client import Answer, Client, open_source
 from swarmcache.client.local_socket import look_up_line
 from tests.box import wait_until
+from tests.descriptors import open_descriptors
 from tests.local_daemons import LocalDaemons, LocalNode
 
 pytestmark = pytest.mark.slow
@@ -92,8 +93,8 @@ def test_what_nobody_holds_and_what_has_changed_comes_the_ordinary_way(pair: Pai
 def test_a_client_that_goes_leaves_nothing_open(pair: Pair) -> None:
     """It asks, and does not wait for the answer; the files come all the same."""
     pair.get(pair.holder)
-    descriptors = Path(f"/proc/{pair.cold.process.pid}/fd")
-    before = len(list(descriptors.iterdir()))
+    pid = pair.cold.process.pid
+    before = len(open_descriptors(pid))
     sources = [open_source(bytes(file)) for file in pair.files[:LOOK_UP_FILES]]
     with Client(bytes(pair.cold.socket)) as client:
         connection, _ = client.connections.send(
@@ -103,7 +104,7 @@ def test_a_client_that_goes_leaves_nothing_open(pair: Pair) -> None:
     for source in sources:
         source.close()
 
-    wait_until(lambda: len(list(descriptors.iterdir())) <= before + 10, 10.0, "closed files")
+    wait_until(lambda: len(open_descriptors(pid)) <= before + 10, 10.0, "closed files")
     pair.get(pair.cold)
 
 
