@@ -36,6 +36,7 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
+from swarmcache.protocol import trees
 from swarmcache.protocol.auth import Acceptor, ClusterKey, Initiator, Keyring
 from swarmcache.protocol.control import (
     AboutReplicas,
@@ -71,6 +72,7 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.local import Answer, AnyRequest, decode_request, encode_answer
 from swarmcache.protocol.local import encode_request as encode_local_request
 from swarmcache.protocol.path_digests import path_digest
+from swarmcache.snapshots import Entry, Kind, Snapshot, TreeSource, encode_snapshot
 from swarmcache.storage.lease_journal import LeaseJournal
 from swarmcache.storage.user_tree import User
 
@@ -88,6 +90,8 @@ CHANNELS = {
     "local_request": (AnyRequest, decode_request, encode_local_request),
     "local_reply": (Answer, msgspec.json.Decoder(Answer).decode, encode_answer),
 }
+# The session of a directory. Its messages travel in frames.
+DIRECTORY_CHANNELS = {"from_client": trees.FromClient, "from_daemon": trees.FromDaemon}
 SENDER, RECEIVER = "node1:7381", "node2:7381"
 
 
@@ -132,6 +136,32 @@ def data_plane_frames():
         "busy": RESPONSE.pack(BUSY, 0),
         "error": RESPONSE.pack(ERROR, 0),
     }
+
+
+def encode_frame(message, payload):
+    return trees.encode_frame(message, len(payload)) + payload
+
+
+def decode_frame(channel, frame):
+    """The message and the payload."""
+    message_bytes, payload_bytes = trees.HEADER.unpack_from(frame)
+    body = frame[trees.HEADER.size :]
+    assert len(body) == message_bytes + payload_bytes
+    message = msgspec.msgpack.decode(body[:message_bytes], type=DIRECTORY_CHANNELS[channel])
+    return message, body[message_bytes:]
+
+
+def snapshot_of(rows):
+    """Encode entries that are given as their fields in order."""
+    return encode_snapshot(Entry(name, Kind(kind), *rest) for name, kind, *rest in rows)
+
+
+def open_snapshot(data):
+    return Snapshot(data)
+
+
+def tree_source(root, uid, home, identity, selection):
+    return TreeSource(root, uid, home, identity, selection)
 
 
 def seal_datagram(payload, time_us):

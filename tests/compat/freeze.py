@@ -15,8 +15,11 @@ def main():
     parser.add_argument("source", type=Path, help="source tree of the release, for simulations")
     arguments = parser.parse_args()
     # Appended, so that the installed package takes precedence over both source trees.
-    sys.path += [str(arguments.source.resolve()), str(HERE.parent.parent)]
-    from tests.compat import interfaces, live, processes, stored, wire
+    sys.path.append(str(HERE.parent.parent))
+    import tests.compat  # noqa: F401 (the generator is this tree's, the simulator the release's)
+
+    sys.path.insert(-1, str(arguments.source.resolve()))
+    from tests.compat import directories, disk_image, interfaces, live, processes, stored, wire
 
     if not Path(processes.PACKAGES).is_relative_to(sys.prefix):
         parser.error("run this with the Python of a non-editable installation of the release")
@@ -30,6 +33,9 @@ def main():
         "handshakes": wire.handshakes(),
         "gossip": wire.gossip(),
         "encodings": wire.encodings(),
+        "directory_frames": directories.frames(),
+        "snapshots": directories.write_snapshot(target),
+        "disk_image": disk_image.write(target / "disk.img.xz"),
         "commands": interfaces.commands(),
         "settings": interfaces.settings(file=HERE / "settings.toml"),
         "python_api": interfaces.python_api(),

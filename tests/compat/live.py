@@ -70,6 +70,9 @@ def json_keys(cluster, first, second):
     found = {"prefetch": _json(first, "prefetch", "--all", *files)}
     for command in ("ls", "locate", "hosts", "replicas", "verify", "pin", "unpin", "rm"):
         found[command] = _json(first, command, *files)
+    _cache(first, cluster.source("directory/file", 1000).parent)
+    found["ls --directories"] = _json(first, "ls", "--directories")
+    found["config"] = _json(first, "config")
     found["forget"] = _json(first, "forget", *files)
     large = cluster.source("large", 16 << 20)
     _cache(first, large)

@@ -95,6 +95,7 @@ class Cluster:
 
     def source(self, name, size_bytes):
         path = self.files / name
+        path.parent.mkdir(exist_ok=True)
         path.write_bytes(os.urandom(size_bytes))
         os.utime(path, (1_700_000_000, 1_700_000_000))
         return path

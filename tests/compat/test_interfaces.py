@@ -2,11 +2,12 @@
 
 import importlib
 import tomllib
+from pathlib import Path
 
 import pytest
 
 from tests.compat import interfaces
-from tests.compat.frozen import differences, load
+from tests.compat.frozen import RELEASES, differences, load
 
 
 def test_commands_keep_their_options(release):
@@ -75,3 +76,24 @@ def test_python_names_and_parameters_still_exist(release):
             found += differences(old, new, where) + new_required_parameters(old, new, where)
 
     assert found == []
+
+
+def dotted_names(modules):
+    return {
+        name
+        for module, names in modules.items()
+        for each, described in names.items()
+        for name in (
+            f"{module}.{each}",
+            *(f"{module}.{each}.{member}" for member in described.get("members", ())),
+        )
+    }
+
+
+def test_every_new_public_name_is_listed_as_deliberate():
+    """A public name is a promise. Give an internal one a leading underscore, or another module."""
+    lines = Path(__file__).with_name("added_names.txt").read_text().splitlines()
+    listed = {line for line in lines if line and not line.startswith("#")}
+    released = set().union(*(dotted_names(load(each, "python_api")) for each in RELEASES))
+
+    assert dotted_names(interfaces.python_api()) - released == listed

@@ -26,11 +26,13 @@ def plain(value):
         value = tuple(getattr(value, each.name) for each in dataclasses.fields(value))
         return {str(at): plain(each) for at, each in enumerate(value)}
     if isinstance(value, dict):
-        return {key: plain(each) for key, each in value.items()}
+        return {str(plain(key)): plain(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
         return [plain(each) for each in value]
     if isinstance(value, bytes | bytearray):
         return f"hex:{value.hex()}"
+    if value is msgspec.UNSET:
+        return "unset"
     return value.value if isinstance(value, enum.Enum) else value
 
 
@@ -51,19 +53,24 @@ def messages():
     """Each message twice: all fields at non-default values, and only the required fields."""
     found = {}
     for channel, (types, decode, encode) in adapter.CHANNELS.items():
-        info = inspect.type_info(types)
-        for struct in getattr(info, "types", [info]):
-            full = _sample(struct, "", itertools.count(5))
-            required = {f.name: getattr(full, f.name) for f in struct.fields if f.required}
-            for field in (field for field in struct.fields if not field.required):
-                assert getattr(full, field.name) != getattr(struct.cls(**required), field.name)
-            for kind, message in (("full", full), ("defaults", struct.cls(**required))):
-                data = encode(message)
-                found[f"{channel} {struct.tag} {kind}"] = {
-                    "encoded": to_text(channel, data),
-                    "values": plain(decode(data)),
-                }
+        for name, message in samples_of(types):
+            data = encode(message)
+            found[f"{channel} {name}"] = {
+                "encoded": to_text(channel, data),
+                "values": plain(decode(data)),
+            }
     return found
+
+
+def samples_of(types):
+    info = inspect.type_info(types)
+    for struct in getattr(info, "types", [info]):
+        full = _sample(struct, "", itertools.count(5))
+        required = {f.name: getattr(full, f.name) for f in struct.fields if f.required}
+        for field in (field for field in struct.fields if not field.required):
+            assert getattr(full, field.name) != getattr(struct.cls(**required), field.name)
+        yield f"{struct.tag} full", full
+        yield f"{struct.tag} defaults", struct.cls(**required)
 
 
 def _sample(info, name, numbers, default=None):
@@ -77,8 +84,13 @@ def _sample(info, name, numbers, default=None):
             return _sample(first, name, numbers)
         case inspect.ListType():
             return [_sample(info.item_type, name, numbers)]
+        case inspect.LiteralType():
+            return next(each for each in info.values if each != default)
+        case inspect.TupleType():
+            return tuple(_sample(each, name, numbers) for each in info.item_types)
         case inspect.DictType():
-            return {"key": _sample(info.value_type, name, numbers)}
+            key = _sample(info.key_type, "key", numbers)
+            return {key: _sample(info.value_type, name, numbers)}
         case inspect.BytesType():
             length = info.max_length if info.max_length == 16 else 32
             return f"/{name}-{number}".encode().ljust(length, b"x")[:length]

@@ -1,0 +1,167 @@
+"""An ext4 image with cached directories and their sources.
+
+The record of a directory holds absolute paths, inode numbers and ctimes, which only an image
+preserves. This file runs as a program in a mount namespace of its own, where the image has a fixed
+path, and prints what it observes as JSON.
+"""
+
+import base64
+import json
+import lzma
+import os
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from blake3 import blake3
+
+import swarmcache
+
+TOP = Path("/run/swarmcache-compat")
+SOURCES, CACHE = TOP / "sources", TOP / "cache"
+ARCHIVE = SOURCES / "archive.tar.gz"
+IMAGE_BYTES = 64 << 20
+LISTED = [SOURCES / f"list/{number:04d}" for number in range(1000)]
+
+
+def write(packed):
+    with tempfile.NamedTemporaryFile(dir="/var/tmp") as image:
+        image.truncate(IMAGE_BYTES)
+        subprocess.run(["mkfs.ext4", "-q", "-b4096", "-I256", "-N8192", image.name], check=True)
+        observed = _in_namespace("fill", image.name)
+        packed.write_bytes(lzma.compress(image.read()))
+    return observed
+
+
+def observe(packed):
+    with tempfile.NamedTemporaryFile(dir="/var/tmp") as image:
+        image.write(lzma.decompress(packed.read_bytes()))
+        image.flush()
+        return _in_namespace("use", image.name)
+
+
+def _in_namespace(*arguments):
+    command = ["unshare", "--mount", sys.executable, "-P", __file__, *arguments]
+    return json.loads(subprocess.check_output(command))
+
+
+def _write_sources():
+    data = SOURCES / "data"
+    files = {data / f"part{n % 3}/{n}": b"small %d\n" % n * n for n in range(40)}
+    files |= {path: path.name.encode() for path in [*LISTED, SOURCES / "list/unlisted"]}
+    files |= {data / "large": b"large\n" * 300_000, data / "tool\udcff": b"#!/bin/sh\n"}
+    files |= {data / "lock.mdb": b"writable", SOURCES / "outside": b"outside"}
+    for path, content in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    (data / "empty").mkdir()
+    (data / "tool\udcff").chmod(0o755)
+    (data / "link").symlink_to("part1/1")
+    os.link(data / "part2/2", data / "second name")
+    with tarfile.open(ARCHIVE, "w:gz") as tar:
+        tar.add(data, "data")
+    (data / "link out").symlink_to("../outside")
+    subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", SOURCES / "env"], check=True)
+    (packages,) = SOURCES.glob("env/lib/*/site-packages")
+    (packages / "module.py").write_text("VALUE = 1\n")
+
+
+def _contents(top):
+    """Everything below a directory. Inode numbers show whether a file was written again."""
+    found = {}
+    for path in Path(top).rglob("*"):
+        status = path.lstat()
+        if path.is_symlink():
+            content = os.readlink(path)
+        else:
+            content = blake3(path.read_bytes()).hexdigest(8) if path.is_file() else ""
+        written = "" if path.is_dir() else f"{status.st_ino} {status.st_mtime_ns}"
+        found[str(path.relative_to(top))] = f"{status.st_mode:o} {content} {written}"
+    return found
+
+
+def _request(daemon):
+    with swarmcache.Client(daemon.socket) as client:
+        listed = list(client.get_many(LISTED))
+        answers = {
+            "directory": client.get(SOURCES / "data", strict=True),
+            "list": listed[0],
+            "environment": client.env(SOURCES / "env", strict=True),
+        }
+    assert all(each.cached for each in listed)
+    return {name: {"path": os.fspath(each), "hit": each.hit} for name, each in answers.items()}
+
+
+def _unpacked(daemon):
+    """The reply to a client that asks for the unpacked archive.
+
+    A client derives the name from the archive's device number, which differs in every mount.
+    """
+    (directory,) = CACHE.glob(f"*/*/{ARCHIVE.name}-*")
+    name = base64.b64encode(os.fsencode(directory.name)).decode()
+    request = {"op": "open_private", "name": name, "size_bytes": ARCHIVE.stat().st_size}
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as replies:
+        connection.connect(str(daemon.socket))
+        connection.sendall(json.dumps(request).encode() + b"\n")
+        return json.loads(replies.readline())
+
+
+def _use(cluster, fill):
+    from tests.compat.processes import wait_for
+
+    settings = {"FILE_SERVERS__nfs__PATHS": SOURCES, "CACHE__MAX_AGE": "never"}
+    daemon = cluster.daemon("a", CACHE__DIR=CACHE, CACHE__MAX_USAGE="90%", **settings)
+    assert daemon.address
+    if fill:
+        _request(daemon)
+        daemon.run("get", "--extract", ARCHIVE).check_returncode()
+        daemon.run("pin", SOURCES / "data").check_returncode()
+
+    def listing():
+        rows = json.loads(daemon.run("ls", "--directories", "--json").stdout)
+        return all(row["verified"] for row in rows) and rows
+
+    rows = wait_for(listing, "the stored copies")
+    keys = ("path", "size_bytes", "pinned_by")
+    observed = {"ls": sorted(([row[key] for key in keys] for row in rows), key=str)}
+    observed |= {"answers": _request(daemon), "unpacked": _unpacked(daemon)}
+    observed["verify"] = daemon.run("verify").returncode
+    observed["contents"] = _contents(CACHE / "root")
+    peer = cluster.daemon("b", **settings)
+    assert peer.address
+    wait_for(lambda: _nodes(peer) == 2, "the second node")
+    with swarmcache.Client(peer.socket) as client:
+        answer = client.get(SOURCES / "data", strict=True)
+    observed["read_by_a_peer_bytes"] = answer.from_file_server_bytes
+    daemon.process.terminate()
+    assert daemon.process.wait() == 0
+    return observed
+
+
+def _nodes(daemon):
+    return len(
+        (json.loads(daemon.run("status", "--json").stdout)["cluster"] or {}).get("nodes", ())
+    )
+
+
+def main(action, image):
+    sys.path.append(str(Path(__file__).resolve().parents[2]))
+    from tests.compat import processes
+
+    os.umask(0o022)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "none", TOP.parent], check=True)
+    TOP.mkdir()
+    subprocess.run(["mount", "-o", "loop", image, TOP], check=True)
+    if action == "fill":
+        _write_sources()
+    with processes.cluster() as cluster:
+        observed = _use(cluster, action == "fill")
+    subprocess.run(["mount", "-o", "remount,ro", TOP], check=True)  # completes the image
+    print(json.dumps(observed))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

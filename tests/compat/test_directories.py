@@ -1,0 +1,74 @@
+"""The current code reads the snapshots, packs and session frames of each release."""
+
+import io
+import lzma
+
+import msgspec
+import pytest
+
+from tests.compat import adapter, directories, wire
+from tests.compat.frozen import differences, load
+
+
+@pytest.fixture
+def release(release_with_directories):
+    return release_with_directories
+
+
+def test_an_old_snapshot_has_all_of_its_entries(release):
+    entries = adapter.open_snapshot((release / "snapshot").read_bytes()).entries()
+
+    for row, entry in zip(directories.rows(), entries, strict=True):
+        assert msgspec.structs.astuple(entry)[: len(row)] == row
+
+
+def test_an_old_snapshot_names_the_same_packs(release):
+    new = directories.describe((release / "snapshot").read_bytes())
+
+    assert differences(load(release, "snapshots"), new) == []
+
+
+def test_a_new_scan_is_split_into_the_same_packs(release):
+    """The bytes of a snapshot depend on the zlib build, so they are not compared."""
+    new = directories.describe(adapter.snapshot_of(directories.rows()))
+
+    assert differences(load(release, "snapshots"), new) == []
+
+
+def test_old_packs_yield_every_small_file(release):
+    packs = io.BytesIO(lzma.decompress((release / "packs.xz").read_bytes()))
+    snapshot = adapter.open_snapshot((release / "snapshot").read_bytes())
+
+    files = {
+        entry.name: bytes(content)
+        for segment in snapshot.segments
+        for entry, content in segment.unpack(packs.read(segment.pack_bytes))
+    }
+
+    assert packs.read() == b""
+    assert files == {
+        row[0]: directories.content(row[0], row[2])
+        for row in directories.rows()
+        if row[1] == directories.FILE and row[0] != b"a/large"
+    }
+
+
+def test_old_frames_decode_to_the_same_values(release):
+    for name, sample in load(release, "directory_frames").items():
+        message, payload = adapter.decode_frame(name.split()[0], bytes.fromhex(sample["frame"]))
+        assert differences(sample["values"], wire.plain(message), name) == []
+        assert payload == directories.PAYLOAD
+
+
+def untyped(frame):
+    """A frame as a release reads it."""
+    end = 8 + int.from_bytes(frame[:4], "little")
+    assert int.from_bytes(frame[4:8], "little") == len(frame) - end
+    return wire.plain([msgspec.msgpack.decode(frame[8:end]), frame[end:]])
+
+
+def test_encoded_frames_carry_the_old_keys(release):
+    for name, sample in load(release, "directory_frames").items():
+        old = bytes.fromhex(sample["frame"])
+        new = adapter.encode_frame(*adapter.decode_frame(name.split()[0], old))
+        assert differences(untyped(old), untyped(new), name) == []

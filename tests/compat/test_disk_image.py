@@ -1,0 +1,45 @@
+"""A daemon opens the directory, list, environment and unpacked archive that a release cached."""
+
+import pytest
+
+from tests.compat import disk_image
+from tests.compat.frozen import differences, load
+
+pytestmark = [pytest.mark.box, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def observed(release_with_directories):
+    """What the release saw right after it had filled the disk, and what the current code sees."""
+    release = release_with_directories
+    return load(release, "disk_image"), disk_image.observe(release / "disk.img.xz")
+
+
+@pytest.mark.parametrize("kind", ["directory", "list", "environment"])
+def test_the_stored_copy_is_a_hit_at_the_same_path(observed, kind):
+    old, new = observed
+
+    assert new["answers"][kind] == {"path": old["answers"][kind]["path"], "hit": True}
+
+
+def test_the_unpacked_archive_is_complete(observed):
+    old, new = observed
+
+    assert old["unpacked"]["complete"]
+    assert differences(old["unpacked"], new["unpacked"]) == []
+
+
+def test_no_stored_file_is_lost_or_written_again(observed):
+    old, new = observed
+
+    assert differences(old["contents"], new["contents"]) == []
+
+
+def test_the_copies_are_listed_with_their_pin_and_pass_verification(observed):
+    old, new = observed
+
+    assert (new["ls"], new["verify"]) == (old["ls"], 0)
+
+
+def test_a_peer_gets_the_stored_directory_without_reading_the_source(observed):
+    assert observed[1]["read_by_a_peer_bytes"] == 0
