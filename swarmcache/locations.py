@@ -17,8 +17,9 @@ if TYPE_CHECKING:
 
 SYSTEM_SOCKET = "/run/swarmcache/daemon.sock"
 SYSTEM_CONFIG = "/etc/swarmcache/config.toml"
-# On each node, a swarm of ``run`` or ``start`` has a directory here for its socket.
-SWARMS_DIR = "/var/tmp"  # noqa: S108 (the directory's owner is checked before it is used)
+# On each node, a swarm of ``run`` or ``start`` has a directory for its socket in the first of these
+# that is local and writable. The owner of that directory is checked before it is used.
+SWARMS_DIRS = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108
 SWARM_SOCKET_NAME = "daemon.sock"
 NO_JOB = "none"
 CONFIG_FILE_MAX_BYTES = 1 << 20
@@ -67,33 +68,98 @@ def default_socket_candidates(uid: int) -> list[str]:
     return [f"{_user_dir(uid)}/daemon.sock", SYSTEM_SOCKET]
 
 
-def job_of(environ: Mapping[str, str]) -> str:
-    """Return the id of the Slurm, PBS or Grid Engine job as part of a file name, or ``NO_JOB``."""
+def slurm_components(environ: Mapping[str, str]) -> list[str]:
+    """Return the ids of the components of a heterogeneous Slurm job; empty for other jobs."""
+    found: list[str] = []
+    while job := environ.get(f"SLURM_JOB_ID_HET_GROUP_{len(found)}"):
+        found.append(job)
+    # A job also inherits these variables from the job that submitted it.
+    return found if environ.get("SLURM_JOB_ID") in found else []
+
+
+def jobs_of(environ: Mapping[str, str]) -> list[str]:
+    """Return the ids of the jobs that a process is part of, as parts of file names.
+
+    There are several where jobs are nested, as in Flux. The first names the swarms that it starts.
+    """
     job = environ.get("SLURM_JOB_ID") or environ.get("PBS_JOBID", "").partition(".")[0]
     if not job and "SGE_TASK_ID" in environ:
         job = f"{environ.get('JOB_ID', '')}_{environ['SGE_TASK_ID']}"
-    return "".join(c if c.isascii() and c.isalnum() else "_" for c in job[:32]) or NO_JOB
+    found = slurm_components(environ)[:1] or [job]
+    # A Flux id is unique within the enclosing job, whose batch script has no FLUX_JOB_ID.
+    flux = [environ.get(name, "") for name in ("FLUX_JOB_ID", "FLUX_ENCLOSING_ID")]
+    flux = [each.removeprefix("\u0192") for each in flux if each]
+    found += ["_".join(["flux", *flux[index:]]) for index in range(len(flux))]
+    if job := environ.get("LSB_JOBID", ""):
+        found.append(f"lsf_{job}_{environ.get('LSB_JOBINDEX', '0')}")
+    return [
+        "".join(c if c.isascii() and c.isalnum() else "_" for c in job[:32]) for job in found if job
+    ]
+
+
+def job_of(environ: Mapping[str, str]) -> str:
+    """Return the first of ``jobs_of``, or ``NO_JOB``."""
+    return next(iter(jobs_of(environ)), NO_JOB)
+
+
+def scheduler_and_id(job: str) -> tuple[str, str]:
+    """Split a result of ``jobs_of``. The scheduler is empty for Slurm, PBS and Grid Engine."""
+    scheduler, _, rest = job.partition("_")
+    return (scheduler, rest) if scheduler in ("flux", "lsf") else ("", job)
 
 
 def swarm_prefix(uid: int) -> str:
-    """The name of a swarm's directory is this prefix, the job, a dash and a random number."""
+    """The name of a swarm's directory is this prefix, its owner, a dash and a random number."""
     return f"swarmcache-{uid}-job-"
 
 
-def swarm_sockets(names: Iterable[str], environ: Mapping[str, str], uid: int) -> list[str]:
-    """Return the sockets of the swarms that a process may use, given the names in ``SWARMS_DIR``.
+def swarm_owner(environ: Mapping[str, str], session: int) -> str:
+    """The job. Without a job id it is the session, since schedulers give each job its own."""
+    job = job_of(environ)
+    return f"{NO_JOB}-{session}" if job == NO_JOB else job
+
+
+def swarm_sockets(
+    parent: str, names: Iterable[str], environ: Mapping[str, str], uid: int, session: int
+) -> list[str]:
+    """Return the sockets of the swarms that a process may use, given the names in ``parent``.
 
     Another job's swarm is excluded, because its copies vanish with that job. A process without a
-    job id, such as a task that ssh started, may belong to any job.
+    job id, such as a task that ssh started, may belong to any job. Its own swarm comes first.
     """
-    prefix, job = swarm_prefix(uid), job_of(environ)
+    prefix, jobs = swarm_prefix(uid), jobs_of(environ)
+    owners = [*jobs, swarm_owner({}, session)]
     found = []
     for name in names:
         if name.startswith(prefix) and not name.endswith(".cache"):
-            owner = name.removeprefix(prefix).partition("-")[0]
-            if job in (owner, NO_JOB) or owner == NO_JOB:
-                found.append((owner != job, f"{SWARMS_DIR}/{name}/{SWARM_SOCKET_NAME}"))
+            owner = name.removeprefix(prefix).rpartition("-")[0]
+            if not _is_another_job(owner, jobs):
+                rank = owners.index(owner) if owner in owners else len(owners)
+                found.append((rank, f"{parent}/{name}/{SWARM_SOCKET_NAME}"))
     return [path for _, path in sorted(found)]
+
+
+def sockets_meant_by(path: str, environ: Mapping[str, str], uid: int) -> list[str]:
+    """Return the sockets to try for this value of ``SWARMCACHE_SOCKET``.
+
+    There are none for the socket of another job's swarm, which a job inherits from the job that
+    submitted it. The job's own may be in any of ``SWARMS_DIRS``, because nodes differ.
+    """
+    directory, _, file = path.rpartition("/")
+    parent, _, name = directory.rpartition("/")
+    prefix = swarm_prefix(uid)
+    if parent not in SWARMS_DIRS or file != SWARM_SOCKET_NAME or not name.startswith(prefix):
+        return [path]
+    if _is_another_job(name.removeprefix(prefix).rpartition("-")[0], jobs_of(environ)):
+        return []
+    return [path, *(f"{other}/{name}/{file}" for other in SWARMS_DIRS if other != parent)]
+
+
+def _is_another_job(owner: str, jobs: list[str]) -> bool:
+    """Only ids of one scheduler can be compared: a Flux job may be part of any Slurm job."""
+    if owner in jobs or owner.partition("-")[0] == NO_JOB:
+        return False
+    return any(scheduler_and_id(job)[0] == scheduler_and_id(owner)[0] for job in jobs)
 
 
 def default_cache_dir(uid: int) -> str:

@@ -45,10 +45,11 @@ from swarmcache.errors import (
 from swarmcache.lazy_imports import IMPORTING
 from swarmcache.locations import (
     CONFIG_FILE_MAX_BYTES,
-    SWARMS_DIR,
+    SWARMS_DIRS,
     SYSTEM_SOCKET,
     default_socket_candidates,
     find_config_file,
+    sockets_meant_by,
     swarm_sockets,
 )
 
@@ -494,28 +495,33 @@ def connect(
 
 def _candidates(socket_path: bytes | None, config_file: bytes | None) -> Iterator[bytes]:
     yield from standing_sockets(socket_path, config_file)
-    if socket_path or os.environb.get(b"SWARMCACHE_SOCKET"):
+    if socket_path or _sockets_of_variable():
         return
-    try:
-        names = os.listdir(SWARMS_DIR)
-    except OSError:
-        return
-    yield from map(os.fsencode, swarm_sockets(names, os.environ, os.geteuid()))
+    for parent in SWARMS_DIRS:
+        try:
+            names = os.listdir(parent)
+        except OSError:
+            continue
+        found = swarm_sockets(parent, names, os.environ, os.geteuid(), os.getsid(0))
+        yield from map(os.fsencode, found)
 
 
 def standing_sockets(socket_path: bytes | None, config_file: bytes | None) -> list[bytes]:
     """The named socket, or else the default ones. Raises DaemonUnavailable for bad settings."""
-    named = socket_path or _socket_variable() or configured_socket(config_file)
-    if named:
-        return [named]
+    if named := [socket_path] if socket_path else _sockets_of_variable():
+        return named
+    if configured := configured_socket(config_file):
+        return [configured]
     return [os.fsencode(path) for path in default_socket_candidates(os.geteuid())]
 
 
-def _socket_variable() -> bytes:
+def _sockets_of_variable() -> list[bytes]:
     try:
-        return _expanded(os.environb.get(b"SWARMCACHE_SOCKET", b""))
+        path = os.fsdecode(_expanded(os.environb.get(b"SWARMCACHE_SOCKET", b"")))
     except ValueError as error:
         raise DaemonUnavailable(f"SWARMCACHE_SOCKET: expected {error}") from error
+    found = sockets_meant_by(path, os.environ, os.geteuid()) if path else []
+    return [os.fsencode(each) for each in found]
 
 
 def _expanded(path: bytes) -> bytes:
@@ -552,7 +558,8 @@ def configured_socket(config_file: bytes | None) -> bytes | None:
 
     try:
         named = Path(os.fsdecode(file)) if file else None
-        found = load_setting(("daemon", "socket"), os.environ, named)
+        # The variable may name the swarm of another job.
+        found = load_setting(("daemon", "socket"), {**os.environ, "SWARMCACHE_SOCKET": ""}, named)
     except ConfigError as error:
         raise DaemonUnavailable(str(error)) from error
     return os.fsencode(found) if found else None

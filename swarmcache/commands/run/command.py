@@ -16,7 +16,7 @@ from swarmcache.commands.run.launchers import Launcher, find_launchers
 from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.swarm import Swarm
 from swarmcache.errors import DaemonUnavailable
-from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIR, job_of, swarm_prefix
+from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, job_of, swarm_prefix
 
 START_TIMEOUT_S = 60.0
 
@@ -83,7 +83,7 @@ def run(
         if plan.name or plan.options.prefetch:
             swarm.start(launchers, start_timeout)
         if plan.name:
-            environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIR}/{plan.name}/{SWARM_SOCKET_NAME}"
+            environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
         status = job.run_job(command, environ)
     finally:
         if summary := swarm.stop():

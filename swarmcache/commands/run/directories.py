@@ -20,7 +20,7 @@ from pathlib import Path
 from swarmcache.commands.run.messages import Plan, send_problem
 from swarmcache.daemon.mounts import Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.locations import SWARMS_DIR, swarm_prefix
+from swarmcache.locations import SWARMS_DIRS, swarm_prefix
 from swarmcache.storage.own_directory import checked_path, open_own_directory
 
 _TMP = "/tmp"  # noqa: S108 (the owner of each directory in it is checked)
@@ -34,11 +34,11 @@ def make_directories(plan: Plan, environ: Mapping[str, str], stack: ExitStack) -
     Raises DirectoryUnusable, OSError.
     """
     base = _cache_base(plan.options.cache_dir, environ)
-    for parent in {base, Path(SWARMS_DIR)}:
+    for parent in {base, Path(SWARMS_DIRS[0])}:
         _remove_stale(parent)
     cache = _kept(base, stack) if plan.options.keep_cache else None
     cache = cache or _temporary(base / f"{plan.name}.cache", stack)
-    return _temporary(Path(SWARMS_DIR, plan.name), stack), cache / "files"
+    return _temporary(Path(SWARMS_DIRS[0], plan.name), stack), cache / "files"
 
 
 def _cache_base(chosen: bytes | None, environ: Mapping[str, str]) -> Path:
@@ -67,7 +67,7 @@ def _cache_base(chosen: bytes | None, environ: Mapping[str, str]) -> Path:
         send_problem(f"ignoring --cache-dir {os.fsdecode(chosen)}: {problem}")
     named = [environ.get(variable, "") for variable in ("SLURM_TMPDIR", "TMPDIR")]
     # A cache in tmpfs counts against the job's memory.
-    defaults = sorted([_TMP, SWARMS_DIR], key=lambda path: mount_of(path).fs_type == "tmpfs")
+    defaults = sorted([_TMP, SWARMS_DIRS[0]], key=lambda path: mount_of(path).fs_type == "tmpfs")
     for path in [*named, *defaults]:
         if os.path.isabs(path) and not problem_of(path):
             return Path(path)

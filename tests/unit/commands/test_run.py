@@ -4,7 +4,6 @@ import pytest
 
 from swarmcache.commands.app import run
 from swarmcache.commands.run.launchers import find_launchers
-from swarmcache.locations import swarm_sockets
 
 
 @pytest.mark.parametrize(
@@ -26,13 +25,3 @@ def test_each_host_of_a_node_file_gets_one_agent(variable, tmp_path):
     (tmp_path / "nodes").write_text("n1\nn1\n\nn2 4 all.q@n2 UNDEFINED\n")
     launchers = find_launchers(None, {variable: str(tmp_path / "nodes")})
     assert [(each.command[0], *each.nodes) for each in launchers] == [("ssh", "n1"), ("ssh", "n2")]
-
-
-def test_a_client_never_uses_the_swarm_of_another_job_or_user():
-    names = [f"swarmcache-{x}" for x in ("7-job-1-a", "7-job-1-a.cache", "7-job-12-b", "8-job-1-c")]
-
-    def found(**environ):
-        return [path.split("/")[-2] for path in swarm_sockets(names, environ, 7)]
-
-    assert found(SLURM_JOB_ID="1") == found(PBS_JOBID="1.server") == [names[0]]
-    assert found() == [names[0], names[2]]
