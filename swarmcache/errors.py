@@ -23,6 +23,7 @@ class ReasonCode:
     NO_TRACKER = "no_tracker"
     SOURCE_CHANGED = "source_changed"
     SOURCE_FAILED = "source_failed"
+    FILE_SERVER_HANGS = "file_server_hangs"
     UNCACHEABLE = "uncacheable"
     COPY_UNUSABLE = "copy_unusable"
     OVERLOADED = "overloaded"

@@ -308,6 +308,8 @@ class Daemon:
                 self._context.spawn(self._announcer.announce())
             case events.CheckCopy():
                 self._context.spawn(self._maintenance.check_reported(effect.version_id))
+            case events.WarnHung():
+                log.warning("transfers with the file server %s hang", effect.file_server)
             case _:
                 self._context.pending.deliver(effect)
 

@@ -4,6 +4,10 @@ The daemon repeatedly sends a deadline until which the client may write, and the
 each one. The client checks its own clock before every block, so after a suspension it notices that
 the deadline has passed, whatever is queued on its socket.
 
+Each check of the deadline counts as progress, since it follows a completed operation. The
+acknowledgement says how long ago the last one was, and the daemon takes the slot from a hung
+writer.
+
 Without a daemon or a tracker there is no slot. The file is still written, and ``reason`` has the
 cause.
 """
@@ -33,6 +37,7 @@ EXPIRED_MAX = 3
 _ASK = b'{"op":"write_slot"}\n'
 _ASK_FOR_SCAN = b'{"op":"write_slot","scan":true}\n'
 _ACK = b'{"op":"slot_heard"}\n'
+_ACK_BUSY = b'{"op":"slot_heard","busy_s":%.3f}\n'
 
 
 class WriteSlot:
@@ -56,7 +61,8 @@ class WriteSlot:
         self._until_s = 0.0
         self._expired = 0  # consecutive deadlines that had expired on arrival
         self._queued = False  # the daemon reported "queued" since the last ``wait``
-        self._received_at_s = now_s()
+        self._received_at_s = self._checked_at_s = now_s()
+        self._waiters = 0  # threads in ``wait``
         # Acquired directly, not through the condition, where a signal could leave it locked.
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
@@ -89,9 +95,13 @@ class WriteSlot:
         """
         while (left_s := end_s - now_s()) > 0 and not self.is_valid():
             with self._lock:
-                self._changed.wait_for(
-                    lambda: self.is_valid() or self._queued, min(left_s, SILENCE_MAX_S)
-                )
+                self._waiters += 1
+                try:
+                    self._changed.wait_for(
+                        lambda: self.is_valid() or self._queued, min(left_s, SILENCE_MAX_S)
+                    )
+                finally:
+                    self._waiters -= 1
                 told, self._queued = self._queued, False
             if told:
                 on_wait()
@@ -99,7 +109,8 @@ class WriteSlot:
 
     def is_valid(self) -> bool:
         """Whether the next operation may begin now."""
-        return bool(self.reason) or now_s() < self._until_s
+        self._checked_at_s = at_s = now_s()
+        return bool(self.reason) or at_s < self._until_s
 
     def close(self) -> None:
         """Release the slot."""
@@ -167,8 +178,9 @@ class WriteSlot:
                     self._proceed_without_slot(str(message["reason"]))
                     return
                 self._take(message)
+                busy_s = 0.0 if self._waiters else max(now_s() - self._checked_at_s, 0.0)
                 try:
-                    connection.send(_ACK)
+                    connection.send(_ACK_BUSY % busy_s if message.get("asks_busy") else _ACK)
                 except OSError as error:
                     raise DaemonUnavailable(f"the daemon went away: {error}") from error
 
@@ -177,7 +189,8 @@ class WriteSlot:
         self._received_at_s = now_s()
         with self._lock:
             self.file_server = str(message["file_server"])
-            self._queued = until_s is None
+            # Without a name, the daemon is still waiting for the file server, not for a slot.
+            self._queued = until_s is None and bool(self.file_server)
             if until_s is not None:
                 over = float(until_s) < now_s() - DEADLINE_SKEW_MAX_S
                 self._expired = self._expired + 1 if over else 0

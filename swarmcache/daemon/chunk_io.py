@@ -1,7 +1,7 @@
 """Moves the bytes of downloads: chunks and small files from peers, ranges from the file server.
 
 Invariant: every effect ends in an event, whatever fails. Otherwise a chunk would stay in flight,
-or a lease be renewed, forever.
+or a reader count as hung, forever.
 """
 
 from __future__ import annotations
@@ -177,7 +177,10 @@ class ChunkIO:
                 context.submit_from_thread(events.ChunksRead(effect.version_id, lease_id, digests))
 
             sink = RangeSink(
-                lambda: context.state.may_read(lease_id, now_s()), partial.write_piece, on_chunks
+                lambda: context.state.may_read(lease_id, now_s()),
+                partial.write_piece,
+                on_chunks,
+                lambda: context.state.read_progressed(lease_id, now_s()),
             )
             extent = (partial.version, partial.layout, effect.first, effect.count)
             read_bytes = self._reader.read_range(file_server, source.fd, *extent, sink)

@@ -24,6 +24,7 @@ from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.outcomes import Outcomes
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.source import SourceExaminer, SourceFile
+from swarmcache.daemon.source_waits import SourceWaits
 from swarmcache.disk import Cache
 from swarmcache.errors import DiskHangs
 from swarmcache.net.rpc import Rpc
@@ -92,6 +93,7 @@ class Context:
     spawn: Spawn  # starts a task that is cancelled when the daemon stops
     gossip: GossipServer | None = None  # None if it is off or has not started yet
     traffic: Traffic = field(default_factory=Traffic)
+    source_waits: SourceWaits = field(default_factory=SourceWaits)
     disk_restored: asyncio.Event = field(default_factory=asyncio.Event)  # pulsed, never left set
     started_s: float = field(default_factory=now_s)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)

@@ -121,6 +121,21 @@ class LocalConnection:
         self.request = None
         self._send_encoded(answers)
 
+    def send_during(self, request: AnyRequest, answer: Answer) -> bool:
+        """Send an answer, unless a thread has just finished the request. Returns whether it was."""
+        with self._sending:
+            if self.request is not request or not self.is_open:
+                return False
+            self._unsent += encode_answer(answer)
+        self._flush()
+        return True
+
+    def give_up(self, request: AnyRequest, answer: Answer) -> None:
+        """Answer in place of a thread that hangs, and close the connection to its late answer."""
+        if self.send_during(request, answer):
+            self._end_request(answer)
+            self.close()
+
     def _send_encoded(self, answers: bytes) -> None:
         if not self.is_open:
             return

@@ -59,12 +59,14 @@ class RangeSink:
 
     ``lease_valid()`` is called before each read. ``write_piece(offset_bytes, piece)`` gets bytes of
     one chunk, in any order, and must not keep the buffer. ``on_chunks`` gets the digests of
-    complete chunks once the source was found unchanged.
+    complete chunks once the source was found unchanged. ``progressed()`` is called after each
+    request to the file server; if it returns False, the reply came too late and is discarded.
     """
 
     lease_valid: Callable[[], bool]
     write_piece: Callable[[int, memoryview], None]
     on_chunks: Callable[[Mapping[int, bytes]], None]
+    progressed: Callable[[], bool] = lambda: True
 
 
 class ReadWindow:
@@ -240,6 +242,7 @@ class _RangeReading:
                 raise LeaseExpired("the lease ran out before the range was read")
             with _SOURCE_ERRORS:
                 read_bytes = _pread(self._fd, aligned[done_bytes:], offset + done_bytes)
+            self._note_progress()
             if read_bytes == 0:
                 raise SourceChanged("the source became shorter while it was read")
             done_bytes += read_bytes
@@ -293,8 +296,13 @@ class _RangeReading:
     def _commit(self, digests: dict[int, bytes]) -> None:
         with _SOURCE_ERRORS:
             found = server_stat(self._fd)
+        self._note_progress()
         self._require_unchanged(*found)
         self._sink.on_chunks(digests)
+
+    def _note_progress(self) -> None:
+        if not self._sink.progressed():
+            raise LeaseExpired("the file server replied after the lease had been returned")
 
     def _call_in_thread(self, function: Callable[..., Result], *args: object) -> Future[Result]:
         try:

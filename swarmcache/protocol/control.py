@@ -48,6 +48,8 @@ SEEDS_MAX = 16
 KEY_TAGS_MAX = 16
 # The most downloads whose progress is in a heartbeat.
 PROGRESS_MAX = 8
+# A read lease that has lasted this long is slow: twice what the tracker sizes a range for.
+SLOW_READ_S = 1.0
 REASON_CODES_MAX = 64  # leaves room for those of later versions
 
 VersionId = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -188,6 +190,18 @@ class HeldWrite(Struct, frozen=True):
     user: Name
 
 
+class HungMount(Struct, frozen=True):
+    """A node's hung reads, scans and writes at one file server. The oldest of them has completed
+    nothing for ``hung_s``."""
+
+    file_server: Name
+    transfers: Positive
+    hung_s: Annotated[float, Meta(ge=0)]
+
+
+HungMounts = Annotated[list[HungMount], Meta(max_length=LOADS_MAX)]
+
+
 # --- node -> tracker ----------------------------------------------------------------------------
 
 
@@ -195,7 +209,7 @@ class Register(Message, tag="register"):
     """The first message on a tracker connection. ``clock_s`` is the node's own clock.
 
     ``stood_in``: the node has used another (acting) tracker since its last session with this one.
-    ``version``: the daemon's release, for display.
+    ``version``: the daemon's release, for display. ``hung``: as in ``Heartbeat``.
     """
 
     address: NodeAddress
@@ -208,6 +222,7 @@ class Register(Message, tag="register"):
     key_tags: KeyTags = []
     stood_in: bool = False
     version: Name | msgspec.UnsetType = msgspec.UNSET
+    hung: HungMounts | msgspec.UnsetType = msgspec.UNSET
 
 
 class Join(Message, tag="join"):
@@ -253,13 +268,17 @@ class RangeRead(Message, tag="range_read"):
 
 
 class RangeFailed(Message, tag="range_failed"):
-    """Ends a lease early: only the chunks in ``held`` were read. ``reason`` is for display."""
+    """Ends a lease early: only the chunks in ``held`` were read. ``reason`` is for display.
+
+    ``hung``: reads are still outstanding, as the preceding ``Heartbeat`` has reported.
+    """
 
     lease_id: Count
     version_id: VersionId
     held: Mask
     reason: Name
     source_changed: bool = False
+    hung: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class WantWrite(Message, tag="want_write"):
@@ -284,8 +303,9 @@ class EndWrite(Message, tag="end_write"):
 class Heartbeat(Message, tag="heartbeat"):
     """Renews all leases of the node. ``clock_s`` is the node's own clock when it was sent.
 
-    For display, ``progress`` has the node's largest downloads, and ``disks_lost`` counts its cache
-    directories that are out of use.
+    ``hung`` lists all file servers at which the node has hung transfers; it is sent before their
+    leases are returned. For display, ``progress`` has the node's largest downloads, and
+    ``disks_lost`` counts its cache directories that are out of use.
     """
 
     clock_s: float
@@ -295,6 +315,7 @@ class Heartbeat(Message, tag="heartbeat"):
     increase: NodeIncrease | msgspec.UnsetType = msgspec.UNSET
     progress: Progress | msgspec.UnsetType = msgspec.UNSET
     disks_lost: Count | msgspec.UnsetType = msgspec.UNSET
+    hung: HungMounts | msgspec.UnsetType = msgspec.UNSET
 
 
 class Holding(Message, tag="holding"):
@@ -431,6 +452,7 @@ class Renewed(Message, tag="renewed"):
     writes whose time slice has ended; the node must release their leases and request new ones.
     ``seeds`` and ``time_s`` are as in ``Registered``; only some replies have seeds. ``period_s``:
     the tracker of a large cluster asks for this time between heartbeats that renew no lease.
+    ``slow``: the node's swarms that wait for a slow or hung file server.
     """
 
     until_s: float
@@ -439,6 +461,9 @@ class Renewed(Message, tag="renewed"):
     seeds: Seeds = []
     time_s: float = 0.0
     period_s: Annotated[float, Meta(gt=0)] | msgspec.UnsetType = msgspec.UNSET
+    slow: Annotated[list[VersionId], Meta(max_length=WAITING_MAX)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 class Query(Message, tag="query"):

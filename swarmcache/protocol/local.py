@@ -18,7 +18,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from swarmcache.errors import BadMessage, ReasonCode
 from swarmcache.protocol.control import PLACED_AT_ONCE_MAX, REASON_CODES_MAX
@@ -267,7 +267,12 @@ class WriteSlot(Request, tag="write_slot"):
 
 
 class SlotHeard(Request, tag="slot_heard"):
-    """Acknowledges a ``Slot``, which shows that the client is running. It has no reply."""
+    """Acknowledges a ``Slot``, which shows that the client is running. It has no reply.
+
+    ``busy_s``: for how long the client has completed no operation at the file server.
+    """
+
+    busy_s: Annotated[float, Meta(ge=0)] | UnsetType = UNSET
 
 
 class OfferReplica(Request, tag="offer_replica"):
@@ -576,10 +581,14 @@ class Room(Struct, tag_field="answer", tag="room"):
 
 
 class Slot(Struct, tag_field="answer", tag="slot"):
-    """Not final: the client may write until ``until_s`` (CLOCK_BOOTTIME). None: still queued."""
+    """Not final: the client may write until ``until_s`` (CLOCK_BOOTTIME). None: still queued.
+
+    ``asks_busy``: the daemon accepts ``SlotHeard.busy_s``.
+    """
 
     until_s: float | None
     file_server: str
+    asks_busy: bool | UnsetType = UNSET
 
 
 class NoSlot(Struct, tag_field="answer", tag="no_slot"):

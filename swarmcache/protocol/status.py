@@ -75,6 +75,14 @@ class Shortage(TypedDict):
     remedy: str
 
 
+class HungMount(TypedDict):
+    """As ``control.HungMount``."""
+
+    file_server: str
+    transfers: int
+    hung_s: float
+
+
 class Node(TrackerSession):
     """The daemon that was asked."""
 
@@ -94,6 +102,7 @@ class Node(TrackerSession):
     totals: dict[str, int]  # ``control.NodeTotals``
     peers: list[Peer]
     downloads: list[Download]
+    hung: list[HungMount]
     key_tags: list[str]
     gossip: Gossip | None
     disk: Disk
@@ -145,6 +154,12 @@ class Lease(LeaseScope):
     remaining_s: float
 
 
+class HungNode(TypedDict):
+    node: str
+    transfers: int
+    hung_s: float
+
+
 class FileServer(TypedDict):
     name: str
     slots_max: int
@@ -152,6 +167,7 @@ class FileServer(TypedDict):
     waiting: int
     read_bytes: int
     writes: int
+    hung: list[HungNode]
     leases: list[Lease]
 
 

@@ -52,7 +52,8 @@ class Open(Message):
 
 
 class Alive(Message):
-    """``steps`` grows while a scan advances or waits for a slot."""
+    """``steps`` grows with each file read into a pack, and while a scan advances or waits for a
+    slot."""
 
     clock_s: float
     steps: int = 0

@@ -13,14 +13,14 @@ from contextlib import closing, suppress
 from swarmcache.client.exchanges import Exchanges, Progress
 from swarmcache.client.local_socket import Connections, reason_of
 from swarmcache.client.slot import WriteSlot
-from swarmcache.client.trees.packs import read_pack
+from swarmcache.client.trees.packs import Pack, read_pack
 from swarmcache.client.trees.root import FILE, Root
 from swarmcache.client.trees.scan import scan_selection, scan_tree
 from swarmcache.client.trees.workers import Workers
 from swarmcache.clock import now_s
 from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed, SwarmcacheError
 from swarmcache.protocol.trees import GetFiles, Message, ReadPack, Reply, Scan
-from swarmcache.snapshots import Entry, decode_segment
+from swarmcache.snapshots import PACKS_IN_FLIGHT, Entry, decode_segment
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
 
@@ -46,6 +46,8 @@ class Agent:
         self._workers = Workers(threads)
         self._changed = threading.Condition()
         self._leases: dict[int, float] = {}  # the deadline of each ``ReadPack``
+        # By segment: the packs whose lease ended early. The next lease continues them.
+        self._unfinished: dict[bytes, Pack] = {}
         self._large: dict[bytes, Progress] = {}
         self._large_done: set[bytes] = set()
         self._closed = False
@@ -90,7 +92,7 @@ class Agent:
             if isinstance(task, Scan):
                 result = self._scan(task)
             elif isinstance(task, ReadPack):
-                result = self._read_pack(task.task, decode_segment(payload))
+                result = self._read_pack(task.task, payload)
             else:
                 self._get_files(decode_segment(payload), reply)
         except Exception as error:
@@ -125,7 +127,7 @@ class Agent:
                 return scan_selection(self._root, self._selection, task, self._workers, gate)
             return scan_tree(self._root, task, self._workers, gate)
 
-    def _read_pack(self, task: int, entries: list[Entry]) -> bytearray:
+    def _read_pack(self, task: int, segment: bytes) -> bytearray:
         def gate() -> None:
             while now_s() >= self._leases.get(task, 0.0):
                 with self._changed:
@@ -134,8 +136,17 @@ class Agent:
                     if now_s() >= self._leases[task]:
                         self._changed.wait()
 
+        with self._changed:
+            pack = self._unfinished.pop(segment, None)
+        pack = pack or Pack(decode_segment(segment))
         try:
-            return read_pack(self._root, entries, self._workers, gate)
+            return read_pack(self._root, pack, self._workers, gate, self._step)
+        except LeaseExpired:
+            with self._changed:
+                self._unfinished[segment] = pack
+                if len(self._unfinished) > PACKS_IN_FLIGHT:  # the oldest has come from a peer
+                    del self._unfinished[next(iter(self._unfinished))]
+            raise
         finally:
             self.renew({task: None})
 

@@ -20,23 +20,33 @@ FILES_PER_TASK = 8
 _OUTDATED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE, *UNREADABLE)
 
 
+class Pack:
+    """The content of a pack, and the entries that have not been read into it, by offset."""
+
+    def __init__(self, entries: list[Entry]) -> None:
+        self.unread: dict[int, Entry] = {}
+        size_bytes = 0
+        for entry in entries:
+            if entry.packed and entry.size_bytes:
+                self.unread[size_bytes] = entry
+                size_bytes += entry.size_bytes
+        self.data = bytearray(size_bytes)
+
+
 def read_pack(
-    root: Root, entries: list[Entry], workers: Workers, gate: Callable[[], None]
+    root: Root, pack: Pack, workers: Workers, gate: Callable[[], None], step: Callable[[], None]
 ) -> bytearray:
-    """``gate`` is called before each file, and may block or raise.
+    """Read the rest of a pack. ``gate`` is called before each file, and may block or raise;
+    ``step`` is called after each.
 
     Raises SourceChanged if a file does not match its entry, SourceFailed.
     """
-    files = [entry for entry in entries if entry.packed and entry.size_bytes]
-    _wait_until_settled(files)
-    pack = bytearray(sum(entry.size_bytes for entry in files))
-    group, rest = TaskGroup(workers), memoryview(pack)
-    for start in range(0, len(files), FILES_PER_TASK):
-        some = files[start : start + FILES_PER_TASK]
-        group.submit(_read_files, root, some, rest, gate)
-        rest = rest[sum(entry.size_bytes for entry in some) :]
+    _wait_until_settled(list(pack.unread.values()))
+    group, offsets = TaskGroup(workers), list(pack.unread)
+    for start in range(0, len(offsets), FILES_PER_TASK):
+        group.submit(_read_files, root, pack, offsets[start : start + FILES_PER_TASK], gate, step)
     group.wait()
-    return pack
+    return pack.data
 
 
 def _wait_until_settled(files: list[Entry]) -> None:
@@ -46,18 +56,21 @@ def _wait_until_settled(files: list[Entry]) -> None:
 
 
 def _read_files(
-    root: Root, files: list[Entry], buffer: memoryview, gate: Callable[[], None]
+    root: Root, pack: Pack, offsets: list[int], gate: Callable[[], None], step: Callable[[], None]
 ) -> None:
-    for entry in files:
+    buffer = memoryview(pack.data)
+    for offset in offsets:
+        entry = pack.unread[offset]
         gate()
         try:
-            unchanged = _read_file(root, entry, buffer[: entry.size_bytes])
+            unchanged = _read_file(root, entry, buffer[offset : offset + entry.size_bytes])
         except OSError as error:
             kind = SourceChanged if error.errno in _OUTDATED else SourceFailed
             raise kind(f"{os.fsdecode(entry.name)!r} in it: {reason_of(error)}") from error
         if not unchanged:
             raise SourceChanged(f"{os.fsdecode(entry.name)!r} in it changed after the scan")
-        buffer = buffer[entry.size_bytes :]
+        del pack.unread[offset]
+        step()
 
 
 def _read_file(root: Root, entry: Entry, buffer: memoryview) -> bool:

@@ -86,9 +86,14 @@ class WriteWanted:
 
 @dataclass(slots=True)
 class WriterAnswered:
-    """The client has acknowledged an ``AnswerSlot``, so it is neither stopped nor hung."""
+    """The client has acknowledged an ``AnswerSlot``, so it is not stopped.
+
+    ``busy_s``: for how long it has completed no operation at the file server; None from a
+    client before 0.4.0.
+    """
 
     request: int
+    busy_s: float | None = None
 
 
 @dataclass(slots=True)
@@ -601,7 +606,7 @@ class ReadRange:
     """Read a leased range from the file server through the client's file descriptor.
 
     Ends in ``RangeReadDone`` or ``RangeReadFailed``. The reader calls
-    ``NodeState.may_read(lease_id, now_s)`` before every piece.
+    ``NodeState.may_read`` before every piece, and ``NodeState.read_progressed`` after it.
     """
 
     version_id: bytes
@@ -770,6 +775,13 @@ class WarnUnreachable:
     reason: str
 
 
+@dataclass(slots=True)
+class WarnHung:
+    """Log that transfers with a file server have begun to hang."""
+
+    file_server: str
+
+
 NodeEffect: TypeAlias = (
     SendToTracker
     | SendToPeer
@@ -796,4 +808,5 @@ NodeEffect: TypeAlias = (
     | AnswerFiles
     | DistrustPeer
     | WarnUnreachable
+    | WarnHung
 )

@@ -3,8 +3,9 @@
 Chunk scheduling is in ``download.py``.
 
 A request times out after ``stall_s`` without progress, however long the whole download takes. The
-timeout is much longer while the local disk works on the file. A download without requests continues
-as long as it makes progress.
+timeout is much longer while the local disk works on the file. Waiting for the file server is no
+stall, because the original is on that server too: only ``FILE_SERVER_WAIT_S`` limits it. A download
+without requests continues as long as it makes progress.
 
 Invariant: ``due_s`` is never later than the next timeout of a request or of the download; requests
 are in order of arrival.
@@ -13,19 +14,23 @@ are in order of arrival.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.download import Download
-from swarmcache.protocol.control import PROGRESS_MAX
+from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
 
 # A stalled download reports the chunks that it cannot get to the tracker at this interval.
 REPORT_MISSING_S = 1.0
 # The timeout is this many times longer while the local disk reserves, recovers or publishes the
 # file, since nothing else can make progress then.
 DISK_TIMEOUT_FACTOR = 12
+# A request waits this long for a file server that delivers no chunk. It outlasts the failover of an
+# NFS or Lustre server, with its grace period of up to five minutes.
+FILE_SERVER_WAIT_S = 600.0
 # A download without requests is abandoned after this long without progress. Its chunks stay on disk
 # for the next request.
 ABANDON_S = 60.0
@@ -61,7 +66,9 @@ class Fetching:
     ``users``: the users that want it, in order of arrival. ``download``: None until space is
     reserved. ``failures``: disk errors so far. ``requests``: the start time of each waiting
     request. ``reachability_due_s``: when to look for unreachable peers; every chunk from a peer
-    postpones that.
+    postpones that. ``reading``: this node has a reader of the file version, hung or not.
+    ``slow_at_s``: when the download was last known to wait for a slow file server. ``read_error``:
+    why this node's last read failed.
     """
 
     version: FileVersion
@@ -78,6 +85,9 @@ class Fetching:
     phase: Phase = Phase.RESERVING
     membership: Membership = Membership.NOT_JOINED
     failures: int = 0
+    reading: bool = False
+    slow_at_s: float = -math.inf
+    read_error: str = ""
     requests: dict[int, float] = field(default_factory=dict)
 
     @property
@@ -103,11 +113,24 @@ class Fetching:
     @property
     def waits_for_disk(self) -> bool:
         """Progress depends on the local disk alone."""
-        return self.phase is not Phase.TRANSFERRING
+        return self.phase is not Phase.TRANSFERRING and not self._waits_for_reader
+
+    @property
+    def _waits_for_reader(self) -> bool:
+        return self.reading and (self.phase is Phase.TRANSFERRING or self.phase is Phase.BLOCKED)
+
+    def waits_for_file_server(self, now_s: float) -> bool:
+        """Progress depends on a read of this node, or on a slow read of another."""
+        slow = self.phase is Phase.TRANSFERRING and now_s < self.slow_at_s + self.stall_s
+        return slow or self._waits_for_reader
+
+    def is_delayed_by_file_server(self, now_s: float) -> bool:
+        """It has waited for the file server for long enough to show that to the user."""
+        return now_s >= self.progress_at_s + SLOW_READ_S and self.waits_for_file_server(now_s)
 
     @property
     def timeout_s(self) -> float:
-        """How long a request waits without progress."""
+        """How long a request waits without progress, unless it waits for the file server."""
         return self.stall_s * (DISK_TIMEOUT_FACTOR if self.waits_for_disk else 1)
 
     @property
@@ -132,6 +155,7 @@ class Fetching:
             stall_s=self.stall_s,
             progress_at_s=now_s,
             failures=self.failures + 1,
+            reading=self.reading,
             requests=requests,
         )
 
@@ -140,10 +164,9 @@ class Fetching:
     def due_s(self, now_s: float) -> float:
         """When the next tick is due, unless an event comes first."""
         if self.requests:
-            oldest_s = next(iter(self.requests.values()))
-            at_s = max(self.progress_at_s, oldest_s) + self.timeout_s
+            at_s = self._deadline_s(next(iter(self.requests.values())))
         else:
-            at_s = self.progress_at_s + ABANDON_S
+            at_s = max(self.progress_at_s + ABANDON_S, now_s)
         if self._expects_chunks():
             at_s = min(at_s, self._missing_report_due_s(), self.reachability_due_s)
         if self.download is not None and self.on_disk:
@@ -157,13 +180,8 @@ class Fetching:
 
     def take_timed_out(self, now_s: float) -> list[int]:
         """Remove and return the requests that have timed out."""
-        timeout_s = self.timeout_s
-        # The same sum as in ``due_s``: a difference could round down and cause endless wake-ups.
-        timed_out = [
-            request
-            for request, since_s in self.requests.items()
-            if now_s >= max(self.progress_at_s, since_s) + timeout_s
-        ]
+        requests = self.requests.items()
+        timed_out = [number for number, since_s in requests if now_s >= self._deadline_s(since_s)]
         for request in timed_out:
             del self.requests[request]
         return timed_out
@@ -202,6 +220,14 @@ class Fetching:
         assert since_s == sorted(since_s), "requests are out of order"
         if self.download is not None:
             self.download.check()
+
+    def _deadline_s(self, since_s: float) -> float:
+        """When a request that began at ``since_s`` times out."""
+        idle_since_s, timeout_s = max(self.progress_at_s, since_s), self.timeout_s
+        limit_s = idle_since_s + max(FILE_SERVER_WAIT_S, timeout_s)
+        if self._waits_for_reader:
+            return limit_s
+        return min(max(idle_since_s, self.slow_at_s) + timeout_s, limit_s)
 
     def _expects_chunks(self) -> bool:
         return self.joined and self.phase is not Phase.PUBLISHING

@@ -1,18 +1,28 @@
-"""The node's read leases: the ranges that it may read from file servers, and their deadline.
+"""The node's read leases: the ranges that it may read from file servers, and their deadlines.
 
-All leases of a node share one deadline on its own clock, which every heartbeat reply extends. A
-lease ends only when its reader has stopped, since a read may be in flight until then.
+All leases of a node share one deadline on its own clock, which every heartbeat reply extends. Each
+also has a progress timeout. A reader that completes no read within it is *hung*: it starts no
+further read, and its lease goes back to the tracker. A read cannot be cancelled, so the entry stays
+here until the reader has stopped.
 
-Invariant: nothing is read under a lease that is expired, cancelled or unknown; a lease that expired
-before its renewal stays expired, since its slot may have gone to another node.
+The progress timeout adapts like TCP's retransmission timeout, so that a file server whose reads all
+take longer than ``HUNG_S`` still delivers.
+
+Invariant: nothing is read under a lease that is expired, cancelled, returned or unknown; a lease
+that expired before its renewal stays expired, since its slot may have gone to another node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 
 from swarmcache.protocol.control import HeldLease, Lease
+
+# A transfer that has completed nothing for this long is hung. Twenty times the duration of a read
+# lease; until then it delays the nodes that wait for its range or its slot.
+HUNG_S = 10.0
+PROGRESS_TIMEOUT_MAX_S = 16 * HUNG_S
 
 
 @dataclass(slots=True)
@@ -20,6 +30,8 @@ class NodeLease:
     """A range of chunks that this node may read until ``Leases.until_s``.
 
     ``ran_out``: it expired before it was renewed. ``cancelled``: why it must end early.
+    ``returned``: the tracker no longer counts it. ``gap_max_s``: the longest time between two
+    completed reads.
     """
 
     version_id: bytes
@@ -27,43 +39,78 @@ class NodeLease:
     count: int
     file_server: str
     user: str
+    began_s: float
+    progress_at_s: float
+    timeout_s: float
+    gap_max_s: float = 0.0
     cancelled: str | None = None
     ran_out: bool = False
+    returned: bool = False
+    hung: bool = False
+
+    @property
+    def hung_at_s(self) -> float:
+        """When the reader counts as hung, unless a read completes first."""
+        return self.progress_at_s + self.timeout_s
 
 
 class Leases:
-    """All read leases of one node. ``until_s`` applies to write leases as well."""
+    """All leases of one node whose readers have not stopped. ``until_s`` applies to write leases as
+    well."""
 
     def __init__(self) -> None:
         self.until_s = 0.0
         self._leases: dict[int, NodeLease] = {}
+        self._timeouts_s: dict[str, float] = {}  # by file server, where above ``HUNG_S``
 
     def __bool__(self) -> bool:
         """Whether anything is being read."""
         return bool(self._leases)
 
-    def may_read(self, lease_id: int, now_s: float) -> bool:
-        """Whether this lease is still valid by this node's clock. Thread-safe."""
-        lease = self._leases.get(lease_id)
-        if lease is None or lease.cancelled is not None or lease.ran_out:
-            return False
-        return now_s < self.until_s
+    def reads(self, version_id: bytes) -> bool:
+        """Whether this file version has a reader, hung or not."""
+        return any(lease.version_id == version_id for lease in self._leases.values())
+
+    def hung(self) -> Iterator[NodeLease]:
+        """The leases whose readers are hung."""
+        return (lease for lease in self._leases.values() if lease.hung)
 
     def held(self) -> list[HeldLease]:
-        """All leases, for registering with a tracker that may not know them."""
+        """The leases to register with a tracker that may not know them."""
         return [
             HeldLease(
                 lease_id, lease.version_id, lease.file_server, lease.user, lease.first, lease.count
             )
             for lease_id, lease in self._leases.items()
+            if not lease.returned
         ]
+
+    # --- called by readers, in any thread ---------------------------------------------------------
+
+    def may_read(self, lease_id: int, now_s: float) -> bool:
+        """Whether this lease is still valid by this node's clock."""
+        lease = self._leases.get(lease_id)
+        if lease is None or lease.cancelled is not None or lease.ran_out or lease.returned:
+            return False
+        return now_s < self.until_s and now_s < lease.hung_at_s
+
+    def progressed(self, lease_id: int, now_s: float) -> bool:
+        """Record a completed read. Returns False if the reader is hung and must discard it."""
+        lease = self._leases.get(lease_id)
+        if lease is None or lease.hung:
+            return False
+        lease.gap_max_s = max(lease.gap_max_s, now_s - lease.progress_at_s)
+        lease.progress_at_s = now_s
+        return True
 
     # --- tracker messages -------------------------------------------------------------------------
 
-    def begin(self, message: Lease, file_server: str, user: str) -> None:
+    def begin(self, message: Lease, file_server: str, user: str, now_s: float) -> None:
         """Record a granted lease."""
+        extent = (message.version_id, message.first, message.count)
+        timeout_s = self._timeouts_s.get(file_server, HUNG_S)
         self._leases[message.lease_id] = NodeLease(
-            message.version_id, message.first, message.count, file_server, user
+            *extent, file_server, user, now_s, now_s, timeout_s
         )
 
     def extend(self, until_s: float, now_s: float) -> None:
@@ -80,13 +127,28 @@ class Leases:
                 lease.ran_out = True
         self.until_s = until_s
 
-    def adopted(self, lease_ids: Container[int], until_s: float) -> list[NodeLease]:
-        """A new tracker has adopted these leases. Removes and returns the others."""
+    def not_adopted(self, lease_ids: Container[int], until_s: float) -> list[NodeLease]:
+        """A new tracker has adopted these leases. Returns the others, for the caller to mark as
+        returned."""
         self.until_s = until_s
-        unknown = [lease_id for lease_id in self._leases if lease_id not in lease_ids]
-        return [self._leases.pop(lease_id) for lease_id in unknown]
+        leases = self._leases.items()
+        return [lease for number, lease in leases if number not in lease_ids and not lease.returned]
 
     # --- ending leases ----------------------------------------------------------------------------
+
+    def wake_at_s(self) -> float | None:
+        """When ``take_hung`` is next due. Progress postpones that without an event."""
+        if not self._leases:
+            return None
+        return min((it.hung_at_s for it in self._leases.values() if not it.hung), default=None)
+
+    def take_hung(self, now_s: float) -> dict[int, NodeLease]:
+        """Mark and return the leases whose progress timeout has just passed."""
+        leases = self._leases.items()
+        hung = {number: it for number, it in leases if not it.hung and now_s >= it.hung_at_s}
+        for lease in hung.values():
+            lease.hung = True
+        return hung
 
     def cancel(self, version_id: bytes, reason: str) -> None:
         """Stop all reads of this file version."""
@@ -94,12 +156,22 @@ class Leases:
             if lease.version_id == version_id and lease.cancelled is None:
                 lease.cancelled = reason
 
-    def end(self, lease_id: int) -> NodeLease | None:
-        """Remove a lease whose reader has stopped. None if it was already void."""
-        return self._leases.pop(lease_id, None)
+    def end(self, lease_id: int, now_s: float) -> NodeLease:
+        """Remove a lease whose reader has stopped, and adapt its file server's progress timeout."""
+        lease = self._leases.pop(lease_id)
+        gap_s = max(lease.gap_max_s, now_s - lease.progress_at_s)
+        timeout_s = min(2 * gap_s, 2 * lease.timeout_s, PROGRESS_TIMEOUT_MAX_S)
+        if timeout_s > HUNG_S:
+            self._timeouts_s[lease.file_server] = timeout_s
+        else:
+            self._timeouts_s.pop(lease.file_server, None)
+        return lease
 
     def check(self, pending_io: Container[bytes]) -> None:
-        """Assert that every lease has a reader. ``pending_io``: the file versions with pending
-        I/O."""
+        """Assert that every lease has a reader, and that no hung reader holds a slot.
+
+        ``pending_io``: the file versions with pending I/O.
+        """
         for lease in self._leases.values():
             assert lease.version_id in pending_io, "a lease without a reader"
+            assert lease.returned or not lease.hung, "a hung reader holds a slot"

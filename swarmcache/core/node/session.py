@@ -13,11 +13,11 @@ it is not.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import UNSET
 
-from swarmcache.core.node.events import NodeEffect, SendToTracker
+from swarmcache.core.node.events import NodeEffect, SendToTracker, WarnHung
 from swarmcache.errors import REASON_CODES, known_reason_code
 from swarmcache.protocol.control import (
     LOADS_MAX,
@@ -25,6 +25,7 @@ from swarmcache.protocol.control import (
     Heartbeat,
     HeldLease,
     HeldWrite,
+    HungMount,
     NodeAddress,
     NodeIncrease,
     NodeTotals,
@@ -56,6 +57,7 @@ class Session:
         self.disk = DiskStatus()
         self.disks_lost = 0
         self.asked_period_s = 0.0
+        self.hung: dict[str, list[float]] = {}  # each transfer's last progress, by file server
         self._address = address
         self._incarnation = life
         self._period_s = period_s
@@ -99,6 +101,7 @@ class Session:
             writes=writes,
             totals=self.totals(),
             stood_in=self._stood_in and not stand_in,
+            hung=self.hung_mounts(now_s) or UNSET,
         )
         self._stood_in = stand_in
         if not stand_in:  # it has not seen what an acting tracker was told
@@ -140,9 +143,34 @@ class Session:
                 heartbeat.increase = self._take_increase()
             heartbeat.progress = self._progress() or UNSET
             heartbeat.disks_lost = self.disks_lost or UNSET
+            if self.hung:
+                heartbeat.hung = self.hung_mounts(now_s)
             self.send(heartbeat, effects)
             self._sent_s = now_s
             self.schedule_heartbeat(now_s)
+
+    # --- hung transfers ---------------------------------------------------------------------------
+
+    def report_hung(
+        self, transfers: Iterable[tuple[str, float]], now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Set the file server and the time of the last progress of all hung transfers. The tracker
+        learns of a change at once."""
+        hung: dict[str, list[float]] = {}
+        for file_server, since_s in sorted(transfers):
+            hung.setdefault(file_server, []).append(since_s)
+        if hung != self.hung:
+            effects.extend(WarnHung(name) for name in hung if name not in self.hung)
+            self.hung = hung
+            self.heartbeat_now(now_s)
+            self.tick(now_s, effects)
+
+    def hung_mounts(self, now_s: float) -> list[HungMount]:
+        """The file servers with hung transfers, as many as fit into a message."""
+        return [
+            HungMount(file_server, len(since_s), max(now_s - since_s[0], 0.0))
+            for file_server, since_s in self.hung.items()
+        ][:LOADS_MAX]
 
     # --- counters ---------------------------------------------------------------------------------
 

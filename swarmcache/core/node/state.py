@@ -7,8 +7,8 @@ It holds one ``Fetching`` per file version that is wanted and incomplete. Every 
 invariant of its own is a separate module in this package.
 
 Invariants: a request gets exactly one reply; a download that a client waits for makes progress, or
-is queued for a slot at the tracker, or falls back to the original path within ``stall_s``; a file
-version is fetched either on its own or in a batch, never both concurrently.
+waits for a slot or for the file server, or falls back to the original path within ``stall_s``; a
+file version is fetched either on its own or in a batch, never both concurrently.
 """
 
 from __future__ import annotations
@@ -80,7 +80,13 @@ from swarmcache.core.node.events import (
     WriterAnswered,
     WriteWanted,
 )
-from swarmcache.core.node.fetching import Fetching, Membership, Phase, progress_of
+from swarmcache.core.node.fetching import (
+    FILE_SERVER_WAIT_S,
+    Fetching,
+    Membership,
+    Phase,
+    progress_of,
+)
 from swarmcache.core.node.in_flight import BUFFERS_MAX_BYTES, STREAMS_MAX, InFlight
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.pending_io import PendingIO
@@ -97,12 +103,14 @@ from swarmcache.core.node.writes import Writes
 from swarmcache.core.timers import Timers
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import (
+    SLOW_READ_S,
     BetweenNodes,
     FromTracker,
     Gone,
     Have,
     HeldBy,
     Holding,
+    HungMount,
     Join,
     Joined,
     Lease,
@@ -235,6 +243,7 @@ class NodeState:
             self._writes.wake_at_s(),
             self._batches.wake_at_s(),
             self._scans.wake_at_s(),
+            self._leases.wake_at_s(),
         )
         for other_s in others_s:
             if other_s is not None and (at_s is None or other_s < at_s):
@@ -270,6 +279,17 @@ class NodeState:
     def may_read(self, lease_id: int, now_s: float) -> bool:
         """Whether this lease is still valid by this node's clock. Thread-safe."""
         return self._leases.may_read(lease_id, now_s)
+
+    def read_progressed(self, lease_id: int, now_s: float) -> bool:
+        """Record that a read under this lease has completed. Thread-safe.
+
+        Returns False if it came too late: its chunks may have come from a peer since.
+        """
+        return self._leases.progressed(lease_id, now_s)
+
+    def hung_mounts(self, now_s: float) -> list[HungMount]:
+        """The file servers at which this node has hung transfers."""
+        return self._session.hung_mounts(now_s)
 
     def stop_reading(self) -> None:
         """Expire all leases, so that readers stop when the daemon shuts down."""
@@ -324,6 +344,7 @@ class NodeState:
                     self._request_gone(version_id, event, now_s, effects)
                 self._queries.gone(event.request)
                 self._writes.gone(event.request, effects)
+                self._report_hung(now_s, effects)
             case StatusWanted():
                 self._queries.want_status(event, effects)
             case HoldersWanted():
@@ -344,6 +365,7 @@ class NodeState:
     ) -> None:
         if isinstance(event, WriterAnswered):
             self._writes.answered(event, now_s, effects)
+            self._report_hung(now_s, effects)
         else:
             self._writes.want(event, now_s, effects)
             self._session.schedule_heartbeat(now_s)
@@ -401,6 +423,7 @@ class NodeState:
             can_read,
             self._stall_s * (event.stall_factor if isinstance(event, FileWanted) else 1),
             progress_at_s=now_s,
+            reading=self._leases.reads(version_id),
         )
         self._fetching[version_id] = fetching
         self._swarms.stop_serving(version_id, now_s)
@@ -524,9 +547,7 @@ class NodeState:
 
     def _handle_dropped(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
         self._swarms.drop_replica(version_id, now_s, effects)
-        fetching = self._fetching.get(version_id)
-        if fetching is not None and fetching.joined and fetching.on_disk:
-            self._join(fetching, effects)  # a new download must stay in the swarm
+        self._join_again(version_id, effects)  # a new download must stay in the swarm
 
     def _handle_offered(self, event: ReplicaOffered, effects: list[NodeEffect]) -> None:
         """Add a replica that ``cp`` has written. Requests for it block until that ends."""
@@ -688,9 +709,14 @@ class NodeState:
                 fetching.version.size_bytes,
                 fetching.chunk_size_bytes,
                 mask_to_bytes(fetching.download.held),
-                fetching.can_read,
+                self._can_read(fetching),
             )
             self._session.send(join, effects)
+
+    def _can_read(self, fetching: Fetching) -> bool:
+        """Whether a client has passed the source, and no read of it hangs."""
+        version_id = fetching.version.version_id
+        return fetching.can_read and all(it.version_id != version_id for it in self._leases.hung())
 
     def _heartbeat_period_s(self) -> float:
         if self._leases or self._writes or self._scans:
@@ -711,17 +737,9 @@ class NodeState:
                 self._leases.extend(message.until_s, now_s)
                 self._writes.leased(message, now_s, effects)
             case Renewed():
-                self._session.asked_period_s = message.period_s or 0.0
-                self._leases.renew(message.until_s, now_s)
-                self._writes.renewed(message, now_s, effects)
-                waiting = set(message.waiting)
-                for version_id, fetching in self._fetching.items():
-                    fetching.set_waiting_for_slot(version_id in waiting)
-                    if version_id in waiting:
-                        fetching.progress_at_s = now_s
-                        self._arm(version_id, now_s)
+                self._handle_renewed(message, now_s, effects)
             case Registered():
-                for lease in self._leases.adopted(message.adopted, message.until_s):
+                for lease in self._leases.not_adopted(message.adopted, message.until_s):
                     self._range_ends(lease)
                 self._writes.registered(message, now_s, effects)
                 self._scans.registered(message.coordinates_scans, now_s, effects)
@@ -755,6 +773,19 @@ class NodeState:
                 self._batches.holders_received(message, avoided, now_s, effects)
                 self._leave_batches(now_s, effects)
 
+    def _handle_renewed(self, message: Renewed, now_s: float, effects: list[NodeEffect]) -> None:
+        self._session.asked_period_s = message.period_s or 0.0
+        self._leases.renew(message.until_s, now_s)
+        self._writes.renewed(message, now_s, effects)
+        waiting, slow = set(message.waiting), set(message.slow or ())
+        for version_id, fetching in self._fetching.items():
+            fetching.set_waiting_for_slot(version_id in waiting)
+            if version_id in slow:
+                fetching.slow_at_s = now_s
+            if version_id in waiting:
+                fetching.progress_at_s = now_s
+                self._arm(version_id, now_s)
+
     def _handle_peers(self, message: Peers, now_s: float, effects: list[NodeEffect]) -> None:
         version_id = message.version_id
         fetching = self._fetching.get(version_id)
@@ -783,13 +814,14 @@ class NodeState:
         self._leases.extend(message.until_s, now_s)
         download = fetching.download if fetching is not None and fetching.on_disk else None
         fits = download is not None and message.first + message.count <= download.chunk_count
-        if fetching is None or download is None or not fits or not fetching.can_read:
+        if fetching is None or download is None or not fits or not self._can_read(fetching):
             failed = RangeFailed(
                 message.lease_id, message.version_id, b"", "this node cannot read the range"
             )
             self._session.send(failed, effects)
             return
-        self._leases.begin(message, fetching.file_server, fetching.user)
+        self._leases.begin(message, fetching.file_server, fetching.user, now_s)
+        fetching.reading = True
         download.read_begins(message.first, message.count)
         fetching.set_waiting_for_slot(False)
         self._pending_io.begin(message.version_id)
@@ -799,7 +831,8 @@ class NodeState:
         self._session.schedule_heartbeat(now_s)
 
     def _range_ends(self, lease: NodeLease) -> None:
-        """Mark the unread chunks of a lease as missing again, if the file is still wanted."""
+        """The tracker no longer counts this lease: its unread chunks are missing again."""
+        lease.returned = True
         fetching = self._fetching.get(lease.version_id)
         if lease.cancelled is None and fetching is not None and fetching.download is not None:
             fetching.download.read_ends(lease.first, lease.count)
@@ -829,10 +862,20 @@ class NodeState:
     def _handle_reader_end(
         self, event: RangeReadDone | RangeReadFailed, now_s: float, effects: list[NodeEffect]
     ) -> None:
-        """Report the end of the lease to the tracker, unless the lease was already void."""
+        """Report the end of the lease to the tracker, unless it was already returned."""
         version_id, lease_id = event.version_id, event.lease_id
-        lease = self._leases.end(lease_id)
-        if lease is not None:
+        lease = self._leases.end(lease_id, now_s)
+        fetching = self._fetching.get(version_id)
+        if fetching is not None:
+            fetching.reading = self._leases.reads(version_id)
+            if now_s >= lease.began_s + SLOW_READ_S:
+                fetching.slow_at_s = now_s
+            if isinstance(event, RangeReadFailed) and not lease.returned:
+                fetching.read_error = event.reason
+        if lease.hung:
+            self._report_hung(now_s, effects)
+            self._join_again(version_id, effects)
+        if not lease.returned:
             self._range_ends(lease)
             if lease.cancelled is not None:
                 self._session.send(RangeFailed(lease_id, version_id, b"", lease.cancelled), effects)
@@ -848,6 +891,30 @@ class NodeState:
                         version_id, event.reason, now_s, effects, ReasonCode.SOURCE_CHANGED
                     )
         self._end(version_id, effects)
+
+    def _return_hung_leases(self, now_s: float, effects: list[NodeEffect]) -> None:
+        """Free the slots and ranges of the readers that have just become hung."""
+        hung = self._leases.take_hung(now_s)
+        # First, so that the tracker counts the outstanding reads before it grants their slots.
+        self._report_hung(now_s, effects)
+        for lease_id, lease in hung.items():
+            self._join_again(lease.version_id, effects)
+            if not lease.returned:
+                self._range_ends(lease)
+                held = self._held_of(lease) if lease.cancelled is None else b""
+                failed = RangeFailed(lease_id, lease.version_id, held, "the read hangs", hung=True)
+                self._session.send(failed, effects)
+                self._advance(lease.version_id, now_s, effects)
+
+    def _report_hung(self, now_s: float, effects: list[NodeEffect]) -> None:
+        reads = [(lease.file_server, lease.progress_at_s) for lease in self._leases.hung()]
+        self._session.report_hung([*reads, *self._writes.hung()], now_s, effects)
+
+    def _join_again(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+        """Repeat ``Join``, which says what this node holds and whether it can read the file."""
+        fetching = self._fetching.get(version_id)
+        if fetching is not None and fetching.joined and fetching.on_disk:
+            self._join(fetching, effects)
 
     # --- neighbours -----------------------------------------------------------------------------
 
@@ -954,6 +1021,8 @@ class NodeState:
     def _handle_time(self, now_s: float, effects: list[NodeEffect]) -> None:
         self._session.tick(now_s, effects)
         self._writes.tick(now_s, effects)
+        if self._leases or self._session.hung:
+            self._return_hung_leases(now_s, effects)
         self._scans.tick(now_s, effects)
         self._batches.tick(now_s, effects)
         self._leave_batches(now_s, effects)
@@ -971,7 +1040,9 @@ class NodeState:
         for request in fetching.take_timed_out(now_s):
             del self._requests[request]
             reason_code, cause = self._why_stalled(fetching, now_s)
-            reason = f"no progress for {fetching.timeout_s:g} s: {cause}"
+            hangs = reason_code == ReasonCode.FILE_SERVER_HANGS
+            reason = f"no progress for {FILE_SERVER_WAIT_S if hangs else fetching.timeout_s:g} s: "
+            reason += cause
             effects.append(AnswerOriginal(request, version_id, reason, reason_code))
         if missing := fetching.take_missing_report(now_s):
             self._session.send(Missing(version_id, mask_to_bytes(missing)), effects)
@@ -981,6 +1052,9 @@ class NodeState:
 
     def _why_stalled(self, fetching: Fetching, now_s: float) -> tuple[str, str]:
         """The reason code, and the cause in words."""
+        if fetching.waits_for_file_server(now_s):
+            cause = f"the file server {fetching.file_server} hangs or is too slow"
+            return ReasonCode.FILE_SERVER_HANGS, cause
         if fetching.waits_for_disk:
             return ReasonCode.DISK_FAILED, "the cache disk does not respond"
         if not self._session.connected:
@@ -993,6 +1067,8 @@ class NodeState:
                 f"peer {node} is unreachable ({outage.reason}), and the missing chunks could not be"
                 " read from the file server; check the firewall and daemon.advertise"
             )
-        if fetching.download is not None and not fetching.download.unreachable(math.inf):
+        download = fetching.download
+        if download is not None and download.peers and not download.unreachable(math.inf):
             return "the peers that have the missing chunks do not respond"
-        return "no peer has the missing chunks, and none could be read from the file server"
+        error = f" ({fetching.read_error})" if fetching.read_error else ""
+        return f"no peer has the missing chunks, and none could be read from the file server{error}"

@@ -4,9 +4,11 @@ The client does the writing itself, until a deadline that the node promises it. 
 (``promised_until_s``) cannot be revoked. It lies within the node's lease, which ends before the
 tracker may reassign the slot.
 
-The client acknowledges every message, and gets no further one until it has. The slot of a stopped
-or hung client is therefore soon free: when a promise expires, for any reason, the lease is
-returned, and requested again once the client responds.
+The client acknowledges every message, and gets no further one until it has. It also says for how
+long it has completed nothing, and after ``HUNG_S`` its promise is not renewed. The slot of a
+stopped or hung client is therefore soon free: when a promise expires, for any reason, the lease is
+returned, and requested again once the client makes progress. At the end of a turn the lease stays
+until the client's last write has ended or is hung, so that the tracker always knows of that write.
 
 If the tracker is unavailable for ``stall_s``, the client continues without a slot. Waiting in the
 queue for a slot does not count towards that timeout.
@@ -17,6 +19,7 @@ Invariant: a client that writes has a promise, and the node has a lease that las
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
 
@@ -27,6 +30,7 @@ from swarmcache.core.node.events import (
     WriterAnswered,
     WriteWanted,
 )
+from swarmcache.core.node.leases import HUNG_S
 from swarmcache.core.node.session import Session
 from swarmcache.protocol.control import (
     LOADS_MAX,
@@ -49,7 +53,9 @@ class Write:
     """A file that a client wants to write. ``claimed``: a slot was requested from the tracker.
 
     ``unanswered``: messages that the client has not acknowledged. ``turn_over``: other requests
-    have waited long, so the promise is not renewed.
+    have waited long, so the promise is not renewed. ``hung_since_s``: the last progress of a hung
+    client. ``reports_busy``: its acknowledgements have ``busy_s``. ``probed_until_s``: when the
+    answer to the question whether its last write has ended is overdue.
     """
 
     write_id: bytes
@@ -60,6 +66,9 @@ class Write:
     promised_until_s: float = -math.inf
     unanswered: int = 0
     turn_over: bool = False
+    hung_since_s: float | None = None
+    reports_busy: bool = False
+    probed_until_s: float = -math.inf
 
     @property
     def quiet_at_s(self) -> float:
@@ -101,7 +110,29 @@ class Writes:
         if write is None or write.unanswered == 0:
             return
         write.unanswered -= 1
+        if event.busy_s is not None:
+            self._note_busy(write, event.busy_s, now_s, effects)
         self._claim(write, now_s, effects)
+
+    def _note_busy(
+        self, write: Write, busy_s: float, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        write.reports_busy = True
+        if busy_s < HUNG_S:
+            write.hung_since_s = None
+        elif write.hung_since_s is None:
+            write.hung_since_s = now_s - busy_s
+        if write.lease_id is None:
+            if write.hung_since_s is not None:
+                self._unclaim(write, effects)
+        elif now_s >= write.quiet_at_s and busy_s < PIECE_S:  # progress since the promise ended
+            self._unclaim(write, effects)
+
+    def hung(self) -> Iterator[tuple[str, float]]:
+        """The file server and the last progress of each hung client."""
+        for write in self._writes.values():
+            if write.hung_since_s is not None:
+                yield write.wanted.file_server, write.hung_since_s
 
     def gone(self, request: int, effects: list[NodeEffect]) -> None:
         """A client has finished or died: release its slot."""
@@ -172,8 +203,13 @@ class Writes:
     def tick(self, now_s: float, effects: list[NodeEffect]) -> None:
         """Return leases whose promise has expired, and time out writes without a tracker."""
         for write in list(self._writes.values()):
-            if write.lease_id is not None and now_s >= write.quiet_at_s:
-                self._unclaim(write, effects)
+            if write.lease_id is not None and now_s >= self._due_s(write):
+                responds = write.reports_busy and not write.unanswered
+                if write.turn_over and responds and write.hung_since_s is None:
+                    write.probed_until_s = now_s + PIECE_S
+                    self._send_slot(write, None, effects)
+                else:
+                    self._unclaim(write, effects)
             self._claim(write, now_s, effects)
             self._fall_back_if_stalled(write, now_s, effects)
 
@@ -189,7 +225,7 @@ class Writes:
 
     def _due_s(self, write: Write) -> float:
         if write.lease_id is not None:
-            return write.quiet_at_s
+            return max(write.quiet_at_s, write.probed_until_s)
         stalled_at_s = self._stalled_at_s(write)
         return min(write.quiet_at_s, stalled_at_s) if self._may_claim(write) else stalled_at_s
 
@@ -216,14 +252,15 @@ class Writes:
                 continue
             if write.lease_id is None:
                 self._send_slot(write, None, effects)
-            elif now_s < write.promised_until_s:  # an expired lease may have been reassigned
+            # An expired lease may have been reassigned.
+            elif now_s < write.promised_until_s and write.hung_since_s is None:
                 self._send_slot(write, until_s, effects)
 
     # --- one file -------------------------------------------------------------------------------
 
     def _may_claim(self, write: Write) -> bool:
-        """An unresponsive client gets no slot."""
-        idle = not write.claimed and write.lease_id is None
+        """An unresponsive or hung client gets no slot."""
+        idle = not write.claimed and write.lease_id is None and write.hung_since_s is None
         return self._session.connected and idle and write.unanswered == 0
 
     def _claim(self, write: Write, now_s: float, effects: list[NodeEffect]) -> None:

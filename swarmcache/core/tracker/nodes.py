@@ -44,7 +44,8 @@ class Node:
     ``silent``: it missed a query's deadline and has sent nothing since. ``since_s``: when this
     incarnation first registered. ``incarnations``: that time for every incarnation seen while this
     address was continuously connected. ``version``, ``progress`` and ``disks_lost``: as last
-    reported; a 0.2.0 daemon reports none of them.
+    reported; a 0.2.0 daemon reports none of them. ``hung``: the file servers at which it has hung
+    transfers.
     """
 
     session: int
@@ -65,6 +66,7 @@ class Node:
     version: str = ""
     progress: dict[bytes, int] | None = None
     disks_lost: int = 0
+    hung: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.address.name or 'an unnamed host'} ({self.remote})"

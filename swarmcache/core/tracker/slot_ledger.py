@@ -4,6 +4,11 @@ A *claim* is a standing request for slots, by a swarm with unread chunks or by a
 queued until it is withdrawn. The queue is round robin over users and FIFO within a user. A *lease*
 is a slot granted to one node until a deadline. ``state.py`` decides which claim can be served.
 
+A node returns the lease of a hung transfer, but cannot cancel the requests that it has sent. Up to
+``slots_max`` such *hung nodes* take no slot, so that they stop no other node. Each further one
+occupies a slot, so that a file server that is down collects requests from at most twice
+``slots_max`` nodes. After ``HUNG_COUNTED_S`` a node no longer counts: no slot is held for ever.
+
 Invariant: at most ``slots_max`` leases are outstanding, and a slot becomes free only when its lease
 is released or expires. Leases adopted after a restart can exceed a limit that was lowered; nothing
 is then granted until enough have ended.
@@ -13,6 +18,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+
+from swarmcache.protocol.control import HungMount
+
+# Half of the time that a request waits for its file server, so that it still gets a slot.
+HUNG_COUNTED_S = 300.0
 
 
 @dataclass(slots=True)
@@ -50,18 +60,36 @@ class SlotLedger:
         self.slots_max = slots_max
         self._watch = watch or LedgerWatch()
         self.leases: dict[int, SlotLease] = {}
+        self.hung: dict[str, HungMount] = {}  # by node
+        self._hung_counted = 0
         self._claims: dict[str, dict[bytes, None]] = {}
         self._users: dict[str, None] = {}
 
     @property
     def free(self) -> int:
         """Slots that may be granted now."""
-        return max(self.slots_max - len(self.leases), 0)
+        occupied_by_hung = max(self._hung_counted - self.slots_max, 0)
+        return max(self.slots_max - len(self.leases) - occupied_by_hung, 0)
 
     @property
     def idle(self) -> bool:
-        """Whether there are no leases and no claims."""
-        return not self.leases and not self._claims
+        """Whether there are no leases, claims or hung nodes."""
+        return not self.leases and not self._claims and not self.hung
+
+    def set_hung(self, node: str, mount: HungMount | None) -> None:
+        """Record a node's report of its hung transfers; None if it has none."""
+        self._hung_counted += _counts(mount) - _counts(self.hung.pop(node, None))
+        if mount is not None:
+            self.hung[node] = mount
+
+    def admits(self, node: str) -> bool:
+        """Whether a node may get another lease. One hung file leaves it the other files, but a hung
+        mount soon exhausts its limit."""
+        mount = self.hung.get(node)
+        if mount is None:
+            return True
+        leased = sum(lease.node == node for lease in self.leases.values())
+        return mount.transfers + leased <= self.slots_max
 
     def claim(self, claim: bytes, user: str) -> None:
         """Queue a claim for ``user``. A claim that is already queued keeps its place."""
@@ -135,3 +163,8 @@ class SlotLedger:
         assert self._claims.keys() == self._users.keys(), "a user with claims is not queued"
         for lease_id, lease in self.leases.items():
             assert lease_id == lease.lease_id, "a lease is indexed under the wrong id"
+        assert self._hung_counted == sum(map(_counts, self.hung.values())), "hung nodes miscounted"
+
+
+def _counts(mount: HungMount | None) -> bool:
+    return mount is not None and mount.hung_s < HUNG_COUNTED_S

@@ -20,7 +20,7 @@ than here.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from random import Random
@@ -45,7 +45,7 @@ from swarmcache.core.tracker.events import (
     TrackerEffect,
     TrackerEvent,
 )
-from swarmcache.core.tracker.file_servers import with_file_servers
+from swarmcache.core.tracker.file_servers import hung_by_file_server, with_file_servers
 from swarmcache.core.tracker.handover import LEASE_S, Handover
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
 from swarmcache.core.tracker.replicas import TrackerReplicas
@@ -60,12 +60,14 @@ from swarmcache.protocol import status as doc
 from swarmcache.protocol.control import (
     PROTOCOL_VERSION,
     SEEDS_MAX,
+    SLOW_READ_S,
     WAITING_MAX,
     EndScan,
     EndWrite,
     Heartbeat,
     HeldLease,
     Holding,
+    HungMount,
     Join,
     Lease,
     Leave,
@@ -128,6 +130,7 @@ class LeasedRange:
     node: str
     first: int
     count: int
+    since_s: float
     void: bool = False
 
     @property
@@ -208,7 +211,12 @@ class TrackerState:
                 if not self._nodes.touch(session, now_s):
                     return effects
                 if isinstance(message, Heartbeat) and (node := self._nodes.of_session(session)):
-                    # Never queued. It only postpones deadlines, so the timer can stay as it is.
+                    # Never queued. It only postpones deadlines, so the timer can stay as it is,
+                    # unless a hung node frees a slot.
+                    if message.hung or node.hung:
+                        for name in self._set_hung(node, message.hung or ()):
+                            self._grant(name, now_s, effects)
+                        self._wake_at_s = self._next_deadline_s()
                     self._heartbeat(node, message, now_s, effects)
                     self._admission.count_heartbeat()
                     return effects
@@ -334,7 +342,8 @@ class TrackerState:
                 swarm = self._swarms.holding(node.address.node, message, now_s, effects)
                 self._grant_swarm(swarm, now_s, effects)
             case Missing():
-                swarm = self._swarms.missing(node.address.node, message, now_s, effects)
+                leased = self._leased_chunks(message.version_id, with_void=False)
+                swarm = self._swarms.missing(node.address.node, message, now_s, effects, leased)
                 # The chunks may have had no able reader until now.
                 self._grant_swarm(swarm, now_s, effects)
             case ReportCorrupt():
@@ -372,6 +381,7 @@ class TrackerState:
             return
         self._handover.registered(name, message.stood_in, now_s)
         self._nodes.add(node)
+        self._set_hung(node, message.hung or ())
         self._statistics.add_node_totals(name, message.totals)
         adopted = [lease.lease_id for lease in message.leases if self._adopt(node, lease, now_s)]
         for held in message.writes:
@@ -428,8 +438,9 @@ class TrackerState:
         if leased is None and self._earlier.get(lease.lease_id) == name and fits:
             ledger = self._server(lease.file_server).ledger
             ledger.adopt(lease.lease_id, lease.version_id, name, lease.user, until_s)
+            extent = (lease.first, lease.count)
             leased = self._ranges[lease.lease_id] = LeasedRange(
-                lease.lease_id, lease.version_id, lease.file_server, name, lease.first, lease.count
+                lease.lease_id, lease.version_id, lease.file_server, name, *extent, now_s
             )
         elif leased is None or leased.node != name:
             return False
@@ -494,6 +505,8 @@ class TrackerState:
         )
         if (period_s := len(self._nodes) / HEARTBEATS_PER_S) > 1:
             renewed.period_s = period_s
+        if slow := [it for it in self._swarms.of(name) if self._waits_for_file_server(it, now_s)]:
+            renewed.slow = sorted(slow)[:WAITING_MAX]
         effects.append(SendMessage(node.session, renewed))
 
     def _waits(self, version_id: bytes) -> bool:
@@ -505,6 +518,26 @@ class TrackerState:
             return True
         ledger = self._server(swarm.file_server).ledger
         return not ledger.free and any(it.claim != version_id for it in ledger.leases.values())
+
+    def _waits_for_file_server(self, version_id: bytes, now_s: float) -> bool:
+        """Whether this swarm has a slow reader, or lacks a reader or a slot since nodes hang."""
+        swarm = self._swarms[version_id]
+        ledger = self._server(swarm.file_server).ledger
+        for lease_id, lease in ledger.leases.items():
+            if lease.claim == version_id and now_s >= self._ranges[lease_id].since_s + SLOW_READ_S:
+                return True
+        if not ledger.hung or not swarm.needs_slot:
+            return False
+        return not ledger.free or any(name in swarm.members for name in ledger.hung)
+
+    def _set_hung(self, node: Node, mounts: Iterable[HungMount]) -> list[str]:
+        """Record all hung mounts of a node. Returns the file servers that may grant again."""
+        hung = hung_by_file_server(mounts, self._slots_table)
+        concerned = sorted({*node.hung, *hung})
+        for name in concerned:
+            self._ledger(name).set_hung(node.address.node, hung.get(name))
+        node.hung = tuple(hung)
+        return concerned
 
     def _waits_to_reread(self, version_id: bytes, name: str, now_s: float) -> bool:
         """Whether this member is queued for chunks that it cannot get from peers."""
@@ -518,6 +551,7 @@ class TrackerState:
         """Remove a lost node. Its slots stay occupied until its leases expire."""
         name = node.address.node
         self._handover.lost(name, now_s, len(self._nodes))
+        self._set_hung(node, ())
         self._writes.lose_node(name)
         self._replicas.lose_node(name)
         self._scans.lose_node(name, now_s, effects)
@@ -627,6 +661,8 @@ class TrackerState:
             for claim, user in server.ledger.waiting():
                 write = self._writes.claimed(claim)
                 if write is not None:
+                    if not server.ledger.admits(write.node):
+                        continue
                     self._lease_write(write, now_s, effects)
                     break
                 swarm = self._swarms[claim]
@@ -670,25 +706,27 @@ class TrackerState:
 
     def _can_reread(self, swarm: Swarm, name: str, now_s: float) -> bool:
         member = swarm.members[name]
-        return not member.reading and self._can_read(member, name, now_s)
+        admitted = self._ledger(swarm.file_server).admits(name)
+        return admitted and not member.reading and self._can_read(member, name, now_s)
 
     def _able_to_read(self, swarm: Swarm, now_s: float) -> Iterator[str]:
-        """The candidate readers, in order. If no trusted member can read, untrusted ones read for
-        themselves, so that members that distrust each other do not deadlock."""
-        distrusted = []
+        """The candidate readers, in order. Hung nodes and untrusted members read only if no other
+        member can, the latter for themselves, so that mutual distrust causes no deadlock."""
+        ledger = self._ledger(swarm.file_server)
+        last_resort = []
         others_read = False
         for name in swarm.order:
             member = swarm.members[name]
             if not self._can_read(member, name, now_s):
                 continue
-            if member.trusted:
+            if member.trusted and name not in ledger.hung:
                 others_read = True
                 if not member.reading:
                     yield name
-            elif not member.reading and swarm.unread_by(member):
-                distrusted.append(name)
+            elif not member.reading and swarm.unread_by(member) and ledger.admits(name):
+                last_resort.append(name)
         if not others_read:
-            yield from distrusted
+            yield from last_resort
 
     def _can_read(self, member: Member, name: str, now_s: float) -> bool:
         able = member.can_read and not member.complete and not self._nodes[name].silent
@@ -715,7 +753,8 @@ class TrackerState:
         first, count = self._choose_range(server, swarm, node, chunks)
         lease_id = self._next_lease_id
         self._next_lease_id += 1
-        leased = LeasedRange(lease_id, swarm.version_id, swarm.file_server, name, first, count)
+        extent = (first, count)
+        leased = LeasedRange(lease_id, swarm.version_id, swarm.file_server, name, *extent, now_s)
         self._ranges[lease_id] = leased
         server.statistics.read_begins()
         self._handover.granted()
@@ -819,12 +858,15 @@ class TrackerState:
         if leased is None:
             return
         statistics = self._servers[leased.file_server].statistics
-        statistics.failed()
+        if message.hung:
+            statistics.ran_out()
+        else:
+            statistics.failed()
         swarm = self._swarms.get(leased.version_id)
         if swarm is not None:
             statistics.read(swarm.layout.mask_bytes(held & leased.mask))
             member = swarm.members.get(node.address.node)
-            if member is not None and not held & leased.mask:
+            if member is not None and not held & leased.mask and not message.hung:
                 member.read_failed(now_s)
                 if member.failures >= READ_FAILURES_MAX:
                     self._retries_at_s.append(now_s + READ_AGAIN_S)
@@ -925,6 +967,10 @@ class TrackerState:
             "waiting": sum(1 for _ in server.ledger.waiting()),
             "read_bytes": server.statistics.counters.read_bytes,
             "writes": self._writes.count(name),
+            "hung": [
+                {"node": node, "transfers": mount.transfers, "hung_s": round(mount.hung_s, 3)}
+                for node, mount in sorted(server.ledger.hung.items())
+            ],
             "leases": [
                 {
                     "lease_id": lease.lease_id,
@@ -947,11 +993,14 @@ class TrackerState:
             "kind": "read", "version_id": version_id, "first": leased.first, "count": leased.count
         }  # fmt: skip
 
-    def _swarm_status(self, swarm: Swarm) -> doc.Swarm:
+    def _leased_chunks(self, version_id: bytes, *, with_void: bool = True) -> int:
         leased = 0
         for item in self._ranges.values():
-            if item.version_id == swarm.version_id:
+            if item.version_id == version_id and (with_void or not item.void):
                 leased |= item.mask
+        return leased
+
+    def _swarm_status(self, swarm: Swarm) -> doc.Swarm:
         return {
             "version_id": swarm.version_id.hex(),
             "size_bytes": swarm.layout.size_bytes,
@@ -959,6 +1008,6 @@ class TrackerState:
             "members": len(swarm.members),
             "complete": sum(member.complete for member in swarm.members.values()),
             "unread_chunks": swarm.unread.bit_count(),
-            "leased_chunks": leased.bit_count(),
+            "leased_chunks": self._leased_chunks(swarm.version_id).bit_count(),
             "waiting": self._waits(swarm.version_id),
         }

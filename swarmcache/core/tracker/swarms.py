@@ -485,17 +485,25 @@ class TrackerSwarms:
             swarm.unread |= chunks
 
     def missing(
-        self, name: str, message: Missing, now_s: float, effects: list[TrackerEffect]
+        self,
+        name: str,
+        message: Missing,
+        now_s: float,
+        effects: list[TrackerEffect],
+        leased: int = 0,
     ) -> Swarm | None:
         """A member cannot get chunks: query their guardians, and introduce these to the member.
 
-        Returns None if it is not a member.
+        ``leased``: the chunks that are being read. Returns None if it is not a member.
         """
         swarm = self._swarms.get(message.version_id)
         if swarm is None or name not in swarm.members:
             return None
         wanted = mask_from_bytes(message.wanted)
         if message.unreachable and self._strand(swarm, name, wanted, message.unreachable, now_s):
+            return swarm
+        # While the file server pauses, every member reports the same chunks each second.
+        if not wanted & (swarm.reread | ~(swarm.unread | leased)):
             return swarm
         searches = [self._searches[query_id] for query_id in sorted(swarm.searches)]
         suspect: dict[str, None] = {

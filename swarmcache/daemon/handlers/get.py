@@ -20,13 +20,16 @@ from functools import partial
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
+from swarmcache.clock import now_s
 from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDropped, RequestGone
+from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.status import waiting_for
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.rereads import REREADS_MAX, Histories, Reread
 from swarmcache.daemon.source import SourceFile, is_current, same_version
+from swarmcache.daemon.source_waits import examine_limit, file_server, late, no_response
 from swarmcache.daemon.transfers import Transfer, Transfers
 from swarmcache.disk import Cache, User
 from swarmcache.errors import (
@@ -52,6 +55,8 @@ log = logging.getLogger(__name__)
 PROGRESS_S = 0.25
 # Per connection, about 100 bytes each. A client that needs more opens another connection.
 HOLDS_MAX = 4096
+# The progress of a request whose source has not been examined yet.
+EXAMINING = Progress(0, 0, 0, 0, 0, file_server(), waiting_for_slot=False)
 
 Result = TypeVar("Result")
 
@@ -103,6 +108,10 @@ class GetHandler:
         examine = partial(self._examine, connection, get, fd)
         then = partial(self._examined, connection, get, fd)
         mount = self.context.examiner.place(fd)
+        limit_s, failure = examine_limit(get.wait_s)
+        self.context.source_waits.watch(
+            connection, limit_s, lambda: _original(failure()), EXAMINING if get.progress else None
+        )
         try:
             self.context.threads.examine.submit(connection.user.uid, mount, examine, then=then)
         except NoThread as error:
@@ -200,10 +209,15 @@ class GetHandler:
         connection.finish(Cached(os.fsencode(path), hit=True, held=held))
 
     def _fetch(self, connection: LocalConnection, get: Get, fd: int, miss: Miss) -> None:
+        self.context.source_waits.forget(connection)
         if connection.is_open:
             WaitingGet(self, connection, get, fd, miss).start()
         else:
             connection.close_files([fd])
+
+
+def _original(error: SwarmcacheError) -> Original:
+    return Original(str(error), isinstance(error, SourceChanged), error.reason_code)
 
 
 def _fall_back(connection: LocalConnection, fd: int, error: BaseException) -> None:
@@ -242,16 +256,31 @@ class WaitingGet:
         self._cache.hold(self._source.version.version_id)  # not evicted before it is handed out
         self._connection.on_closed[self] = self._abandon
         if (wait_s := self._get.wait_s) is not None:
-            late = Original(
-                f"not here within {round(wait_s, 1):g} s", reason_code=ReasonCode.TIMEOUT
-            )
-            self._timers["deadline"] = self._context.loop.call_later(wait_s, self._abandon, late)
+            self._timers["deadline"] = self._context.loop.call_later(wait_s, self._time_out, wait_s)
         self._want()
         if self._get.progress:  # last, since a send may detect a disconnect and end the request
             self._send_progress()
 
     def _ended(self) -> bool:
         return self._number not in self._context.pending
+
+    def _time_out(self, wait_s: float) -> None:
+        state = self._context.state
+        fetching = state.fetching(self._source.version.version_id)
+        cause = "" if fetching is None else waiting_for(state, fetching)
+        if "check" in self._timers or (fetching and fetching.waits_for_file_server(now_s())):
+            cause = file_server(self._source.file_server)
+        self._abandon(_original(late(wait_s, cause)))
+
+    async def _check_source(self, function: Callable[[], Result]) -> Result:
+        """Call a function that asks the file server. If that hangs, the request ends meanwhile."""
+        context, uid = self._context, self._connection.user.uid
+        hangs = _original(no_response(self._source.file_server))
+        self._timers["check"] = context.loop.call_later(FILE_SERVER_WAIT_S, self._abandon, hangs)
+        try:
+            return await context.on_source(uid, self._file.fd, function)
+        finally:
+            self._timers.pop("check").cancel()
 
     def _want(self) -> None:
         user, source = self._connection.user, self._source
@@ -297,7 +326,7 @@ class WaitingGet:
         self._context.submit(RequestGone(self._number))
 
     def _fail(self, error: SwarmcacheError) -> None:
-        self._end(Original(str(error), isinstance(error, SourceChanged), error.reason_code))
+        self._end(_original(error))
 
     def _on_reply(self, reply: AnswerCached | AnswerOriginal) -> None:
         if isinstance(reply, AnswerCached):
@@ -311,14 +340,14 @@ class WaitingGet:
     async def _hand_out(self, transfer: Transfer) -> None:
         if self._ended():
             return
-        version, user = self._source.version, self._connection.user
+        version = self._source.version
         origins = (transfer.from_peers_bytes, transfer.from_file_server_bytes)
         self._file.retain()
         try:
             if self._rereads and not await self._in_thread(self._rereads[-1].is_confirmed):
                 self._context.spawn(self._reread())
                 return
-            path = await self._context.on_source(user.uid, self._file.fd, self._find_copy)
+            path = await self._check_source(self._find_copy)
         except SwarmcacheError as error:
             self._fail(error)
             return
@@ -366,7 +395,7 @@ class WaitingGet:
 
         self._file.retain()
         try:
-            reread = await self._context.on_source(self._connection.user.uid, fd, prepare)
+            reread = await self._check_source(prepare)
         except SwarmcacheError as error:
             self._fail(error)
             return

@@ -23,6 +23,7 @@ from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.source import same_version
+from swarmcache.daemon.source_waits import LATE_S
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
 from swarmcache.protocol.local import Found, LookUp
 
@@ -32,6 +33,9 @@ BATCH_FILES_MIN = 2  # ``get`` starts the batch for a single file
 # The reply lists what has arrived by then; this is half of the client's timeout. The batch
 # continues, and a later ``get`` for one of its files waits for it.
 REPLY_MAX_S = 15.0
+# A lookup has no keepalives. If its file server hangs, it finds nothing after this time, and the
+# client requests the files one by one.
+HANG_MAX_S = 25.0
 
 Result = TypeVar("Result")
 
@@ -52,6 +56,11 @@ class Lookup:
         self._missing: dict[int, FileVersion] = {}  # the batch
 
     def start(self) -> None:
+        wait_s = self._request.wait_s
+        limit_s = HANG_MAX_S if wait_s is None else min(wait_s + LATE_S, HANG_MAX_S)
+        self._context.source_waits.watch(
+            self._connection, limit_s, lambda: Found([None] * len(self._fds))
+        )
         self._in_thread(self._examine, self._examined)
 
     def _in_thread(self, function: Callable[[], Result], then: Callable[[Result], None]) -> None:

@@ -13,6 +13,7 @@ from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection, is_admin
 from swarmcache.daemon.maintenance import Maintenance
+from swarmcache.daemon.source_waits import file_server
 from swarmcache.daemon.tracker_session import TrackerClient
 from swarmcache.daemon.transfers import Transfers
 from swarmcache.disk import together
@@ -114,6 +115,7 @@ class StatusHandler:
                 for node, connected, distrusted in context.state.neighbours(now_s())
             ],
             "downloads": self._downloads(None),
+            "hung": msgspec.to_builtins(context.state.hung_mounts(now_s())),
             "key_tags": context.keyring.tags(),
             "gossip": None if context.gossip is None else context.gossip.status(),
             "disk": msgspec.to_builtins(together(directories)),
@@ -146,6 +148,8 @@ def done_bytes(fetching: Fetching | None) -> int:
 
 def waiting_for(state: NodeState, fetching: Fetching) -> str:
     """What blocks a download, for display; empty if nothing does."""
+    if fetching.is_delayed_by_file_server(now_s()):
+        return file_server(fetching.file_server)
     if not state.tracker_connected:
         return "the tracker"
     return f"a slot of {fetching.file_server}" if fetching.waiting_for_slot else ""

@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 from swarmcache.clock import now_s
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection
+from swarmcache.daemon.source_waits import examine_limit
 from swarmcache.daemon.trees.channel import Channel
 from swarmcache.daemon.trees.request import CopyLock, TreeRequest, UserLimits
 from swarmcache.daemon.trees.transfers import TreeTransfers
@@ -92,7 +93,11 @@ class TreeHandler:
                 connection.credentials,
                 then=lambda _: file.release(),
             )
-            directory = await asyncio.wrap_future(examining)
+            limit_s, failure = examine_limit(opened.wait_s)
+            try:
+                directory = await asyncio.wait_for(asyncio.wrap_future(examining), limit_s)
+            except TimeoutError:
+                raise failure() from None
             root = directory.source.root
             if self._context.cache.contains(root + b"/"):
                 return Fallback("it is in the cache", per_file=True), b""

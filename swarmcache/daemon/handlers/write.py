@@ -24,6 +24,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from msgspec import UNSET
+
 from swarmcache.chunks import FileVersion
 from swarmcache.clock import now_s
 from swarmcache.core.node.events import (
@@ -37,11 +39,13 @@ from swarmcache.core.node.events import (
     WriterAnswered,
     WriteWanted,
 )
+from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.core.node.writes import PIECE_S
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.replica_copy import ReplicaCopy, Waits, is_replica
+from swarmcache.daemon.source_waits import no_response
 from swarmcache.daemon.transfers import Transfers
 from swarmcache.disk import User
 from swarmcache.errors import (
@@ -65,6 +69,7 @@ HANG_CHECK_S = 1.0  # how often the reading of a copy is checked for a hang
 # The timeout of one read of the copy, which should be on this node. Other requests for the file
 # wait meanwhile, and ``get`` allows a disk one minute.
 READ_MAX_S = 10.0
+EXAMINING = Slot(None, "")  # the keepalive until the directory's file server is known
 
 Result = TypeVar("Result")
 
@@ -96,12 +101,16 @@ class WriteHandler:
     def request_slot(self, connection: LocalConnection, request: WriteSlot, fds: list[int]) -> None:
         self._context.spawn(self._request_slot(connection, request.scan is True, *fds))
 
-    def acknowledge_slot(self, connection: LocalConnection, _: SlotHeard, __: list[int]) -> None:
+    def acknowledge_slot(self, connection: LocalConnection, heard: SlotHeard, _: list[int]) -> None:
         if connection in self._slots:
-            self._submit(WriterAnswered(self._slots[connection]))
+            busy_s = None if heard.busy_s is UNSET else heard.busy_s
+            self._submit(WriterAnswered(self._slots[connection], busy_s))
 
     async def _request_slot(self, connection: LocalConnection, scan: bool, fd: int) -> None:
         find = self._context.examiner.file_server_of_directory
+        # A client that took the silence for a hung daemon would write without a slot.
+        waits = self._context.source_waits
+        waits.watch(connection, FILE_SERVER_WAIT_S, lambda: NoSlot(str(no_response())), EXAMINING)
         try:
             file_server = await self._context.on_source(
                 connection.user.uid, fd, find, fd, connection.credentials
@@ -115,6 +124,7 @@ class WriteHandler:
             if connection.is_open:
                 self._relay_grants(connection, file_server, scan)
         finally:
+            waits.forget(connection)
             connection.close_files([fd])
 
     def _relay_grants(self, connection: LocalConnection, file_server: str, scan: bool) -> None:
@@ -133,7 +143,7 @@ class WriteHandler:
                 return
             if reply.until_s is not None:
                 granted_until_s = reply.until_s
-            connection.send(Slot(reply.until_s, file_server))
+            connection.send(Slot(reply.until_s, file_server, asks_busy=True))
 
         def on_closed() -> None:
             end()

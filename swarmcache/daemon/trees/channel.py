@@ -2,8 +2,8 @@
 
 The client is not trusted: every size is bounded, and it gets no reply that it has not asked for.
 
-Invariant: ``read_pack`` returns or raises only when the client has stopped reading, or its last
-deadline has passed.
+Invariant: ``read_pack`` returns or raises only when the client has stopped reading, or is silent
+and its last deadline has passed.
 """
 
 from __future__ import annotations
@@ -52,23 +52,27 @@ class _Pending:
 
 
 @dataclass(slots=True)
-class _Lease:
+class PackLease:
+    """``valid_at(time)``: whether the lease lasts until then. ``progressed()`` extends it."""
+
     valid_at: Callable[[float], bool]
-    granted_until_s: float
+    progressed: Callable[[], object]
+    granted_until_s: float = -math.inf
 
 
 class Channel:
-    """``steps``: see ``Alive``. ``threads``: see ``Task``."""
+    """``stepped_s``: when ``Alive.steps`` last grew. ``threads``: see ``Task``."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self.steps = 0
+        self.stepped_s = -math.inf
+        self._steps = 0
         self.threads = 1
         self._socket = sock
         self._loop = asyncio.get_running_loop()
         self._sending = asyncio.Lock()
         self._numbers = itertools.count()
         self._pending: dict[int, _Pending] = {}
-        self._leases: dict[int, _Lease] = {}
+        self._leases: dict[int, PackLease] = {}
         self._cancelled: list[int] = []
         self._heard_s = now_s()
         self._clock_ahead_s = -math.inf  # a lower bound for the client's clock minus this one
@@ -99,7 +103,11 @@ class Channel:
                 raise BadMessage("the client sent more data than was requested")
             payload = await self._read(payload_bytes)
             if isinstance(message, Alive):
-                self.steps = message.steps
+                if message.steps != self._steps:
+                    self._steps, self.stepped_s = message.steps, now_s()
+                    # The packs share the client's threads, so one may wait for the others.
+                    for lease in self._leases.values():
+                        lease.progressed()
                 self._clock_ahead_s = max(self._clock_ahead_s, message.clock_s - now_s())
             elif isinstance(message, Reply) and pending is not None:
                 del self._pending[message.task]
@@ -116,6 +124,13 @@ class Channel:
             tick.leases |= {task: self._renew(lease) for task, lease in self._leases.items()}
             await self.send(tick)
         raise TimeoutError("the client does not answer")
+
+    async def stall(self, limit_s: float) -> None:
+        """Return once the client has made no step for ``limit_s``, counted from now at most."""
+        began_s = now_s()
+        while (end_s := max(began_s, self.stepped_s) + limit_s) > now_s():
+            left_s = end_s - now_s()
+            await asyncio.sleep(left_s)
 
     async def send(self, message: Message, payload: bytes = b"") -> None:
         """Raises OSError."""
@@ -164,31 +179,34 @@ class Channel:
             raise kind(reply.error[:ERROR_CHARACTERS_MAX], reason_code=reply.reason_code)
         return reply, data
 
-    async def read_pack(self, segment: Segment, valid_at: Callable[[float], bool]) -> bytes:
-        """Have the client read a pack. ``valid_at(time)``: whether the lease lasts until then.
-
-        Raises SourceChanged, SourceFailed, LeaseExpired.
-        """
-        number, lease = self.next_task(), _Lease(valid_at, -math.inf)
+    async def read_pack(self, segment: Segment, lease: PackLease) -> bytes:
+        """Have the client read a pack. Raises SourceChanged, SourceFailed, LeaseExpired."""
+        number = self.next_task()
         task = ReadPack(number, self.threads, self._renew(lease))
         reading = asyncio.ensure_future(self.run(task, segment.data, segment.pack_bytes))
         self._leases[number] = lease
         try:
             while not (await asyncio.wait([reading], timeout=TICK_S))[0]:
-                if not valid_at(now_s()) or now_s() > self._heard_s + UNRESPONSIVE_S:
-                    raise LeaseExpired("the lease ended before the client had read the pack")
+                if now_s() > self._heard_s + UNRESPONSIVE_S:
+                    raise LeaseExpired("the client fell silent before it had read the pack")
+                if not lease.valid_at(now_s()):  # it replies once its reads have returned
+                    self._cancel(number)
             _, pack = reading.result()
         finally:
             reading.cancel()
-            del self._leases[number]
+            self._cancel(number)
             if number in self._pending and not self._client_left:
-                self._cancelled.append(number)
                 await asyncio.sleep(lease.granted_until_s + PIECE_S - now_s())
         if len(pack) != segment.pack_bytes:
             raise SourceFailed("the client sent a pack of the wrong size")
         return pack
 
-    def _renew(self, lease: _Lease) -> float:
+    def _cancel(self, task: int) -> None:
+        """End a lease, and tell the client if it is still reading."""
+        if self._leases.pop(task, None) is not None and task in self._pending:
+            self._cancelled.append(task)
+
+    def _renew(self, lease: PackLease) -> float:
         """Extend the grant as far as the lease allows; return it on the client's clock."""
         until_s = now_s() + GRANT_S
         if lease.valid_at(until_s):

@@ -23,14 +23,16 @@ from typing import TypeVar
 from blake3 import blake3
 
 from swarmcache.clock import now_s
+from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS
 from swarmcache.daemon.source import SourceDirectory
-from swarmcache.daemon.trees.channel import TICK_S, Channel
+from swarmcache.daemon.source_waits import LATE_S, file_server, late, no_response
+from swarmcache.daemon.trees.channel import TICK_S, Channel, PackLease
 from swarmcache.daemon.trees.transfers import TreeTransfers
 from swarmcache.disk import User
 from swarmcache.errors import BadMessage, NoSpace, NotCached, ReasonCode, SourceChanged
-from swarmcache.protocol.control import SnapshotId
+from swarmcache.protocol.control import SLOW_READ_S, SnapshotId
 from swarmcache.protocol.trees import UNREADABLE, Done, GetFiles, Open, Scan, Tick
 from swarmcache.snapshots import (
     PACKS_IN_FLIGHT,
@@ -114,6 +116,8 @@ class TreeRequest:
         self._limits = limits
         self._received_s = now_s()
         self._progress = Tick({}, "the scan")
+        self._scanning = False
+        self._cause = ""  # of a timeout, as of the last tick: the timeout itself ends the downloads
         self._downloading: set[bytes] = set()
         self._done = Done(b"", 0, 0, [])
         self._previous: Snapshot | None = None  # of the attempt that has failed
@@ -126,14 +130,34 @@ class TreeRequest:
         if active:
             queued = all(each.waiting_for_slot for each in active)
             tick.waiting_for = f"a slot of {self._directory.file_server}" if queued else ""
+            at_s = now_s()
+            if at_s >= self._channel.stepped_s + SLOW_READ_S and any(
+                each.is_delayed_by_file_server(at_s) for each in active
+            ):
+                tick.waiting_for = file_server(self._directory.file_server)
             tick.waiting_for_slot = queued
             tick.peers = len(
                 {peer for each in active if each.download for peer in each.download.peers}
             )
+        if self._request.wait_s is not None:
+            slow = self._waits_for_file_server()
+            self._cause = file_server(self._directory.file_server) if slow else tick.waiting_for
         return tick
+
+    def _waits_for_file_server(self) -> bool:
+        """Whether the scan, a pack or a large file of the directory does."""
+        prefix = os.path.join(self._source.root, b"")
+        return self._scanning or any(
+            each.version.path.startswith(prefix) and each.waits_for_file_server(now_s())
+            for each in self._context.state.downloads()
+        )
 
     async def run(self) -> tuple[Done, bytes]:
         """Return the answer and its payload. Raises SwarmcacheError."""
+        async with self._timeout(LATE_S):
+            return await self._run()
+
+    async def _run(self) -> tuple[Done, bytes]:
         stale_s = math.inf if self._directory.immutable else self._request.max_stale_s or 0.0
         called_s = self._received_s - self._request.elapsed_s
         oldest_s = called_s - stale_s
@@ -209,6 +233,7 @@ class TreeRequest:
     async def _snapshot(self, oldest_s: float, careful: bool) -> Scanned:
         """A snapshot from a scan that began at ``oldest_s`` or later, on any node."""
         self._progress.waiting_for, self._progress.waiting_for_slot = "the scan", False
+        self._scanning = True
         answer = await self._transfers.want_scan(self._source.key, now_s() - oldest_s)
         if answer.snapshot is not None:
             return Scanned(answer.snapshot.digest, answer.snapshot.size_bytes, answer.began_s)
@@ -238,17 +263,23 @@ class TreeRequest:
             shared=not self._source.home,
             stable_inodes=self._directory.stable_inodes,
         )
-        _, data = await channel.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES)
+        scanning = asyncio.ensure_future(channel.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES))
+        stall = asyncio.ensure_future(channel.stall(FILE_SERVER_WAIT_S))
+        try:
+            await asyncio.wait([scanning, stall], return_when=asyncio.FIRST_COMPLETED)
+            if not scanning.done():
+                raise no_response(self._directory.file_server)
+        finally:
+            scanning.cancel()
+            stall.cancel()
+        _, data = scanning.result()
         if not data:
             raise BadMessage("the client sent an empty snapshot")
         return await self._in_thread(Scanned.of, data, began_s)
 
     async def _pass_turn_on_stall(self, request: int) -> None:
         """Other nodes do not wait for a client that is suspended, or whose mount hangs."""
-        steps = -1
-        while steps != self._channel.steps:
-            steps = self._channel.steps
-            await asyncio.sleep(self._context.config.get.stall_s + 2 * TICK_S)
+        await self._channel.stall(self._context.config.get.stall_s + 2 * TICK_S)
         self._transfers.end_scan(request, None)
 
     async def _load(self, scanned: Scanned) -> Snapshot:
@@ -256,8 +287,8 @@ class TreeRequest:
         if data is None:
             version = self._source.snapshot_version(scanned.digest, scanned.size_bytes)
             try:
-                file_server = self._directory.file_server
-                data, _ = await self._transfers.get(version, file_server, self._user.name)
+                server = self._directory.file_server
+                data, _ = await self._transfers.get(version, server, self._user.name)
             except NotCached as error:
                 raise SourceChanged(f"no peer sent its snapshot: {error}") from error
         snapshot = await self._in_thread(Snapshot, data)
@@ -288,6 +319,7 @@ class TreeRequest:
     # --- the copy -------------------------------------------------------------------------------
 
     async def _copy(self, scanned: Scanned, attempt: int) -> TreeCopy:
+        self._scanning = False
         key, latest = self._source.key, self._copy_lock.latest
         if latest is not None and latest[0] == key and latest[1].began_s >= scanned.began_s:
             scanned = latest[1]
@@ -308,14 +340,17 @@ class TreeRequest:
         return copy
 
     @asynccontextmanager
-    async def _timeout(self) -> AsyncIterator[None]:
-        wait_s = self._request.wait_s
+    async def _timeout(self, late_s: float = 0.0) -> AsyncIterator[None]:
+        """End the block ``late_s`` after the caller's timeout. Raises NotCached."""
+        if self._request.wait_s is None:
+            yield
+            return
+        left_s = self._received_s + self._request.wait_s + late_s - now_s()
         try:
-            async with asyncio.timeout(wait_s and wait_s - (now_s() - self._received_s)):
+            async with asyncio.timeout(left_s):
                 yield
         except TimeoutError:
-            reason = f"not cached within {round(wait_s or 0, 1):g} s"
-            raise NotCached(reason, reason_code=ReasonCode.TIMEOUT) from None
+            raise late(self._request.wait_s, self._cause) from None
 
     async def _build(self, snapshot: Snapshot, began_s: float) -> TreeCopy:
         builds: list[TreeBuild] = []  # filled in the thread, so that a cancellation cannot lose it
@@ -372,16 +407,16 @@ class TreeRequest:
     async def _get_pack(self, segment: Segment) -> bytes:
         version, read_here = self._source.pack_version(segment), False
 
-        async def read(valid_at: Callable[[float], bool]) -> bytes:
+        async def read(lease: PackLease) -> bytes:
             nonlocal read_here
-            pack = await self._channel.read_pack(segment, valid_at)
+            pack = await self._channel.read_pack(segment, lease)
             read_here = True
             return pack
 
         self._downloading.add(version.version_id)
         try:
-            file_server = self._directory.file_server
-            pack, present = await self._transfers.get(version, file_server, self._user.name, read)
+            server = self._directory.file_server
+            pack, present = await self._transfers.get(version, server, self._user.name, read)
         finally:
             self._downloading.discard(version.version_id)
         if present:

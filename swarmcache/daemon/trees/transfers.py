@@ -34,6 +34,7 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.trees.channel import PackLease
 from swarmcache.errors import (
     LeaseExpired,
     LocalError,
@@ -49,11 +50,10 @@ from swarmcache.storage.units.packs import pack_layout
 
 log = logging.getLogger(__name__)
 
-# A pack is one chunk of many files, so it shows no progress until it is complete.
+# A pack is one large chunk, so its transfer from a peer shows no progress until it is complete.
 PACK_STALL_FACTOR = 4
 
-# Reads a pack, given a test of whether the lease lasts until a time.
-PackReader = Callable[[Callable[[float], bool]], Awaitable[bytes]]
+PackReader = Callable[[PackLease], Awaitable[bytes]]
 
 
 class TreeTransfers:
@@ -216,7 +216,7 @@ class TreeTransfers:
         self._context.spawn(self._read(effect))
 
     async def _read(self, effect: ReadRange) -> None:
-        """The state machine is told in any case, or it would renew the lease for ever."""
+        """The state machine is told in any case, or the reader would count as hung for ever."""
         lease, began_s = (effect.version_id, effect.lease_id), now_s()
         try:
             size_bytes = await self._read_pack(effect)
@@ -236,7 +236,11 @@ class TreeTransfers:
         partial = self._transfers.partial(effect.version_id)
         if not readers or partial is None or partial.layout.chunk_count != 1:
             raise LeaseExpired("no client on this node can read the pack")
-        pack = await readers[-1](lambda at_s: self._state.may_read(effect.lease_id, at_s))
+        lease = PackLease(
+            lambda at_s: self._state.may_read(effect.lease_id, at_s),
+            lambda: self._state.read_progressed(effect.lease_id, now_s()),
+        )
+        pack = await readers[-1](lease)
 
         def write() -> bytes:
             digest = blake3(pack).digest()

@@ -17,7 +17,7 @@ FILES = [b"a" * 32, b"b" * 32]
 def granted(leases: Leases, lease_id: int, until_s: float, now_s: float) -> None:
     """The tracker grants a lease, and its range is read."""
     leases.extend(until_s, now_s)
-    leases.begin(Lease(lease_id, FILES[lease_id % 2], 0, 4, until_s), "nfs01:/export", "ada")
+    leases.begin(Lease(lease_id, FILES[lease_id % 2], 0, 4, until_s), "nfs01:/export", "ada", now_s)
 
 
 STEPS = st.lists(
@@ -48,13 +48,15 @@ def test_an_expired_lease_stays_expired(
                 leases.renew(now_s + 2.5, now_s)
             case "adopt":  # by a tracker that knows some of the unexpired leases
                 alive = [each for each in held if each not in over]
-                ended = leases.adopted(alive[:some], now_s + 2.5)
+                ended = leases.not_adopted(alive[:some], now_s + 2.5)
+                for lease in ended:
+                    lease.returned = True
                 assert len(ended) == len(held) - len(alive[:some])
             case "cancel":
                 leases.cancel(FILES[some % 2], "changed")
             case "end":
                 for each in held[:1]:
-                    assert leases.end(each) is not None
+                    assert leases.end(each, now_s) is not None
         assert not any(leases.may_read(each, now_s) for each in over)
         leases.check(FILES)
 
@@ -77,10 +79,7 @@ def test_a_cancelled_lease_keeps_its_first_reason() -> None:
     leases.cancel(FILES[1], "the disk is full")
 
     assert not leases.may_read(1, 100.0)
-    lease = leases.end(1)
-    assert lease is not None
-    assert lease.cancelled == "changed"
-    assert leases.end(1) is None
+    assert leases.end(1, 100.0).cancelled == "changed"
     assert not leases
 
 

@@ -420,10 +420,11 @@ def test_progress_keeps_a_request_waiting() -> None:
     bench = Bench()
     file = version(chunks=3)
     bench.begin(file)
-    bench.lease(file, 1, 0, 3)
     for chunk in range(2):
         bench.wait_until(bench.now_s + 4.0)
-        bench.read(file, 1, chunk)
+        bench.lease(file, chunk, chunk, 1)
+        bench.read(file, chunk, chunk)
+        bench.apply(RangeReadDone(file.version_id, chunk, 10, 0.1))
 
     assert answers(bench.wait_until(bench.now_s + 4.9)) == Counter()
     assert answers(bench.wait_until(bench.now_s + 0.2)) == Counter([1])
@@ -1255,10 +1256,12 @@ def test_a_duplicate_chunk_is_no_progress() -> None:
     bench.begin(file)
     bench.lease(file, 1, 0, 1)
     bench.read(file, 1, 0)
+    bench.apply(RangeReadDone(file.version_id, 1, 10, 0.1))
     begin_s = bench.now_s
     bench.wait_until(begin_s + 3.0)
     bench.lease(file, 2, 0, 1)
     bench.read(file, 2, 0)
+    bench.apply(RangeReadDone(file.version_id, 2, 10, 0.1))
 
     assert not of(AnswerOriginal, bench.wait_until(begin_s + 4.9))
     (answer,) = of(AnswerOriginal, bench.wait_until(begin_s + 5.1))
