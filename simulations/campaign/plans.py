@@ -12,6 +12,7 @@ from random import Random
 
 from simulations.model.faults import EVENTS, FIREWALLS, TRAPS, Fault
 from simulations.model.settings import ClusterSettings
+from swarmcache.core.node.leases import HUNG_S
 
 KIB = 1 << 10
 CHUNK_BYTES = 256 * KIB
@@ -25,6 +26,8 @@ _STOPS = ["daemon stopped", "writer stopped"]
 # Faults that ``_with_disk_faults`` draws, instead of a theme.
 DISK_TRAPS = ("manifest slow", "recovery slow")
 DISK_EVENT = "one of two disks lost"
+HANGS = ("file server hung", "mount hung")  # drawn by ``_with_hangs``
+_NOT_IN_THEMES = {"stand-in killed", "stand-in stopped", "peer lies", DISK_EVENT, *HANGS}
 # The faults of each theme: kinds of events, and prefixes of kinds of traps.
 _LATE = ("message", "peer message")
 THEMES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
@@ -63,10 +66,7 @@ THEMES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
         ("file server slow", "source changed", *_STOPS, "cut to tracker", "writer killed"),
         ("copy", "read", "write of a range", *_LATE),
     ),
-    "everything": (
-        sorted(EVENTS.keys() - {"stand-in killed", "stand-in stopped", "peer lies", DISK_EVENT}),
-        sorted(TRAPS),
-    ),
+    "everything": (sorted(EVENTS.keys() - _NOT_IN_THEMES), sorted(TRAPS)),
 }
 # Traps that cause only delay. They are drawn ``MILD`` times as often as the others, or the cluster
 # would make no progress that a fault could destroy.
@@ -110,6 +110,16 @@ ONLY_FIREWALLS = "only firewalls"
 ALSO_FIREWALLS = "firewalls and other faults"
 FIREWALLS_EVERY = 5
 FIREWALLS_S = 120.0
+
+# In one seed of ten, mounts or the file server hang. Two thirds of those have no other faults: the
+# server pauses, or up to ``slots_max`` mounts hang for ``HANGS_S``, within which the jobs of all
+# other nodes must finish.
+ONLY_HUNG_MOUNTS = "only hung mounts"
+ONLY_A_PAUSE = "only a pause of the file server"
+ALSO_HANGS = "hangs and other faults"
+HANGS_EVERY = 7
+HANGS_S = 90.0
+PAUSE_MAX_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +229,35 @@ def draw(seed: int) -> Plan:
     plan = _with_disk_faults(_with_outputs_and_queries(plan))
     if seed % WITHOUT_TRACKER_EVERY == 0:
         return _without_tracker(plan)
-    return _with_firewalls(plan) if seed % FIREWALLS_EVERY == FIREWALLS_EVERY - 1 else plan
+    if seed % FIREWALLS_EVERY == FIREWALLS_EVERY - 1:
+        return _with_firewalls(plan)
+    return _with_hangs(plan) if seed % HANGS_EVERY == HANGS_EVERY - 1 else plan
+
+
+def _with_hangs(plan: Plan) -> Plan:
+    """The same cluster with hung mounts or a hung server, instead of its faults or besides them."""
+    rng = Random(f"hangs {plan.seed}")
+    nodes, slots_max = plan.settings.nodes, plan.settings.slots_max
+    theme = rng.choice((ONLY_HUNG_MOUNTS, ONLY_A_PAUSE, ALSO_HANGS))
+
+    def hang(kind: str, node: int, duration_s: float) -> Fault:
+        return Fault(rng.choice((0.0, rng.random() * 2)), kind, node, duration_s=duration_s)
+
+    jobs = tuple(replace(job, can_read=True) for job in plan.jobs)
+    if theme == ONLY_HUNG_MOUNTS:
+        hung = rng.sample(range(nodes), rng.randint(1, min(slots_max, nodes - 1)))
+        faults, until_s = [hang("mount hung", node, HANGS_S) for node in hung], HANGS_S
+    elif theme == ONLY_A_PAUSE:
+        faults, until_s = [hang("file server hung", 0, rng.uniform(5, PAUSE_MAX_S))], HANGS_S
+    else:
+        kinds = rng.choices(HANGS, (1, 3), k=rng.randint(1, 4))
+        faults = [hang(kind, rng.randrange(nodes), rng.uniform(5, 30)) for kind in kinds]
+        # The other faults must also meet transfers that already count as hung.
+        late_s = rng.choice((0.0, HUNG_S))
+        faults += [replace(fault, at_s=fault.at_s + late_s) for fault in plan.faults]
+        until_s = HANGS_S / 3
+    faults.sort(key=lambda fault: fault.at_s)
+    return replace(plan, theme=theme, jobs=jobs, faults=tuple(faults), faults_until_s=until_s)
 
 
 def _with_outputs_and_queries(plan: Plan) -> Plan:

@@ -197,6 +197,30 @@ BUGS = (
         "now_s < self.until_s + 60",
     ),
     PlantedBug(
+        "a hung reader keeps its lease",
+        "core.node.leases:NodeLease.hung_at_s",
+        "self.timeout_s",
+        "1000 * self.timeout_s",
+    ),
+    PlantedBug(
+        "a hung writer keeps its lease",
+        "core.node.writes:Writes._note_busy",
+        "busy_s < HUNG_S",
+        "True",
+    ),
+    PlantedBug(
+        "hung nodes occupy no slots",
+        "core.tracker.slot_ledger:SlotLedger.free",
+        " - occupied_by_hung",
+        "",
+    ),
+    PlantedBug(
+        "a slow read of another node is a stall",
+        "core.node.state:NodeState._handle_renewed",
+        "version_id in slow",
+        "False",
+    ),
+    PlantedBug(
         "a file with pending I/O is dropped",
         "core.node.pending_io:PendingIO.drop",
         "if version_id in self._counts:",
@@ -205,8 +229,8 @@ BUGS = (
     PlantedBug(
         "a stalled request never times out",
         "core.node.fetching:Fetching.take_timed_out",
-        "if now_s >= max(self.progress_at_s, since_s) + timeout_s",
-        "if now_s >= max(self.progress_at_s, since_s) + 1000 * timeout_s",
+        "now_s >= self._deadline_s(since_s)",
+        "now_s >= self._deadline_s(since_s) + 5000",
     ),
     PlantedBug(
         "the end of a lease is not reported",
@@ -384,8 +408,8 @@ BUGS = (
     PlantedBug(
         "a promise that has run out is renewed",
         "core.node.writes:Writes._advance",
-        "elif now_s < write.promised_until_s:",
-        "else:",
+        "now_s < write.promised_until_s and ",
+        "",
     ),
     PlantedBug(
         "an unresponsive writer is promised more time",

@@ -16,7 +16,16 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from simulations.campaign import directory_phase
-from simulations.campaign.plans import CHUNK_BYTES, ONLY_FIREWALLS, HolderQuery, Output, Plan, draw
+from simulations.campaign.plans import (
+    CHUNK_BYTES,
+    ONLY_A_PAUSE,
+    ONLY_FIREWALLS,
+    ONLY_HUNG_MOUNTS,
+    HolderQuery,
+    Output,
+    Plan,
+    draw,
+)
 from simulations.model.checkers import Watch
 from simulations.model.clients import Client, Clients
 from simulations.model.cluster import Cluster
@@ -112,6 +121,8 @@ class _Run:
         denied = {"chunk absent", "chunk corrupted", "peer lies"}
         corrupts = any(fault.kind in denied for fault in plan.faults)
         self.watch.expect_announcements = not plan.mixed_chunk_sizes and not corrupts
+        only_hangs = plan.theme in (ONLY_HUNG_MOUNTS, ONLY_A_PAUSE)
+        self.watch.expect_few_requests = only_hangs
         cluster.connect_all()
         paths = [b"/export/file%d" % number for number in range(len(plan.sizes_bytes))]
         for path, size_bytes in zip(paths, plan.sizes_bytes, strict=True):
@@ -137,6 +148,8 @@ class _Run:
             self._read_once()
         if plan.theme == ONLY_FIREWALLS:
             self._cached_despite_firewalls(enough)
+        if only_hangs:
+            self._progress_despite_hangs(enough)
         self.faults.end_all()
         self._await_jobs(SETTLE_MAX_S)
         self._rest()
@@ -245,6 +258,18 @@ class _Run:
             failed = failed or self.cluster.originals > 0
         message = f"a readable file was not cached behind a firewall: {self.clients.reasons}"
         self.watch.require("a readable file is cached", not failed, message)
+
+    def _progress_despite_hangs(self, enough_space: bool) -> None:
+        """Hung mounts hold up only their own nodes, and no hang gives a job the original path."""
+        hung = self.cluster.file_server.hung
+        jobs = [job for job in self.clients.pending.values() if job.node not in hung]
+        writers = self.cluster.writers.pending
+        copies = [it for it in writers if it.node not in hung and it.rest_bytes == it.size_bytes]
+        message = f"{len(jobs)} jobs and {len(copies)} copies wait for the hung mounts of others"
+        self.watch.require("progress elsewhere", not jobs and not copies, message)
+        if enough_space and self._links_suffice():
+            message = f"a job got the original path during a hang: {self.clients.reasons}"
+            self.watch.require("a hang is no stall", not self.cluster.originals, message)
 
     # --- probes ----------------------------------------------------------------------------------
 

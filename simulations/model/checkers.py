@@ -21,6 +21,7 @@ from simulations.model.nodes import Node
 from swarmcache.core.node.download import HEDGES_MIN, Download
 from swarmcache.core.node.in_flight import STREAMS_MAX
 from swarmcache.core.node.upload_slots import WAITING_MAX
+from swarmcache.protocol.control import SLOW_READ_S
 
 WATCH_S = 0.5
 CALM_WATCH_S = 5.0
@@ -93,6 +94,7 @@ class Watch:
         self._held_before: dict[tuple[str, bytes], Held] = {}
         self._announced: dict[tuple[str, str, bytes], Announced] = {}
         self.expect_announcements = False
+        self.expect_few_requests = False  # a tracker that is new or cut off misses hung nodes
         self._waits: dict[tuple[str, bytes], Wait] = {}
         self.evaluated: Counter[str] = Counter()
         cluster.engine.at(cluster.engine.now_s, self._poll, None)
@@ -105,6 +107,7 @@ class Watch:
             self._check_node(node)
             self._check_progress(node, now_s)
         self._check_announcements()
+        self._check_requests()
         oldest_s = min(self._clients.waiting_since_s(), default=now_s)
         self.require("answered in time", now_s - oldest_s <= ANSWER_MAX_S, "a request has no reply")
         busy = self._clients.pending or now_s < CALM_AFTER_S
@@ -130,6 +133,21 @@ class Watch:
                 hedges_max = HEDGES_MIN + fetching.download.chunk_count // 100
                 few = fetching.download.hedges <= hedges_max
                 self.require("hedges", few, f"{node.name} hedges too many requests")
+
+    def _check_requests(self) -> None:
+        """A file server that hangs does not collect a request from every node."""
+        server = self._cluster.file_server
+        if self.expect_few_requests:
+            nodes = len({reader.node for reader in server.readers})
+            few = nodes <= 2 * server.slots_max
+            self.require("few hung nodes", few, f"{nodes} nodes wait for the file server")
+
+    def _file_server_is_slow(self, now_s: float) -> bool:
+        """Whether a range, or a piece of a write, has been under way for long."""
+        readings = self._cluster.readings.active.values()
+        since_s = [reading.since_s for of_node in readings for reading in of_node]
+        since_s += [reader.piece_since_s for reader in self._cluster.file_server.readers]
+        return now_s >= min(since_s, default=now_s) + SLOW_READ_S
 
     def _check_announcements(self) -> None:
         """Neighbours know of, or hold, every chunk that a node held at the last poll.
@@ -169,7 +187,7 @@ class Watch:
         self.require("told", not unannounced, f"{name} has not announced chunks to {other.name}")
 
     def _check_progress(self, node: Node, now_s: float) -> None:
-        """No job waits long without progress, except for a slot or its disk."""
+        """No job waits long without progress, except for a slot, its disk or a slow server."""
         for version_id, replica in node.disk.replicas.items():
             usable = replica.active or replica.published  # otherwise left by an earlier attempt
             chunks = frozenset(replica.digests) if usable else frozenset()
@@ -186,6 +204,10 @@ class Watch:
                 or fetching is None
                 or fetching.waits_for_disk
                 or fetching.waiting_for_slot
+                or (
+                    fetching.waits_for_file_server(node.clock.read(now_s))
+                    and self._file_server_is_slow(now_s)
+                )
             )
             since_s = now_s
             if former is not None and not excused and former.is_unchanged(begun, count, node.stops):

@@ -64,6 +64,7 @@ from swarmcache.core.node.events import (
     ReserveSpace,
     SendToPeer,
     SendToTracker,
+    WarnHung,
     WarnUnreachable,
 )
 from swarmcache.core.tracker.events import (
@@ -248,7 +249,7 @@ class Cluster(Runtime):
                     self.on_holders(node, effect)
             case DistrustPeer():
                 node.distrusted.add(effect.node)
-            case WarnUnreachable():
+            case WarnUnreachable() | WarnHung():
                 pass
             case AnswerScan():
                 self.scanners.answered(effect)

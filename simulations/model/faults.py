@@ -282,6 +282,13 @@ class Faults:
         self._cluster.file_server.slow_down(1 + 20 * fault.amount)
         self._until(fault, lambda: self._cluster.file_server.slow_down(1))
 
+    def _hang(self, node: Node | None, fault: Fault) -> None:
+        self._cluster.file_server.hang(node)
+        self._until(fault, lambda: self._cluster.file_server.resume(node))
+
+    def _file_server_hung(self, node: Node, fault: Fault) -> None:
+        self._hang(None, fault)
+
     # --- files and disks -------------------------------------------------------------------------
 
     def _source_changed(self, node: Node, fault: Fault) -> bool:
@@ -368,8 +375,10 @@ EVENTS: dict[str, Callable[[Faults, Node, Fault], bool | None]] = {
     "daemon killed, partial files torn": Faults._daemon_killed_partials_torn,
     "daemon stopped": Faults._daemon_stopped,
     "disk lost": Faults._disk_lost,
+    "file server hung": Faults._file_server_hung,
     "file server slow": Faults._slow_file_server,
     "journal lost": Faults._journal_lost,
+    "mount hung": Faults._hang,
     "node lost": Faults._node_lost,
     "node slow": Faults._slow_node,
     "one of two disks lost": Faults._one_of_two_disks_lost,

@@ -4,6 +4,8 @@ A client that writes under a slot counts as a reader. The server counts readers 
 independently of the tracker. With ``cost_per_reader`` c, n readers share ``rate / (1 + c * (n -
 1))``, which models thrashing.
 
+The server, or one node's mount of it, can hang: requests then stay outstanding until it resumes.
+
 Invariant, checked for each new reader: at most ``slots_max`` transfers run concurrently. The one
 exception is that of the lease design: a piece that was requested under a lease, has taken longer
 than ``LEASE_MARGIN_S``, and whose lease has expired on its holder's clock.
@@ -11,11 +13,14 @@ than ``LEASE_MARGIN_S``, and whose lease has expired on its holder's clock.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
 from simulations.engine.event_queue import SimulationFailed
 from simulations.engine.network import Link, Network
+from simulations.model.nodes import Node
 from swarmcache.chunks import FileVersion
 from swarmcache.core.tracker.state import LEASE_MARGIN_S
 
@@ -23,6 +28,7 @@ from swarmcache.core.tracker.state import LEASE_MARGIN_S
 class Reader(Protocol):
     """One transfer under a lease. ``piece_since_s``: when it requested its current piece."""
 
+    node: Node
     piece_since_s: float
 
     def lease_is_over(self, now_s: float) -> bool:
@@ -50,6 +56,8 @@ class FileServer:
         # The number of readers from each time on.
         self.history: list[tuple[float, int]] = [(0.0, 0)]
         self.current: dict[bytes, FileVersion] = {}  # by path
+        self.hung: Counter[Node | None] = Counter()  # the hung mounts; None is the server
+        self._requests: dict[Reader, Callable[[], None]] = {}  # those that hang
         self._settings = settings
         self._network = network
         self._slowness = 1.0
@@ -70,8 +78,27 @@ class FileServer:
 
     def leave(self, reader: Reader) -> None:
         """Remove a reader, if present."""
+        self._requests.pop(reader, None)
         if self.readers.pop(reader, reader) is None:
             self._changed()
+
+    def request(self, reader: Reader, serve: Callable[[], None]) -> None:
+        """Serve a reader's next piece now, or once neither the server nor its mount hangs."""
+        if self.hung and (None in self.hung or reader.node in self.hung):
+            self._requests[reader] = serve
+        else:
+            serve()
+
+    def hang(self, node: Node | None) -> None:
+        """From its next piece on, a node gets no reply. None: no node does."""
+        self.hung[node] += 1
+
+    def resume(self, node: Node | None) -> None:
+        """Undo one ``hang``."""
+        self.hung -= Counter([node])
+        requests, self._requests = self._requests, {}
+        for reader, serve in requests.items():
+            self.request(reader, serve)
 
     def slow_down(self, slowness: float) -> None:
         """Divide the server's rate by this factor; 1 is normal."""

@@ -1,7 +1,7 @@
 """Reads of leased ranges from the file server.
 
-Models ``swarmcache/daemon/source_reader.py``: the lease is checked before every piece, and a chunk
-counts only if the source is unchanged after its last piece.
+Models ``swarmcache/daemon/source_reader.py``: the lease is checked before every piece, each piece
+is progress, and a chunk counts only if the source is unchanged after its last piece.
 
 Invariant: every read ends in exactly one event, unless its daemon has exited.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 
 from simulations.engine.network import Flow
 from simulations.model.disks import content_digest
@@ -137,17 +138,20 @@ class Readings:
             self.server.enter(reading, now_s)
         length_bytes = min(reading.rest_bytes, self._settings.piece_bytes or reading.rest_bytes)
         reading.flow = ServerRead(self, reading, length_bytes)
-        self._network.start(reading.flow)
+        self.server.request(reading, partial(self._network.start, reading.flow))
 
     def piece_ended(self, flow: ServerRead) -> None:
         reading = flow.reading
-        node = reading.node
+        node, lease_id = reading.node, reading.effect.lease_id
         reading.flow = None
         if node.incarnation != reading.incarnation:
             return
         reading.read_bytes += flow.length_bytes
         self.read_bytes[reading.effect.version_id] += flow.length_bytes
         reading.rest_bytes -= flow.length_bytes
+        if not node.machine.read_progressed(lease_id, node.clock.read(self._engine.now_s)):
+            self.fail(reading, "the reply came too late")
+            return
         if reading.rest_bytes:
             self._next_piece(reading)
             return

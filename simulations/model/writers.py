@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from simulations.engine.event_queue import SimulationFailed
@@ -175,7 +176,8 @@ class Writers:
             if effect.until_s < writer.until_s:
                 raise SimulationFailed(f"a promise was shortened on {writer.node.name}")
             writer.until_s = effect.until_s
-        self._send(writer, WriterAnswered(effect.request))
+        busy_s = 0.0 if writer.flow is None else self._engine.now_s - writer.piece_since_s
+        self._send(writer, WriterAnswered(effect.request, busy_s))
         self._advance(writer)
 
     def _send(self, writer: Writer, event: WriterAnswered | RequestGone) -> None:
@@ -235,14 +237,14 @@ class Writers:
         writer.flow = ServerWrite(self, writer, min(writer.rest_bytes, PIECE_BYTES))
         fault = writer.node.trap("copy slow") if writer.node.traps else None
         if fault is None:
-            self._network.start(writer.flow)
+            self._starts((writer, writer.flow))
         else:
             self._engine.at(now_s + fault.duration_s, self._starts, (writer, writer.flow))
 
     def _starts(self, late: tuple[Writer, ServerWrite]) -> None:
         writer, flow = late
         if writer.flow is flow:
-            self._network.start(flow)
+            self.server.request(writer, partial(self._network.start, flow))
 
     def piece_ended(self, writer: Writer, length_bytes: int) -> None:
         writer.flow = None

@@ -15,9 +15,12 @@ import pytest
 from simulations.campaign import command as campaign
 from simulations.campaign.plans import (
     ALSO_FIREWALLS,
+    ALSO_HANGS,
     DISK_EVENT,
     DISK_TRAPS,
+    ONLY_A_PAUSE,
     ONLY_FIREWALLS,
+    ONLY_HUNG_MOUNTS,
     THEMES,
     WITHOUT_TRACKER,
     draw,
@@ -108,6 +111,9 @@ def test_a_seed_is_always_the_same_plan_and_all_themes_are_drawn() -> None:
         WITHOUT_TRACKER,
         ONLY_FIREWALLS,
         ALSO_FIREWALLS,
+        ONLY_HUNG_MOUNTS,
+        ONLY_A_PAUSE,
+        ALSO_HANGS,
     }
 
 
@@ -155,6 +161,24 @@ def test_a_planted_bug_is_found_within_a_few_seeds(name: str) -> None:
     (bug,) = [bug for bug in BUGS if bug.name == name]
 
     assert find(bug, range(20)) is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "seed", "failure"),
+    [
+        ("a hung reader keeps its lease", 6, "wait for the hung mounts of others"),
+        ("a hung writer keeps its lease", 181, "wait for the hung mounts of others"),
+        ("hung nodes occupy no slots", 55, "nodes wait for the file server"),
+        ("a slow read of another node is a stall", 6, "original path during a hang"),
+    ],
+)
+def test_the_checkers_of_hangs_find_their_bug(name: str, seed: int, failure: str) -> None:
+    (bug,) = [bug for bug in BUGS if bug.name == name]
+
+    assert run_seed(seed).failure is None
+    with planted(bug):
+        assert failure in (run_seed(seed).failure or "")
 
 
 def test_copies_share_the_slots_with_a_crowd_and_finish() -> None:
