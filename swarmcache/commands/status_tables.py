@@ -62,6 +62,10 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
     paths = {each.get("version_id"): each.get("path") for each in downloads}
     corrupt = [Row([it.get("node"), it.get("reports")], ERROR) for it in cluster.get("corrupt", [])]
     servers = sorted(cluster.get("file_servers", []), key=lambda it: not it.get("slots_used"))
+    for server in servers:
+        if hung := [names.get(it["node"], it["node"]) for it in server.get("hung", [])]:
+            text = f"Transfers with {server.get('name')} hang on: {', '.join(hung)}"
+            yield from limits.text(text, ERROR)
     yield from limits.table(CORRUPT_COLUMNS, corrupt)
     yield from limits.table(FILE_SERVER_COLUMNS, [_file_server_row(it, names) for it in servers])
     yield from limits.table(DOWNLOAD_COLUMNS, [_download_row(it) for it in downloads])

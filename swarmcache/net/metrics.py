@@ -28,7 +28,7 @@ from swarmcache.clock import now_s
 from swarmcache.errors import LocalError
 from swarmcache.file_servers import metric_label
 from swarmcache.net.http import serving_http
-from swarmcache.protocol.status import Cluster, Directory, FileServer, Histogram, Node, ServerReport
+from swarmcache.protocol.status import Cluster, Directory, Histogram, Node
 from swarmcache.runtime.logs import announce
 from swarmcache.units import HostPort
 from swarmcache.version import software_version
@@ -185,6 +185,9 @@ def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
         "waiting": "Swarms and writes queued for a slot.",
     }.items():
         yield _of_servers(GaugeMetricFamily, field, text, status["file_servers"], field)
+    hung = [{"name": it["name"], "nodes": len(it["hung"])} for it in status["file_servers"]]
+    text = "Nodes whose transfers with the file server hang."
+    yield _of_servers(GaugeMetricFamily, "hung_nodes", text, hung, "nodes")
     for field, (name, text) in {
         "reads": ("read_leases", "Read leases granted."),
         "read_bytes": ("read_bytes", "Bytes read under leases."),
@@ -207,7 +210,7 @@ def _of_servers(
     family: type[CounterMetricFamily | GaugeMetricFamily],
     name: str,
     text: str,
-    servers: Sequence[FileServer | ServerReport],
+    servers: Sequence[Mapping[str, Any]],
     field: str,
 ) -> Metric:
     sums: dict[str, float] = {}

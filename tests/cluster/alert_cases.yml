@@ -15,6 +15,7 @@ tests:
       - { series: 'swarmcache_fallbacks_total{reason="no_space"}', values: 0x10 500x50 }
       - { series: swarmcache_file_server_waiting, values: 9x20 0 9x20 0x20 }
       - { series: swarmcache_file_server_leases_ran_out_total, values: 0x10 3x50 }
+      - { series: swarmcache_file_server_hung_nodes, values: 0x10 16x2 0x50 }
       - { series: swarmcache_tracker_connected, values: 1x30 0x5 1x25 }
       - { series: swarmcache_corrupt_nodes, values: 0x60 }
       - { series: swarmcache_turned_away_nodes, values: 0x10 1x2 0x50 }
@@ -34,6 +35,7 @@ tests:
       - { series: 'swarmcache_fallbacks_total{reason="no_space"}', values: 0+3x40 }
       - { series: swarmcache_file_server_waiting, values: 1x40 }
       - { series: swarmcache_file_server_leases_ran_out_total, values: 0+1x40 }
+      - { series: swarmcache_file_server_hung_nodes, values: 1x40 }
       - { series: swarmcache_tracker_connected, values: 0x40 }
       - { series: swarmcache_corrupt_nodes, values: 1x40 }
       - { series: swarmcache_turned_away_nodes, values: 1x40 }
@@ -48,6 +50,7 @@ tests:
           - { labels: '{alertname="SwarmcacheDiskLost"}', value: 1 }
           - { labels: '{alertname="SwarmcacheFallbacksHigh"}', value: 1 }
           - { labels: '{alertname="SwarmcacheLeasesExpiring"}', value: 1 }
+          - { labels: '{alertname="SwarmcacheMountHangs"}', value: 1 }
           - { labels: '{alertname="SwarmcacheNodesLost"}', value: 1 }
           - { labels: '{alertname="SwarmcacheNodesRejected"}', value: 1 }
           - { labels: '{alertname="SwarmcacheSlotsExhausted"}', value: 1 }

@@ -30,6 +30,7 @@ from swarmcache.commands.doctor.findings import (
     name_list,
 )
 from swarmcache.commands.doctor.head_checks import check_head, daemon_traces, is_head
+from swarmcache.commands.doctor.mount_checks import check_mounts
 from swarmcache.commands.doctor.running_checks import check_running_settings
 from swarmcache.config import Config
 from swarmcache.config.loading import load_with_origins
@@ -80,6 +81,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         report.add(check_tracker(config))
     else:
         report.add(check_daemon(config, status))
+        report.add(check_mounts(config, status))
         report.add(check_members(status))
         report.add(check_ports(status))
         if os.geteuid() in (0, daemon_uid):

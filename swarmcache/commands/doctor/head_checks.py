@@ -6,6 +6,7 @@ import os
 
 from swarmcache.commands.doctor.cluster_checks import check_rejected, check_secret, connect_error
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
+from swarmcache.commands.doctor.mount_checks import check_hung_nodes
 from swarmcache.config import Config
 from swarmcache.errors import AuthenticationFailed, ConfigError, RemoteError
 from swarmcache.net.direct import is_this_host, tracker_status
@@ -52,6 +53,7 @@ def _check_cluster(config: Config, cluster: Cluster) -> Found:
     else:
         yield Note("no node is connected to the tracker yet", str(config.cluster.tracker))
     yield from check_rejected(cluster)
+    yield from check_hung_nodes(cluster)
     for server in cluster["file_servers"]:
         if server["slots_max"] != (configured := config.slots_max(server["name"])):
             yield Finding(

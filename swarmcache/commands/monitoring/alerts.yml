@@ -44,7 +44,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Leases on {{ $labels.file_server }} keep expiring.
-          description: The file server hangs, or nodes die while they read from it.
+          description: Nodes die while they transfer with it, or their transfers keep hanging.
+
+      - alert: SwarmcacheMountHangs
+        expr: swarmcache_file_server_hung_nodes > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Transfers with {{ $labels.file_server }} hang on {{ $value }} nodes.
+          description: Run "swarmcache doctor" for their names. If many hang, the server is down.
 
       - alert: SwarmcacheCorruptChunks
         expr: swarmcache_corrupt_nodes > 0

@@ -17,6 +17,7 @@ class NodeCondition(StrEnum):
     LOST = "lost"
     SILENT = "silent"
     DISK_FAILED = "disk_failed"
+    MOUNT_HANGS = "mount_hangs"
     TRANSFERRING = "transferring"
     IDLE = "idle"
 

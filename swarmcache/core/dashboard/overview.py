@@ -60,6 +60,8 @@ class Overview:
                 condition = NodeCondition.SILENT
             elif node.disks_lost:
                 condition = NodeCondition.DISK_FAILED
+            elif node.hung:
+                condition = NodeCondition.MOUNT_HANGS
             elif node.leases or view.swarms.of(node.address.node):
                 condition = NodeCondition.TRANSFERRING
             else:

@@ -33,6 +33,10 @@ _OF_CONDITION = {
         "with a failed cache disk",
         "Run swarmcache doctor there, and repair or mount the disk.",
     ),
+    NodeCondition.MOUNT_HANGS: (
+        "with a hung mount",
+        "Run swarmcache doctor for the file server. If many nodes hang, that server is down.",
+    ),
 }
 
 
@@ -88,7 +92,7 @@ def _of_recent(recent: Step) -> Iterator[Alert]:
     if expired := recent.counters["expired_leases"]:
         yield Alert(
             f"{_counted(expired, 'lease')} expired in the last 5 minutes",
-            "A node was lost while it held a slot, or a file server hangs.",
+            "A node was lost while it held a slot, or its mount hung.",
         )
 
 

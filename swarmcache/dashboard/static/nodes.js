@@ -9,6 +9,7 @@ const CONDITIONS = {
   lost: { label: "Lost", kind: "bad" },
   silent: { label: "Not responding", kind: "bad" },
   disk_failed: { label: "Disk failed", kind: "bad" },
+  mount_hangs: { label: "Mount hangs", kind: "bad" },
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
 };

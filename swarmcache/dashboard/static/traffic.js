@@ -18,6 +18,7 @@ const REASONS = {
   no_tracker: "No tracker",
   source_changed: "Source changed",
   source_failed: "Reading the source failed",
+  file_server_hangs: "File server hangs",
   uncacheable: "Cannot be cached",
   copy_unusable: "Copy is unusable",
   overloaded: "Daemon overloaded",
