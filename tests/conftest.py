@@ -16,6 +16,8 @@ from swarmcache.storage.cache_dir import CacheDir
 from tests.support.box import missing
 from tests.support.disk_helpers import open_cache
 
+pytest_plugins = ["tests.support.nfs"]
+
 # No deadlines: on a shared machine, the duration of an example says nothing about the code.
 settings.register_profile("swarmcache", deadline=None)
 settings.load_profile("swarmcache")
