@@ -7,6 +7,8 @@ BOX_PACKAGES = acl chromium e2fsprogs fuse3 g++ iproute2 libfuse3-dev munge open
     pkg-config prometheus python3-dev slurm-client slurmctld slurmd sshfs systemd xfsprogs
 BOX_COMMANDS = c++ chromium setfacl fusermount3 ip mkfs.ext4 mkfs.xfs munged sbatch slurmctld \
     slurmd sshfs prometheus promtool systemd-analyze tc
+# conda-forge builds Python against old C headers. The last one is the newest supported version.
+CONDA_PYTHONS = 3.12 3.14
 # The tools that only the benchmarks need.
 BENCH_PACKAGES = aria2 mktorrent rsync
 
@@ -14,7 +16,7 @@ BENCH_PACKAGES = aria2 mktorrent rsync
 # for its fixtures, and tests/conftest.py orders the modules. "make test TEST_PROCESSES=" uses one.
 TEST_PROCESSES ?= --numprocesses $(shell expr $$(nproc) + 1) --maxprocesses 4 --dist loadfile \
     --no-loadscope-reorder
-CLUSTER_MARKERS = box or mypyc
+CLUSTER_MARKERS = box or conda or mypyc
 # The tests that "make test" selects; empty for all.
 MARKERS = not ($(CLUSTER_MARKERS))
 # Python caches bytecode, including pytest's rewritten test modules, unless this variable is set.
@@ -37,8 +39,8 @@ demo: .venv/.product ## send one file through a swarm of four nodes on this mach
 test: .venv/.ready bytecode ## the tests that need no root or system package; ARGS="-k name" for some
 	$(PYTEST) -m "$(MARKERS)" $(ARGS)
 
-test-cluster: cluster-setup bytecode ## namespace, loop-disk, Slurm, RETURNN and mypyc tests (as root)
-	$(PYTEST) -m "$(CLUSTER_MARKERS)" $(ARGS)
+test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
+	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)
 
 check: lint test test-cluster ## everything that a change must pass
 
@@ -58,7 +60,17 @@ simulate: .venv/.product ## a flash crowd of 1,000 simulated nodes; ARGS="SCENAR
 bytecode: .venv/.product
 	@.venv/bin/python -m compileall -q -j0 swarmcache simulations benchmarks tests/support
 
-cluster-setup: .venv/.cluster box-packages
+cluster-setup: .venv/.cluster box-packages $(CONDA_PYTHONS:%=.venv/conda-%/.ready)
+
+.venv/conda-%/.ready: .venv/.product
+	@if ! command -v micromamba >/dev/null; then \
+	    echo "not installed: micromamba; tests marked conda will be skipped"; exit 0; \
+	fi; \
+	rm -rf $(@D) \
+	&& micromamba create --quiet --yes --prefix "$$PWD/$(@D)" --override-channels \
+	    --channel conda-forge python=$* pip >/dev/null \
+	&& $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
+	&& touch $@
 
 box-packages: ## install the Debian packages of the cluster tests (as root)
 	@missing=; for command in $(BOX_COMMANDS); do \

@@ -40,6 +40,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _order_modules(items)
     _skip_box_tests_if_unavailable(items)
+    if os.geteuid() != 0:
+        for item in (item for item in items if item.get_closest_marker("as_root")):
+            item.add_marker(pytest.mark.skip(reason="needs root"))
 
 
 def _order_modules(items: list[pytest.Item]) -> None:

@@ -580,7 +580,7 @@ def test_an_interrupted_copy_releases_its_slot(
         wait_until(lambda: daemon.open_connections == 0, PATIENCE_S, "the slot to be given back")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.as_root
 @pytest.mark.parametrize("ahead_s", [100_000, -100])
 @pytest.mark.box
 def test_in_a_container_with_a_clock_of_its_own_it_is_copied_without_a_slot(

@@ -284,6 +284,7 @@ def test_a_disk_that_is_too_full_for_any_copy_is_found(settings: Path, filled: P
 
 @pytest.mark.box
 @needs_disk
+@pytest.mark.as_root
 def test_a_file_system_without_acls_is_found(settings: Path, root: Path) -> None:
     root.mkdir()
     subprocess.run(["mount", "-t", "ramfs", "ramfs", root], check=True)

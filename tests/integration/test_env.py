@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 PYTHON = "python{}.{}".format(*sys.version_info)
 SITE = f"lib/{PYTHON}/site-packages"
+ADD_SITE_PACKAGES = f"import site, sys; site.addsitedir(sys.prefix + '/{SITE}')\n"
 TOOL = '''"""Docstring."""
 from __future__ import annotations
 import os, sys, package, extra
@@ -56,6 +57,8 @@ def install_python(prefix):
             (stdlib / name).read_bytes(),
         )
     (prefix / "lib" / PYTHON / "lib-dynload").mkdir()
+    # Outside a venv, Debian's interpreter looks for dist-packages. No other build does.
+    write(prefix / "lib" / PYTHON / "sitecustomize.py", ADD_SITE_PACKAGES)
     for library in Path(sys.base_prefix).glob("lib/libpython3.*.so.*"):
         shutil.copy(library, prefix / "lib")
     write(prefix / "bin" / PYTHON, Path(sys.executable).read_bytes(), 0o755)

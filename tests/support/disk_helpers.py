@@ -58,7 +58,7 @@ __all__ = [
 CHUNK_BYTES = 4096
 REPOSITORY = Path(__file__).resolve().parents[2]
 ME = User(os.geteuid(), "me")
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="serving other users needs root")
+needs_root = pytest.mark.as_root
 
 
 def open_cache(

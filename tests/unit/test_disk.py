@@ -495,15 +495,15 @@ def test_a_mount_point_as_cache_directory_is_refused(root: Path) -> None:
         open_all(root, Path("/dev/shm"))
 
 
-@pytest.mark.parametrize("mistake", ["owner", "mode", "link", "in use"])
+@pytest.mark.parametrize(
+    "mistake", [pytest.param("owner", marks=pytest.mark.as_root), "mode", "link", "in use"]
+)
 def test_a_mistake_in_one_of_several_directories_is_an_error(
     root: Path, elsewhere: Path, mistake: str
 ) -> None:
     root.mkdir()
     elsewhere.mkdir()
     if mistake == "owner":
-        if os.geteuid() != 0:
-            pytest.skip("giving a directory away needs root")
         os.chown(elsewhere, 6001, 6001)
     elif mistake == "mode":
         elsewhere.chmod(0o777)

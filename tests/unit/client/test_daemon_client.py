@@ -49,7 +49,7 @@ from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.scripted_daemon import HANG_UP, Asked, EndingDaemons, ScriptedDaemon, caching_in
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+as_root = pytest.mark.as_root
 
 
 @pytest.fixture

@@ -224,7 +224,7 @@ def test_doctor_follows_a_link_named_on_the_command_line(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(UID != 0, reason="needs root")
+@pytest.mark.as_root
 @pytest.mark.box
 def test_doctor_continues_after_a_directory_fails(tmp_path: Path) -> None:
     name = f"{COPY_PREFIX}{machine_tag()}-{'6' * 16}"
@@ -245,7 +245,7 @@ def test_doctor_continues_after_a_directory_fails(tmp_path: Path) -> None:
     assert f"{name}': cannot be removed" in done.stderr
 
 
-@pytest.mark.skipif(UID != 0, reason="needs root")
+@pytest.mark.as_root
 def test_doctor_reports_abandoned_files_that_it_cannot_remove(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

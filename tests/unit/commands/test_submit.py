@@ -565,7 +565,7 @@ def test_a_prolog_does_not_wait_for_a_directory_service_that_hangs(call: str) ->
     assert b"the lookup of uid 0 timed out after 0.1 s" in done.stderr
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a prolog is run by root")
+@pytest.mark.as_root
 def test_a_prolog_does_not_wait_for_a_daemon_that_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from swarmcache.config import load
 from swarmcache.core.node.events import (
     AnswerHolders,
     NodeEffect,
@@ -24,6 +25,7 @@ from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers import cache as cache_requests
 from swarmcache.daemon.handlers.cache import REQUESTS_PER_USER_MAX, CacheHandler
 from swarmcache.daemon.ipc import LocalServer
+from swarmcache.daemon.source import SourceExaminer
 from swarmcache.daemon.transfers import Transfers
 from swarmcache.disk import Cache, Entry
 from swarmcache.protocol.control import NodeAddress
@@ -80,7 +82,10 @@ class Daemon:
         self.verify_may_end = asyncio.Event()
         self.verifying = 0
         self.verifying_peak = 0
-        self.context = a_context(self._handle, spawn=self._spawn, cache=cache, state=state)
+        examiner = SourceExaminer(load({}, {}, Path("/dev/null")))  # checks the pins of non-root
+        self.context = a_context(
+            self._handle, spawn=self._spawn, cache=cache, state=state, examiner=examiner
+        )
         handler = CacheHandler(self.context, Transfers(self.context), self)
         dispatcher = Dispatcher(self._spawn)
         dispatcher.route_async(AboutCache, handler.handle)
@@ -121,6 +126,7 @@ class Daemon:
         self.server.close()
         await self.all_done()
         self.context.threads.close()
+        self.context.examiner.close()
 
 
 class Client:
