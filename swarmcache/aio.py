@@ -8,21 +8,25 @@
             ...
 
 The event loop watches the connections, so waiting for the daemon needs no thread. ``open`` and
-``stat`` run in a small thread pool, because a file server can hang. Directories, ``cp`` and
-``locate`` occupy a thread of the loop's default executor (``asyncio.to_thread``) until they finish.
+``stat`` are supervised by a small thread pool, because a file server can hang: see
+``client/calls.py``. Directories, ``cp`` and ``locate`` occupy a thread of the loop's default
+executor until they finish.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
+from swarmcache.client.calls import CLEANUP_S, Call, TimedOut, call
 from swarmcache.client.daemon_client import AnyPath, names_of
 from swarmcache.client.exchanges import (
     SELECTION_FILES_MIN,
@@ -32,17 +36,14 @@ from swarmcache.client.exchanges import (
     time_left_s,
 )
 from swarmcache.client.holds import Hold, HoldRequest
+from swarmcache.client.timeouts import originals
 
 if TYPE_CHECKING:
     from swarmcache.client.locate import FileLocations
 
 THREADS_MAX = 4  # for open and stat; more would not make a file server faster
 Result = TypeVar("Result")
-GoOn = Callable[[object], None]  # a progress callback that raises after cancellation
-
-
-class _Cancelled(BaseException):
-    """Aborts a call in a worker thread after its task was cancelled. Never reaches the caller."""
+GoOn = Callable[[object], None]  # unused, but a public name of earlier releases
 
 
 class Client:
@@ -109,32 +110,27 @@ class Client:
     ) -> list[Answer]:
         """See ``swarmcache.Client.get_many``. ``on_progress`` is called in the event loop."""
         loop = asyncio.get_running_loop()
-        end_s = None if timeout_s is None else loop.time() + timeout_s
+        end_s = _end_s(timeout_s)
 
         def report(progress: Progress) -> None:
             loop.call_soon_threadsafe(on_progress, progress)  # type: ignore[arg-type]
 
+        forward = report if on_progress else None
         names = names_of(paths)
         answers: list[Answer] = []
         if len(names) < SELECTION_FILES_MIN:
-            answers = await self._get_files(names, timeout_s, report if on_progress else None)
+            answers = await self._get_files(names, end_s, forward)
         directories = [index for index, answer in enumerate(answers) if not answer.usable]
         # The blocking client takes long lists, and tells directories from unreadable files.
         if directories or len(answers) < len(names):
             some = [names[index] for index in directories] or names
 
-            def get_again(check_cancelled: GoOn) -> list[Answer]:
-                def forward(progress: Progress) -> None:
-                    check_cancelled(progress)
-                    if on_progress:
-                        report(progress)
-
-                left_s = time_left_s(end_s, loop.time())
+            def get_again(left_s: float | None) -> list[Answer]:
                 return self._blocking.get_many(
                     some, left_s, forward, max_stale_s=max_stale_s, writable=writable
                 )
 
-            found = await _until_cancelled(get_again)
+            found = await _in_thread(get_again, end_s)
             answers = answers or found
             for index, answer in zip(directories, found, strict=False):
                 answers[index] = answer
@@ -152,7 +148,7 @@ class Client:
         """See ``swarmcache.Client.hold``. This version supports only ``async with``."""
         request = HoldRequest(self._blocking.holder(), os.fsencode(path), timeout_s)
         answer = None
-        while (hold := await self._take(request.advance, answer)) is None:
+        while (hold := await self._take(request, answer)) is None:
             answer = await self.get(path, request.left_s(), on_progress)
         try:
             yield (hold.check() if strict else hold).answer
@@ -170,9 +166,12 @@ class Client:
         """See ``swarmcache.Client.iter_files``. Use it with ``async for``."""
         stream = self._blocking.iter_files(paths, ahead, timeout_s, strict=strict)
         thread = ThreadPoolExecutor(1, thread_name_prefix="swarmcache")
+
+        def advance(_: object) -> str | None:
+            return next(stream, None)
+
         try:
-            advance: Callable[[], str | None] = partial(next, stream, None)
-            while (path := await asyncio.wrap_future(thread.submit(advance))) is not None:
+            while (path := await _in_thread(advance, None, thread)) is not None:
                 yield path
         finally:
             stream.interrupt()
@@ -188,10 +187,8 @@ class Client:
         timeout_s: float | None = None,
     ) -> str:
         """See ``swarmcache.Client.cp``. Cancellation takes effect after the current write."""
-        copy = partial(
-            self._blocking.cp, source, destination, register=register, timeout_s=timeout_s
-        )
-        return await _until_cancelled(copy)
+        copy = partial(self._blocking.cp, source, destination, register=register)
+        return await _in_thread(lambda left_s: copy(timeout_s=left_s), _end_s(timeout_s))
 
     async def env(
         self,
@@ -202,92 +199,144 @@ class Client:
         max_stale_s: float | None = None,
     ) -> Answer:
         """See ``swarmcache.Client.env``."""
-        call = partial(self._blocking.env, path, timeout_s, strict=strict, max_stale_s=max_stale_s)
-        return await _until_cancelled(call)
+        env = partial(self._blocking.env, path, strict=strict, max_stale_s=max_stale_s)
+        return await _in_thread(env, _end_s(timeout_s))
 
     async def extract(
         self, path: AnyPath, timeout_s: float | None = None, *, limit_bytes: int | None = None
     ) -> Answer:
         """See ``swarmcache.Client.extract``."""
-        call = partial(self._blocking.extract, path, timeout_s, limit_bytes=limit_bytes)
-        return await _until_cancelled(call)
+        extract = partial(self._blocking.extract, path, limit_bytes=limit_bytes)
+        return await _in_thread(extract, _end_s(timeout_s))
 
     async def locate(
         self, paths: AnyPath | Iterable[AnyPath], limit: int | None = None
     ) -> list[FileLocations]:
         """See ``swarmcache.Client.locate``."""
-        return await asyncio.to_thread(self._blocking.locate, paths, limit)
+        return await _in_thread(lambda _: self._blocking.locate(paths, limit), None)
 
     async def status(self) -> dict[str, Any]:
         """See ``swarmcache.Client.status``."""
-        return await self._in_thread(self._blocking.status)
+        return await _in_thread(lambda _: self._blocking.status(), None, self._pool())
 
     # --- threads --------------------------------------------------------------------------------
 
-    def _submit(self, function: Callable[..., Result], *args: Any) -> Future[Result]:
+    def _pool(self) -> Executor:
         if self._threads is None or self._pid != os.getpid():  # threads do not survive a fork
             self._pid = os.getpid()
             self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="swarmcache")
-        return self._threads.submit(function, *args)
-
-    async def _in_thread(self, function: Callable[..., Result], *args: Any) -> Result:
-        return await asyncio.wrap_future(self._submit(function, *args))
+        return self._threads
 
     async def _get_files(
         self,
         names: list[bytes],
-        timeout_s: float | None,
+        end_s: float | None,
         on_progress: Callable[[Progress], None] | None,
     ) -> list[Answer]:
-        exchanges = Exchanges(self._blocking.connections, names, timeout_s, on_progress)
-        answers: list[Answer] = []
-        running: Future[None] | None = None
-        try:
-            while True:
-                running = self._submit(_advance, exchanges)
-                await asyncio.wrap_future(running)
-                answers += exchanges.take()
-                if exchanges.done:
-                    return answers
-                await _one_readable(exchanges.awaited(), exchanges.poll_timeout_s())
-        finally:
-            if running is None:
-                exchanges.close()
-            else:  # after a cancellation the thread may still be using it
-                running.add_done_callback(lambda _: exchanges.close())
+        connections = self._blocking.connections
+        exchanges = Exchanges(connections, names, time_left_s(end_s, time.monotonic()), on_progress)
+        steps = _Steps(exchanges)
 
-    async def _take(self, take: Callable[..., Hold | None], *args: Any) -> Hold | None:
-        running = self._submit(take, *args)
+        def advance(left_s: float | None) -> list[Answer] | None:
+            try:
+                done = call(lambda _: steps.advance(), names, left_s)
+            except TimedOut as error:
+                answers = steps.answers[:]
+                return answers + originals(connections, names[len(answers) :], error)
+            return steps.answers if done else None
+
         try:
-            return await asyncio.wrap_future(running)
+            while (answers := await _in_thread(advance, end_s, self._pool())) is None:
+                await _one_readable(exchanges.awaited(), exchanges.poll_timeout_s())
+            return answers
+        finally:
+            steps.close()
+
+    async def _take(self, request: HoldRequest, answer: Answer | None) -> Hold | None:
+        try:
+            end_s = _end_s(request.left_s())
+            return await _in_thread(lambda _: request.advance(answer), end_s, self._pool())
         except asyncio.CancelledError:
-            running.add_done_callback(_release)
+            request.abandon()
             raise
 
 
-async def _until_cancelled(call: Callable[[GoOn], Result]) -> Result:
-    """Run a long call in a thread.
+class _Steps:
+    """Drives ``Exchanges`` from one thread after another, and closes it outside the event loop."""
 
-    The call gets a progress callback, which raises once this coroutine has been cancelled.
+    def __init__(self, exchanges: Exchanges) -> None:
+        self.answers: list[Answer] = []
+        self._exchanges = exchanges
+        self._in_use = threading.Lock()  # it stays locked after the close
+        self._closing = False
+
+    def advance(self) -> bool:
+        """Do all work that needs no wait for the daemon, and return whether all is done."""
+        if not self._in_use.acquire(blocking=False):
+            return True
+        try:
+            self._exchanges.receive()
+            self.answers += self._exchanges.take()
+            while self._exchanges.start():
+                self.answers += self._exchanges.take()
+            if self._exchanges.done:
+                self._closing = True
+            return self._exchanges.done
+        finally:
+            self._in_use.release()
+            if self._closing:
+                self._close_if_idle()
+
+    def close(self) -> None:
+        """A step that is still running does the close when it ends."""
+        self._closing = True
+        if self._in_use.locked():
+            return
+        try:  # the close of a source waits for an NFSv4 server
+            threading.Thread(target=self._close_if_idle, daemon=True).start()
+        except RuntimeError:  # the job's process limit
+            self._close_if_idle()
+
+    def _close_if_idle(self) -> None:
+        if self._in_use.acquire(blocking=False):
+            self._exchanges.close()
+
+
+def _end_s(timeout_s: float | None) -> float | None:
+    return None if timeout_s is None else time.monotonic() + timeout_s
+
+
+async def _in_thread(
+    function: Callable[[float | None], Result], end_s: float | None, pool: Executor | None = None
+) -> Result:
+    """Run a function of the blocking client, and pass it the time that is left.
+
+    Cancelling the task cancels its calls. If the pool is still busy after ``end_s``, perhaps with
+    calls that have no timeout, the function gets a thread of its own.
     """
-    cancelled = False
+    loop = asyncio.get_running_loop()
+    caller, unclaimed = Call(supervises=True), threading.Lock()
 
-    def check_cancelled(_: object) -> None:
-        if cancelled:
-            raise _Cancelled
+    def run() -> Result:
+        return caller.run_here(function, time_left_s(end_s, time.monotonic()))
 
+    def run_unless_claimed() -> Any:
+        return run() if unclaimed.acquire(blocking=False) else None
+
+    running: asyncio.Future[Result] = loop.run_in_executor(pool, run_unless_claimed)
     try:
-        return await asyncio.to_thread(call, check_cancelled)
+        if end_s is not None and end_s < float("inf"):
+            await asyncio.wait([running], timeout=max(0.0, end_s - time.monotonic()) + CLEANUP_S)
+            if not running.done() and unclaimed.acquire(blocking=False):
+                running.cancel()
+                thread = ThreadPoolExecutor(1, thread_name_prefix="swarmcache")
+                running = loop.run_in_executor(thread, run)
+                thread.shutdown(wait=False)
+        return await running
     except asyncio.CancelledError:
-        cancelled = True
+        caller.cancel()
+        running.cancel()
         raise
-
-
-def _advance(exchanges: Exchanges) -> None:
-    """Do all work that needs no wait for the daemon."""
-    exchanges.receive()
-    while exchanges.start():
-        pass
 
 
 async def _one_readable(fds: list[int], poll_timeout_s: float) -> None:
@@ -303,9 +352,3 @@ async def _one_readable(fds: list[int], poll_timeout_s: float) -> None:
     finally:
         for fd in fds:
             loop.remove_reader(fd)
-
-
-def _release(done: Future[Hold | None]) -> None:
-    """Release a hold whose task was cancelled."""
-    if not done.cancelled() and done.exception() is None and (hold := done.result()) is not None:
-        hold.release()

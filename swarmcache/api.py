@@ -16,9 +16,12 @@ import time
 from collections.abc import Iterable
 
 from swarmcache.client import daemon_client as client
+from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.daemon_client import Answer, AnyPath, Progress
 from swarmcache.client.exchanges import time_left_s
 from swarmcache.client.holds import Hold
+from swarmcache.client.open_files import close_before_exit
+from swarmcache.client.timeouts import originals
 from swarmcache.errors import CopyFailed
 from swarmcache.lazy_imports import IMPORTING
 
@@ -46,9 +49,10 @@ class Client(client.Client):
         """Copy a file to a file server atomically and under a slot; return its new path.
 
         ``destination`` is a file, or a directory that receives the file under its own name.
-        ``register``: keep a replica on this node. ``timeout_s``: fail if the copy takes longer;
-        this cannot interrupt a call to a hung file server. An exception in ``on_progress`` cancels
-        the copy. Raises CopyFailed, in which case the destination is unchanged.
+        ``register``: keep a replica on this node. ``timeout_s``: fail if the copy takes longer,
+        also if the file server hangs. An exception in ``on_progress`` cancels the copy. Raises
+        CopyFailed, in which case the destination is unchanged, unless the message says that the
+        server hung during the final rename.
         """
         with IMPORTING:
             from swarmcache.client.cp.copy import copy_files
@@ -80,10 +84,27 @@ class Client(client.Client):
 
         The arguments and the fallback to the original path are those of ``get``.
         """
+        asked = os.fsencode(path)
+
+        def get(report: Callable[[Progress], None] | None) -> Answer:
+            return self._env(asked, timeout_s, report, max_stale_s)
+
+        try:
+            answer = call(get, [asked], timeout_s, on_progress)
+        except TimedOut as error:
+            (answer,) = originals(self.connections, [asked], error)
+        return answer.check() if strict else answer
+
+    def _env(
+        self,
+        asked: bytes,
+        timeout_s: float | None,
+        on_progress: Callable[[Progress], None] | None,
+        max_stale_s: float | None,
+    ) -> Answer:
+        end_s = None if timeout_s is None else time.monotonic() + timeout_s
         with IMPORTING:
             from swarmcache.client.environments.get import get_environment
-
-        end_s = None if timeout_s is None else time.monotonic() + timeout_s
 
         parts: list[Answer] = []
 
@@ -92,10 +113,10 @@ class Client(client.Client):
             parts.append(self.get(part, left_s, on_progress, max_stale_s=max_stale_s))
             return parts[-1]
 
-        answer = get_environment(os.fsencode(path), get)
+        answer = get_environment(asked, get)
         if answer.reason_code and all(part.cached for part in parts):  # or else ``get`` counted it
             self.connections.report_fallbacks([answer.reason_code])
-        return answer.check() if strict else answer
+        return answer
 
     def extract(
         self,
@@ -144,11 +165,13 @@ class Client(client.Client):
             from swarmcache.client.locate import locate
 
         some = [paths] if isinstance(paths, str | bytes | os.PathLike) else paths
-        return list(locate(self, [os.fsencode(path) for path in some], limit))
+        names = [os.fsencode(path) for path in some]
+        return call(lambda _: list(locate(self, names, limit)), names)
 
 
 _client = Client()
 atexit.register(_client.close)
+atexit.register(close_before_exit)
 
 
 def get(

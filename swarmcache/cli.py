@@ -12,11 +12,18 @@ import sys
 
 from swarmcache.commands import fail
 from swarmcache.commands.get_parser import parse_get
+from swarmcache.commands.signals import die_of, run_until_signal
 from swarmcache.errors import INTERRUPTED, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from typing import NoReturn
+
+# These handle signals themselves or start other programs, so they need the main thread.
+_IN_MAIN_THREAD = (
+    *("run", "start", "stop", "daemon", "tracker", "demo"),
+    *("setup", "status", "submit", "install-cf"),
+)
 
 
 def run() -> NoReturn:
@@ -27,19 +34,11 @@ def run() -> NoReturn:
     except KeyboardInterrupt:  # during imports; the commands handle it themselves
         code = INTERRUPTED
     if code == INTERRUPTED:
-        _end_by_signal()
-    if parse_get(sys.argv[1:]) is None:
+        die_of(INTERRUPTED - 128)  # a shell aborts its script only then, not for the exit code
+    if sys.argv[1:2] != ["get"] or "typer" in sys.modules:
         sys.exit(code)
     # All output is flushed, so skip the interpreter's shutdown, which would delay the job.
     os._exit(code)
-
-
-def _end_by_signal() -> None:
-    """Die of SIGINT: a shell aborts its script only then, and not for exit code 130."""
-    import signal
-
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-    os.kill(os.getpid(), signal.SIGINT)
 
 
 def put_pythonpath_last() -> None:
@@ -60,6 +59,12 @@ def main() -> int:
         from swarmcache.commands.cf.main import run_cf
 
         return run_cf(sys.argv[2:])
+    if len(sys.argv) < 2 or sys.argv[1] in _IN_MAIN_THREAD:
+        return _run_command()
+    return run_until_signal(_run_command, copies=sys.argv[1] == "cp")
+
+
+def _run_command() -> int:
     if (values := parse_get(sys.argv[1:])) is not None:
         from swarmcache.commands.get import BadOption, prepare_get
 

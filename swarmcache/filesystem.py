@@ -17,6 +17,10 @@ from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import isfilelike, stringify_path
 
 from swarmcache.api import Client
+from swarmcache.client.calls import TimedOut, call
+from swarmcache.client.exchanges import Answer
+from swarmcache.client.source import is_directory
+from swarmcache.client.timeouts import originals
 
 _LOCAL = LocalFileSystem()
 
@@ -62,9 +66,17 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return _Upload(self, path, mode, autocommit)
 
     def _read(self, path: str) -> IO[bytes]:
-        if os.path.isdir(path):  # ``get`` would cache all of it
-            raise IsADirectoryError(f"{path!r} is a directory")
-        answer = self.client.get(path, self._timeout_s)
+        asked = os.fsencode(path)
+
+        def get(_: object) -> Answer:
+            if is_directory(asked):  # ``get`` would cache all of it
+                raise IsADirectoryError(f"{path!r} is a directory")
+            return self.client.get(path, self._timeout_s)
+
+        try:
+            answer = call(get, [asked], self._timeout_s)
+        except TimedOut as error:
+            (answer,) = originals(self.client.connections, [asked], error)
         if self._strict and answer.usable:  # otherwise ``open`` raises what fsspec expects
             answer.check()
         return open(answer.path, "rb")

@@ -18,6 +18,7 @@ from contextlib import suppress
 from blake3 import blake3
 
 from swarmcache.client.daemon_client import open_source
+from swarmcache.client.source import is_directory, lexists
 from swarmcache.errors import SourceUnreadable, UsageError
 from swarmcache.locations import RESULTS_DIRECTORY
 from swarmcache.path_expansion import expand_path
@@ -64,7 +65,7 @@ def read_lines_if_bundle(path: bytes, wanted: bool | None) -> list[bytes] | None
     ``wanted``: whether the user declared it a bundle. With None the suffix decides, and a file that
     is not a list of paths counts as an ordinary file. Raises SourceUnreadable, NoBundle.
     """
-    if not (path.lower().endswith(SUFFIX) if wanted is None else wanted) or os.path.isdir(path):
+    if not (path.lower().endswith(SUFFIX) if wanted is None else wanted) or is_directory(path):
         return None
     try:
         return read_bundle(path)
@@ -93,7 +94,7 @@ def read_bundle(path: bytes) -> list[bytes]:
 
 
 def parse_bundle(
-    data: bytes, directory: bytes, exists: Callable[[bytes], bool] = os.path.lexists
+    data: bytes, directory: bytes, exists: Callable[[bytes], bool] = lexists
 ) -> list[bytes]:
     """Return the absolute path of each line; relative ones start at ``directory``.
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 import os
 import time
 
+from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import (
     REQUESTS_MAX,
     SELECTION_FILES_MIN,
@@ -27,7 +28,8 @@ from swarmcache.client.exchanges import (
     time_left_s,
 )
 from swarmcache.client.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
-from swarmcache.client.source import Source, open_source, real_path_of
+from swarmcache.client.source import Source, is_directory, open_source, real_path_of
+from swarmcache.client.timeouts import answers_in_time, originals
 from swarmcache.errors import DaemonRefused
 from swarmcache.lazy_imports import IMPORTING
 
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from typing import Any, Self
 
     from swarmcache.client.holds import Hold, Holder
+    from swarmcache.client.trees.options import TreeOptions
 
 AnyPath = str | bytes | os.PathLike[str]
 
@@ -97,8 +100,9 @@ class Client:
     ) -> Answer:
         """Cache a file or a whole directory, and return the path of the copy.
 
-        ``timeout_s``: return the original path if the copy is not ready in time. ``strict``: raise
-        SourceUnreadable or NotCached instead of returning the original path.
+        ``timeout_s``: return the original path if the copy is not ready in time, also if the file
+        server hangs. ``strict``: raise SourceUnreadable or NotCached instead of returning the
+        original path.
 
         For a directory, ``max_stale_s`` accepts the state that it had so long ago, which spares the
         scan. Its files that match a glob in ``writable`` become private copies that may be written.
@@ -128,24 +132,51 @@ class Client:
         Several times faster than repeated calls of ``get``. ``timeout_s`` covers the whole call.
         """
         names = names_of(paths)
-        end_s = None if timeout_s is None else time.monotonic() + timeout_s
-        answers: list[Answer] = []
-        if len(names) < SELECTION_FILES_MIN:  # most calls need neither a ``stat`` nor the import
-            answers += self.get_all(names, timeout_s, on_progress)
-        rest = [index for index, it in enumerate(answers) if not it.usable and os.path.isdir(it)]
-        if rest or len(answers) < len(names):
+        options = None
+        if max_stale_s is not None or writable:
             with IMPORTING:
-                from swarmcache.client.dispatch import get_paths
                 from swarmcache.client.trees.options import TreeOptions
 
-            some = [names[index] for index in rest] or names
             options = TreeOptions(max_stale_s, writable)
-            left_s = time_left_s(end_s, time.monotonic())
-            found = list(get_paths(self, some, left_s, on_progress, options))
-            answers = answers or found
-            for index, answer in zip(rest, found, strict=False):
-                answers[index] = answer
+        ready: dict[int, Answer] = {}
+
+        def fill(report: Callable[[Progress], None] | None) -> None:
+            self._get_into(ready, names, timeout_s, report, options)
+
+        try:
+            call(fill, names, timeout_s, on_progress)
+            found = ready
+        except TimedOut as error:
+            found = ready.copy()  # the abandoned thread may still add to it
+            late = [index for index in range(len(names)) if index not in found]
+            fallbacks = originals(self.connections, [names[index] for index in late], error)
+            found.update(zip(late, fallbacks, strict=True))
+        answers = [found[index] for index in range(len(names))]
         return [answer.check() for answer in answers] if strict else answers
+
+    def _get_into(
+        self,
+        ready: dict[int, Answer],
+        names: list[bytes],
+        timeout_s: float | None,
+        on_progress: Callable[[Progress], None] | None,
+        options: TreeOptions | None,
+    ) -> None:
+        """Add each final answer to ``ready``, under its index."""
+        end_s = None if timeout_s is None else time.monotonic() + timeout_s
+        if len(names) < SELECTION_FILES_MIN:  # most calls need neither a ``stat`` nor the import
+            files = Exchanges(self.connections, names, timeout_s, on_progress)
+            for index, answer in enumerate(files.run()):
+                if answer.usable or not is_directory(names[index]):
+                    ready[index] = answer
+        if rest := [index for index in range(len(names)) if index not in ready]:
+            with IMPORTING:
+                from swarmcache.client.dispatch import get_paths
+
+            left_s = time_left_s(end_s, time.monotonic())
+            answers = get_paths(self, [names[each] for each in rest], left_s, on_progress, options)
+            for index, answer in zip(rest, answers, strict=True):
+                ready[index] = answer
 
     def get_all(
         self,
@@ -159,7 +190,12 @@ class Client:
         ``timeout_s`` covers the whole call. ``trees`` maps a file to the directory whose files must
         all be on one disk; both are real paths.
         """
-        yield from Exchanges(self.connections, paths, timeout_s, on_progress, trees).run()
+        names = list(paths)
+
+        def answers(report: Callable[[Progress], None] | None) -> Iterator[Answer]:
+            return Exchanges(self.connections, names, timeout_s, report, trees).run()
+
+        return answers_in_time(self.connections, answers, names, timeout_s, on_progress)
 
     def hold(
         self,

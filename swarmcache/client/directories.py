@@ -5,7 +5,7 @@ The client adds empty directories and symbolic links. A link to a file leads to 
 any entry cannot be mirrored, the answer is the original directory.
 
 Invariant: a directory that is reported as cached has exactly the source's regular files and links,
-except temporary files of ``cp``, and each file is a verified copy.
+except transient ones, and each file is a verified copy.
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ import os
 import stat
 from contextlib import suppress
 
+from swarmcache.client.calls import current_names
 from swarmcache.client.exchanges import Answer, reported
 from swarmcache.client.link_names import replace_link
 from swarmcache.client.local_socket import reason_of
-from swarmcache.client.source import real_path_of
+from swarmcache.client.source import is_directory, real_path_of
+from swarmcache.client.transient import is_transient
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,
@@ -27,7 +29,7 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.locations import COPY_PREFIX, LINK_PREFIX
+from swarmcache.locations import LINK_PREFIX
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -51,8 +53,6 @@ if TYPE_CHECKING:
         ) -> Iterator[Answer]: ...
 
 
-# Temporary files of a running or killed ``cp`` are not part of the directory.
-UNFINISHED_PREFIX = os.fsencode(COPY_PREFIX)
 LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 # Harmless errors of rmdir: another client is changing the directory, or the daemon owns it and
 # removes it with its last file.
@@ -143,7 +143,7 @@ def _files_of(request: bytes | Listing | Answer) -> list[bytes]:
 def _list_if_directory(asked: bytes) -> bytes | Listing | Answer:
     """Return a file's path unchanged, a directory's listing, or the answer for an unreadable
     one."""
-    if not os.path.isdir(asked):
+    if not is_directory(asked):
         return asked
     try:
         return list_directory(asked)
@@ -180,6 +180,7 @@ def _answer_directory(client: Client, listing: Listing, files: list[Answer]) -> 
 
 def list_directory(asked: bytes) -> Listing:
     """Walk the source without following links. Raises SourceUnreadable for ``asked`` itself."""
+    current_names().revalidate(asked)
     try:
         listing = Listing(asked, os.path.realpath(asked))
         waiting = _list_one(listing, b"")
@@ -202,7 +203,7 @@ def _list_one(listing: Listing, name: bytes) -> list[bytes]:
     prefix = name + b"/" if name else b""
     with os.scandir(os.path.join(listing.root, name)) as entries:
         for entry in entries:
-            if entry.name.startswith(UNFINISHED_PREFIX):
+            if is_transient(entry.name):
                 continue
             below = prefix + entry.name
             if entry.is_symlink():
@@ -217,7 +218,7 @@ def _list_one(listing: Listing, name: bytes) -> list[bytes]:
 
 def _note_link(listing: Listing, name: bytes) -> None:
     path = os.path.join(listing.root, name)
-    target = os.path.realpath(path)
+    target = real_path_of(path)
     try:
         mode = os.stat(target).st_mode
     except OSError as error:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 from swarmcache.client.exchanges import SELECTION_FILES_MIN, time_left_s
+from swarmcache.client.source import is_directory
 from swarmcache.client.trees.options import TreeOptions
 from swarmcache.lazy_imports import IMPORTING
 
@@ -45,7 +45,7 @@ def get_paths(
 
         selected = get_selections(client.connections, paths, options, left_s(), on_progress)
     rest = [index for index in range(len(paths)) if index not in selected]
-    directories = {index for index in rest if os.path.isdir(paths[index])}
+    directories = {index for index in rest if is_directory(paths[index])}
     files = [index for index in rest if index not in directories]
 
     def get_files() -> Iterator[Answer]:

@@ -25,6 +25,7 @@ import stat
 import time
 from itertools import chain
 
+from swarmcache.client.calls import GRACE_S, await_daemon, current_names
 from swarmcache.client.local_socket import (
     FOUND_MAX_BYTES,
     SILENCE_MAX_S,
@@ -67,7 +68,6 @@ if TYPE_CHECKING:
 
 REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of small files
 ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
-GRACE_S = 2.0  # how long after ``timeout_s`` the daemon's reply may arrive
 LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
 # Batch size before the first reply, and while most files are cached nowhere. This node reads the
 # whole batch from the file server, and nodes that start together all read the same first batch.
@@ -343,6 +343,7 @@ class Exchanges:
     ) -> None:
         self._connections = connections
         self._trees = trees or {}
+        self._names = current_names()
         self._waiting: Iterator[tuple[int, bytes]] = enumerate(paths)
         self._began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
         self._checked: set[tuple[str, bool]] = set()  # see ``_check_neighbours``
@@ -443,7 +444,7 @@ class Exchanges:
         arrivals = select.poll()  # unlike epoll, gevent provides a cooperative poll
         for fd in self.awaited():
             arrivals.register(fd, select.POLLIN)
-        for fd, _ in arrivals.poll(wait_s * 1000):
+        for fd, _ in await_daemon(arrivals, wait_s):
             if fd in self._in_flight:
                 self._receive(self._in_flight[fd])
             else:
@@ -502,7 +503,7 @@ class Exchanges:
 
     def _open(self, asked: bytes) -> Source:
         """Raises SourceUnreadable."""
-        source = open_source(asked, real=asked in self._trees)
+        source = open_source(asked, real=asked in self._trees, names=self._names)
         self._sources.add(source)
         return source
 

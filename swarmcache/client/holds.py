@@ -17,9 +17,9 @@ from collections import deque
 from contextlib import ExitStack
 from itertools import chain, count
 
+from swarmcache.client.calls import GRACE_S, TimedOut, call
 from swarmcache.client.directories import DirectoryAnswer
 from swarmcache.client.exchanges import (
-    GRACE_S,
     Answer,
     check_copy,
     keep_requested_name,
@@ -36,6 +36,7 @@ from swarmcache.client.local_socket import (
     release_line,
 )
 from swarmcache.client.source import Source, open_source
+from swarmcache.client.timeouts import originals
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -93,6 +94,8 @@ class HoldRequest:
         self._timeout_s = timeout_s
         self._end_s = None if timeout_s is None else time.monotonic() + timeout_s
         self._attempts = 0
+        self._abandoned = False
+        self._taken: Hold | None = None
 
     def left_s(self) -> float | None:
         return time_left_s(self._end_s, time.monotonic())
@@ -100,9 +103,33 @@ class HoldRequest:
     def advance(self, answer: Answer | None) -> Hold | None:
         """Return the result, or None if the caller must ``get`` the path and pass in that
         answer."""
+        if answer is not None and not answer.cached:
+            return Hold(answer)
+        try:
+            return call(lambda _: self._take(answer), [self._name], self.left_s())
+        except TimedOut as error:
+            self.abandon()
+            return Hold(answer or originals(self._holder.connections, [self._name], error)[0])
+        except BaseException:
+            self.abandon()
+            raise
+
+    def abandon(self) -> None:
+        """Release the hold, also if a thread takes it only later."""
+        self._abandoned = True
+        if self._taken is not None:
+            self._taken.release()
+
+    def _take(self, answer: Answer | None) -> Hold | None:
+        self._taken = self._attempt(answer)
+        if self._abandoned:
+            self.abandon()
+        return self._taken
+
+    def _attempt(self, answer: Answer | None) -> Hold | None:
         if answer is not None:
             hold = self._holder.take_all(answer, self._timeout_s) or Hold(answer)
-            if hold.held or not answer.cached or self._attempts == ATTEMPTS_MAX:
+            if hold.held or self._attempts == ATTEMPTS_MAX:
                 return hold
         self._attempts += 1
         return self._holder.take(self._name, self._timeout_s)
@@ -116,7 +143,7 @@ class Holder:
     """
 
     def __init__(self, connections: Connections) -> None:
-        self._connections = connections
+        self.connections = connections
         self._numbers = count(1)
         self._open: set[_HoldingConnection] = set()
 
@@ -199,7 +226,7 @@ class Holder:
 
     def _connect(self) -> Iterator[_HoldingConnection]:
         """Yield a new connection; it is opened only if the existing ones are unusable."""
-        connection = _HoldingConnection(self._connections.connect())
+        connection = _HoldingConnection(self.connections.connect())
         self._open.add(connection)
         yield connection
 

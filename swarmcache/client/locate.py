@@ -23,6 +23,7 @@ from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.daemon_client import Client, Source, open_source, real_path_of
 from swarmcache.client.directories import list_directory
 from swarmcache.client.local_socket import Connection
+from swarmcache.client.source import is_directory
 from swarmcache.client.trees.get import snapshot_of
 from swarmcache.client.trees.root import Root
 from swarmcache.errors import (
@@ -141,7 +142,7 @@ def local_path(client: Client, path: bytes, config_file: Path | None = None) -> 
     Without a daemon the path follows from the
     settings. Raises SourceUnreadable, DaemonRefused, BadMessage, ConfigError, DirectoryUnusable.
     """
-    if os.path.isdir(path):
+    if is_directory(path):
         root = Root(path)
         try:
             return _copy_path(client, DirectoryPathOf(), root.fd)
@@ -233,7 +234,7 @@ def files_of(
     a declared bundle that is not one.
     """
     for member in _members(path, bundle, on_fault):
-        yield from _listed_files(member, on_fault) if os.path.isdir(member) else [member]
+        yield from _listed_files(member, on_fault) if is_directory(member) else [member]
 
 
 def _members(
@@ -259,7 +260,7 @@ def expand(
 ) -> Iterator[bytes | Tree]:
     """``files_of``, with directories as ``get`` sees them. ``copy``: cache them too."""
     for member in _members(path, bundle, on_fault):
-        if not os.path.isdir(member):
+        if not is_directory(member):
             yield member
             continue
         try:

@@ -9,7 +9,10 @@ import errno
 import os
 import stat
 
+from swarmcache.client import open_files
+from swarmcache.client.calls import check_cancelled, current_names
 from swarmcache.client.local_socket import Connections, reason_of
+from swarmcache.client.names import Names
 from swarmcache.errors import DaemonUnavailable, SourceUnreadable
 from swarmcache.lazy_imports import IMPORTING
 
@@ -30,18 +33,21 @@ class Source:
         self.version = (real_path, found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns)
 
     def close(self) -> None:
-        os.close(self.fd)
+        open_files.close(self.fd)
 
 
-def open_source(asked: bytes, *, real: bool = False) -> Source:
+def open_source(asked: bytes, *, real: bool = False, names: Names | None = None) -> Source:
     """Open a regular file. ``real``: ``asked`` is a real path already. Raises SourceUnreadable.
+
+    ``names``: those of the request, if that is not the current call.
 
     The type is checked first, because opening a device or a FIFO has side effects. The open is
     non-blocking, because the file may have become a FIFO since.
     """
     fds: list[int] = []
     try:
-        entry = os.lstat(asked)
+        check_cancelled()
+        entry = (names or current_names()).lstat(asked)
         is_link = stat.S_ISLNK(entry.st_mode)
         _check_regular(os.stat(asked) if is_link else entry)
         try:
@@ -49,13 +55,15 @@ def open_source(asked: bytes, *, real: bool = False) -> Source:
         except BlockingIOError:  # another process has a kernel lease: wait for it to be broken
             _open_into(fds, asked, _READ)
         (fd,) = fds
-        found = os.fstat(fd)
+        found = os.fstat(open_files.track(fd))
         _check_regular(found)
         os.set_blocking(fd, True)  # the daemon reads through this file descriptor
-        return Source(fd, asked if real else _real_path_of_open(fd, asked), found, is_link)
+        real_path = asked if real else _real_path_of_open(fd, asked)
+        check_cancelled()
+        return Source(fd, real_path, found, is_link)
     except BaseException as error:
         for fd in fds:
-            os.close(fd)
+            open_files.close(open_files.track(fd))
         if isinstance(error, OSError | ValueError):
             raise SourceUnreadable(reason_of(error)) from error
         raise
@@ -110,8 +118,25 @@ def _check_regular(found: os.stat_result) -> None:
         raise SourceUnreadable(f"is {kind}")
 
 
+def is_directory(asked: bytes) -> bool:
+    """``os.path.isdir``, as the file server sees it."""
+    check_cancelled()
+    try:
+        mode = current_names().lstat(asked).st_mode
+    except (OSError, ValueError):
+        return False
+    return os.path.isdir(asked) if stat.S_ISLNK(mode) else stat.S_ISDIR(mode)
+
+
+def lexists(asked: bytes) -> bool:
+    """``os.path.lexists``, as the file server sees it."""
+    current_names().enter(os.path.dirname(asked))
+    return os.path.lexists(asked)
+
+
 def real_path_of(asked: bytes) -> bytes:
     """Return the real path of a file that need not exist. An empty path stays empty."""
+    current_names().revalidate(asked)
     try:
         return os.path.realpath(asked) if asked else asked
     except (OSError, ValueError):  # no current directory; a NUL in the name

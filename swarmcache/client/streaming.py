@@ -1,9 +1,9 @@
 """``iter_files``: iterates over more files than the cache can hold.
 
 Each file is requested on a connection of its own, with a hold that ends when the file is consumed.
-The daemon downloads the next files while their requests wait, so the client needs no thread and
-survives a fork. A file is requested again when its turn comes, which checks its source at that
-time.
+The daemon downloads the next files while their requests wait, so no thread runs between two files,
+and the iterator survives a fork. A file is requested again when its turn comes, which checks its
+source at that time.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, Self
 
+from swarmcache.client.calls import TimedOut, call, check_cancelled
 from swarmcache.client.daemon_client import AnyPath, Client
 from swarmcache.client.exchanges import Answer, time_left_s
 from swarmcache.client.holds import Hold, held_copy, silence_limit_s
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection, get_line, parse_answer
 from swarmcache.client.source import Source, open_source
+from swarmcache.client.timeouts import originals
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, SourceUnreadable
 
 AHEAD_MAX = 64  # each takes a connection and a file descriptor of the daemon
@@ -84,25 +86,27 @@ class FileStream:
 
     def __next__(self) -> str:
         self._release_current()
-        self._fill(self._ahead + 1)
+        more = islice(self._names, self._ahead + 1 - len(self._coming))
+        self._coming.extend((name, None) for name in more)
         if not self._coming:
             raise StopIteration
         name, early = self._coming.popleft()
         end_s = None if self._timeout_s is None else time.monotonic() + self._timeout_s
         try:
-            answer = self._get(name, end_s)
+            answer = call(lambda _: self._advance(name, early, end_s), [name], self._timeout_s)
+        except TimedOut as error:
+            self._release_current()
+            (answer,) = originals(self._client.connections, [name], error)
         finally:
             if early is not None:
                 early.release()
-        if answer is None and self._refused:
-            answer = self._retry_with_more_space(name, end_s)
         if self._interrupted:
             raise StopIteration
         if answer is None:  # a directory, an older daemon, or a failure whose reason is needed
             left_s = time_left_s(end_s, time.monotonic())
             self._current = self._client.hold(name, left_s, strict=self._strict)
             answer = self._current.answer
-        return answer.path
+        return (answer.check() if self._strict else answer).path
 
     def close(self) -> None:
         """Release all files and end the iteration."""
@@ -125,14 +129,34 @@ class FileStream:
         if isinstance(current := self._current, _Request):
             current.connection.hang_up()
 
-    def _fill(self, count: int) -> None:
-        """Request the next ``count`` files, including those that were released for space."""
-        self._coming.extend((name, None) for name in islice(self._names, count - len(self._coming)))
-        for index in range(len(self._coming)):
-            name, request = self._coming[index]
+    def _advance(self, name: bytes, early: _Request | None, end_s: float | None) -> Answer | None:
+        """Request the coming files, and wait for this one.
+
+        If the caller abandons this, a later ``next`` owns the state. So every wait for the file
+        server is followed by ``check_cancelled``.
+        """
+        if early is None:  # before the coming files, so that it gets its space first
+            with suppress(*_FAILURES):
+                early = self._request_early(name)
+        try:
+            self._request_coming()
+            answer = self._get(name, end_s)
+        finally:
+            if early is not None:
+                early.release()
+        if answer is None and self._refused:
+            return self._retry_with_more_space(name, end_s)
+        return answer
+
+    def _request_coming(self) -> None:
+        """Also requests the files that were released for space."""
+        check_cancelled()
+        for index, (name, request) in enumerate(list(self._coming)):
             if request is None:
                 with suppress(*_FAILURES):  # reported when the file's turn comes
-                    self._coming[index] = (name, self._request_early(name))
+                    early = self._request_early(name)
+                    check_cancelled()  # an unused request closes itself
+                    self._coming[index] = (name, early)
 
     def _request_early(self, name: bytes) -> _Request:
         source = open_source(name)
@@ -174,6 +198,7 @@ class FileStream:
                     return answer
             finally:
                 source.close()
+        check_cancelled()
         self._release_current()
         return None
 

@@ -20,7 +20,7 @@ from swarmcache.client.directories import DirectoryAnswer, get_everything
 from swarmcache.client.dispatch import get_paths
 from swarmcache.client.exchanges import reported
 from swarmcache.client.local_socket import reason_of
-from swarmcache.client.source import requested_path
+from swarmcache.client.source import lexists, requested_path
 from swarmcache.client.trees.options import TreeOptions
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 
@@ -127,7 +127,8 @@ def get_with_bundles(
 
 
 def _resolved(line: bytes) -> bytes:
-    real_path = real_path_of(line) if is_member(line) and os.path.islink(line) else line
+    is_link = is_member(line) and lexists(line) and os.path.islink(line)
+    real_path = real_path_of(line) if is_link else line
     return line if b"\n" in real_path else real_path
 
 

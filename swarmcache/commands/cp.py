@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import os
 import sys
-import threading
 import time
 from collections import Counter
-from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -23,7 +20,6 @@ from swarmcache.commands.options import (
     SocketOption,
     timeout_option,
 )
-from swarmcache.errors import INTERRUPTED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -32,8 +28,6 @@ if TYPE_CHECKING:
     from swarmcache.commands.progress import CopyDisplay
 
 EXIT_NOT_COPIED = 4
-# Grace period after the timeout. The write in progress normally ends within a quarter of a second.
-ENDING_MAX_S = 5.0
 # Without a progress bar, a copy that has waited this long for a slot says so on stderr.
 WAIT_S = 10.0
 
@@ -89,32 +83,10 @@ def cp(
         timeout_s=timeout,
     )
     try:
-        with _exit_after(timeout):
-            code = run_cp(copies, progress=progress)
+        code = run_cp(copies, progress=progress)
     except UsageError as error:
         raise typer.BadParameter(str(error), param_hint="SRC... DST") from error
     raise typer.Exit(code)
-
-
-@contextmanager
-def _exit_after(timeout_s: float | None) -> Iterator[None]:
-    """Exit the process shortly after the timeout. An exception cannot interrupt a system call that
-    is blocked on a hung file server."""
-
-    def end() -> None:
-        report(f"aborted {ENDING_MAX_S:g} s after the timeout: the file server is not responding")
-        os._exit(EXIT_NOT_COPIED)
-
-    limit_s = math.inf if timeout_s is None else timeout_s + ENDING_MAX_S
-    timer = threading.Timer(limit_s, end)
-    timer.daemon = True
-    if limit_s < threading.TIMEOUT_MAX:
-        with suppress(RuntimeError):  # the job's process limit may forbid a thread
-            timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
 
 
 def run_cp(copies: Callable[..., Iterator[CopyOutcome]], *, progress: bool) -> int:
@@ -122,19 +94,14 @@ def run_cp(copies: Callable[..., Iterator[CopyOutcome]], *, progress: bool) -> i
 
     ``copies`` is ``copy_files`` with every argument bound except ``on_progress``.
     """
-    from swarmcache.client.cp.copy import signals_end_it
-
     bar = _Bar(progress and sys.stderr is not None and sys.stderr.isatty())
     failed = False
     notices: Counter[str] = Counter()
     try:
-        with signals_end_it():
-            for outcome in copies(on_progress=bar.show):
-                bar.clear()
-                failed |= bool(outcome.error)
-                _report_outcome(outcome, notices)
-    except KeyboardInterrupt:
-        return INTERRUPTED
+        for outcome in copies(on_progress=bar.show):
+            bar.clear()
+            failed |= bool(outcome.error)
+            _report_outcome(outcome, notices)
     finally:
         bar.clear()
         for notice, count in notices.items():

@@ -11,8 +11,10 @@ import time
 
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.exchanges import SELECTION_FILES_MIN, Answer, time_left_s
+from swarmcache.client.source import is_directory
+from swarmcache.client.timeouts import answers_in_time
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, abandon_stdout, report
-from swarmcache.errors import INTERRUPTED, NotCached, SourceUnreadable
+from swarmcache.errors import NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -126,8 +128,11 @@ def run_get(
     """
     paths = [os.fsencode(name) for name in names]
 
-    def answers(on_progress: Callable[[Progress], None] | None) -> Iterator[Answer]:
+    def produce(on_progress: Callable[[Progress], None] | None) -> Iterator[Answer]:
         return _answers(client, paths, timeout_s, on_progress, bundle, all_or_nothing, options)
+
+    def answers(on_progress: Callable[[Progress], None] | None) -> Iterator[Answer]:
+        return answers_in_time(client.connections, produce, paths, timeout_s, on_progress)
 
     return print_answers(answers, strict=strict, progress=progress, end=end)
 
@@ -148,8 +153,6 @@ def print_answers(
             unusable |= not answer.usable
             not_cached |= not answer.cached
             _print_answer(answer, end)
-    except KeyboardInterrupt:
-        return INTERRUPTED
     except BrokenPipeError:
         abandon_stdout()
         return EXIT_FAILED
@@ -186,7 +189,7 @@ def _answers(
             all_or_nothing=all_or_nothing,
             options=options,
         )
-    if len(paths) < SELECTION_FILES_MIN and not any(map(os.path.isdir, paths)):
+    if len(paths) < SELECTION_FILES_MIN and not any(map(is_directory, paths)):
         return client.get_all(paths, timeout_s, on_progress)
     from swarmcache.client.dispatch import get_paths
 

@@ -30,7 +30,7 @@ from swarmcache.commands.output import (
     printing,
     size_text,
 )
-from swarmcache.errors import INTERRUPTED, SourceUnreadable
+from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
     PREFETCH_FILES_MAX,
@@ -155,18 +155,15 @@ def run_prefetch(
         from swarmcache.commands.progress import TransferDisplay
 
         display = TransferDisplay()
-    try:
-        with printing(), ExitStack() as stack:
-            array = stack.enter_context(JsonArray()) if as_json else None
-            run = _Run(client, nodes, copies, array, display)
-            try:
-                run.run(paths, bundle)
-            finally:
-                run.clear()
-            if array is None:
-                run.show()
-    except KeyboardInterrupt:
-        return INTERRUPTED
+    with printing(), ExitStack() as stack:
+        array = stack.enter_context(JsonArray()) if as_json else None
+        run = _Run(client, nodes, copies, array, display)
+        try:
+            run.run(paths, bundle)
+        finally:
+            run.clear()
+        if array is None:
+            run.show()
     return run.exit_code()
 
 

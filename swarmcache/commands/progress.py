@@ -132,6 +132,7 @@ class TransferDisplay(RichProgress):
     def start(self) -> None:
         with self._ignoring_lost_terminal():
             super().start()
+            self.console.show_cursor()  # a command that is stuck at a file server never stops it
 
     def stop(self) -> None:
         with self._ignoring_lost_terminal():

@@ -492,12 +492,12 @@ def test_batches_shrink_to_the_file_descriptor_limit(
     files = small_files(tmp_path, 100)
     opened, real_open = [0], exchanges.open_source
 
-    def open_few(asked: bytes, *, real: bool) -> exchanges.Source:
+    def open_few(asked: bytes, **options: Any) -> exchanges.Source:
         if len(opened_since(before)) > 10:
             opened[0] += 1
             refused = OSError(24, "Too many open files")
             raise swarmcache.SourceUnreadable(str(refused)) from refused
-        return real_open(asked, real=real)
+        return real_open(asked, **options)
 
     client.get(files[0])
     before = open_descriptors()
@@ -588,12 +588,12 @@ def test_an_interrupted_call_leaves_no_source_open(
     real_open = exchanges.open_source
     still = 0
 
-    def open_or_stop(asked: bytes, *, real: bool = False) -> exchanges.Source:
+    def open_or_stop(asked: bytes, **options: Any) -> exchanges.Source:
         nonlocal still
         still -= 1
         if not still:
             raise KeyboardInterrupt
-        return real_open(asked, real=real)
+        return real_open(asked, **options)
 
     monkeypatch.setattr(exchanges, "open_source", open_or_stop)
     for still in (10, 40):  # noqa: B007 (counted down above)
@@ -952,7 +952,6 @@ async def test_cancelling_a_task_cancels_its_copy(
         def hold_up(progress: object) -> None:
             writing.set()
             check_cancelled.wait(DEADLINE_S)
-            on_progress(progress)
 
         try:
             return list(copy_files(*arguments, on_progress=hold_up, **options))

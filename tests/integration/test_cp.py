@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import FrameType, FunctionType
 from typing import Any
@@ -36,6 +36,7 @@ from tests.support.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.hanging_disks import served_directory
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
+from tests.support.no_threads import refuse_call_threads
 from tests.support.scripted_daemon import Asked, ScriptedDaemon
 
 pytestmark = pytest.mark.slow
@@ -550,10 +551,11 @@ def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
     "function", [write_slot.WriteSlot.begin, threading.Thread.start, write_slot.WriteSlot.wait]
 )
 def test_an_interrupted_copy_releases_its_slot(
-    tmp_path: Path, function: FunctionType, times: int
+    tmp_path: Path, function: FunctionType, times: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """^C in a notebook, which keeps running. It arrives after the function's nth call returns, or
     after the function itself does."""
+    refuse_call_threads(monkeypatch)
     left = times
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
@@ -625,6 +627,7 @@ def test_copy_works_at_the_thread_limit(
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
+    refuse_call_threads(monkeypatch)
     source, target = make(tmp_path / "source"), server / "target"
 
     outcome = copied(source, to=target, client=client)
@@ -881,10 +884,10 @@ def test_a_copy_times_out_on_a_hung_file_server(tmp_path: Path) -> None:
     server.mkdir()
     run = """
 import sys
-from swarmcache.commands import app as commands
-from swarmcache.commands import cp as cp_command
-cp_command.ENDING_MAX_S = 0.1
-sys.exit(commands.run(sys.argv[1:]))
+from swarmcache.cli import main
+from swarmcache.client.cp import copy
+copy.CLEANUP_S = 0.1
+sys.exit(main())
 """
 
     with served_directory(served, server) as process:
@@ -899,13 +902,19 @@ sys.exit(commands.run(sys.argv[1:]))
             said = copy.stderr.readline()
         # Only one thread remains, blocked in its call to the file server. On sshfs that call cannot
         # be killed; on NFS it can.
-        status = Path(f"/proc/{copy.pid}/status")
+        threads = Path(f"/proc/{copy.pid}/task")
         killed = f"SigPnd:\t{1 << signal.SIGKILL - 1:016x}"
-        wait_until(lambda: killed in status.read_text(), PATIENCE_S, "the end of cp")
+
+        def is_killed() -> bool:
+            with suppress(OSError):  # another thread has just ended
+                return any(killed in each.read_text() for each in threads.glob("*/status"))
+            return False
+
+        wait_until(is_killed, PATIENCE_S, "the end of cp")
         process.send_signal(signal.SIGCONT)
 
         assert copy.wait(PATIENCE_S) == 4
-    assert b"the file server is not responding" in said
+    assert b"the file server did not answer in time" in said
     assert names_in(served) == set()
 
 
@@ -916,10 +925,11 @@ STOPPING = [
     sys.executable,
     "-c",
     f"""
-import os, signal, sys
+import os, signal, sys, time
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
+from swarmcache.cli import main
+from swarmcache.client import calls
 from swarmcache.commands import cp as cp_command
-from swarmcache.commands.app import run
 for number in (signal.SIGHUP, signal.SIGTERM):  # the test runner may ignore them
     signal.signal(number, signal.SIG_DFL)
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -928,8 +938,9 @@ def show(bar, progress):
     if progress.done_bytes and not parts:
         parts.append(progress.done_bytes)
         os.kill(os.getpid(), signal.SIGSTOP)
+        time.sleep(3 * calls.POLL_S)  # the rest of a long copy, in which a signal is handled
 cp_command._Bar.show = show
-sys.exit(run(sys.argv[1:]))
+sys.exit(main())
 """,
 ]
 StartCopy = Callable[[Path, Path], subprocess.Popen[bytes]]

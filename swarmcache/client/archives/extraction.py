@@ -9,12 +9,14 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import IO
 
+from swarmcache.client import open_files
 from swarmcache.client.archives.formats import DECODE_ERRORS, read_members
 from swarmcache.client.archives.names import directory_name
 from swarmcache.client.archives.unpack import Unpacker, disk_bytes
+from swarmcache.client.calls import check_cancelled
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection, reason_of
@@ -104,8 +106,11 @@ class Extraction:
         left_s = None if self._end_s == math.inf else max(0.0, self._end_s - now_s())
         archive = self._client.get(self._asked, left_s, self._on_progress)
         try:
-            with open(archive, "rb") as file:  # an open file is not evicted
-                unpacker = self._unpack(file, directory, archive)
+            with ExitStack() as stack:
+                fd = open_files.track(os.open(archive, os.O_RDONLY))  # it is then not evicted
+                stack.callback(open_files.close, fd)
+                with open(fd, "rb", closefd=False) as file:
+                    unpacker = self._unpack(file, directory, archive)
         finally:  # an archive that is being written also looks corrupt
             if not is_same(self._asked, self._source) or name != directory_name(self._source):
                 raise SourceChanged("it keeps changing")
@@ -163,6 +168,7 @@ class Extraction:
         yield GrowPrivate(size_bytes, inodes)
 
     def _check_time(self) -> None:
+        check_cancelled()
         if now_s() > self._end_s:
             raise DaemonUnavailable("it was not unpacked in time")
 

@@ -10,6 +10,7 @@ from binascii import b2a_base64
 from itertools import chain
 
 from swarmcache.client.archives.names import directory_name
+from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, path_of, reason_of
 from swarmcache.client.source import give_up_copies, is_denied, open_source
@@ -39,6 +40,22 @@ def get_extracted(
     """Return the directory with an archive's content. Raises SourceUnreadable, NotCached."""
     end_s = float("inf") if timeout_s is None else now_s() + timeout_s
 
+    def extract(report: Callable[[Progress], None] | None) -> Answer:
+        return _find_or_extract(client, asked, end_s, report, limit_bytes)
+
+    try:
+        return call(extract, [asked], timeout_s, on_progress)
+    except TimedOut as error:
+        raise NotCached(f"{os.fsdecode(asked)!r}: cannot extract it: {error}") from error
+
+
+def _find_or_extract(
+    client: Client,
+    asked: bytes,
+    end_s: float,
+    on_progress: Callable[[Progress], None] | None,
+    limit_bytes: int | None,
+) -> Answer:
     def attempt(source: Source) -> Answer:
         name = directory_name(source)
         line = open_private_line(name, source.size_bytes, source.real_path)

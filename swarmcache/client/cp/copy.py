@@ -10,6 +10,9 @@ detects truncation and lost final writes (quota, full disk). Reading all of it b
 transfer, and would only test the server's memory. ``writeback.py`` keeps the transfer within the
 slot.
 
+A file server that hangs keeps the temporary file: the copy removes it when the server answers or,
+if this process has ended by then, the next copy into that directory does.
+
 Invariant: a destination is either unchanged or a complete copy. A copy never gets the size and
 mtime of an earlier file with other content, which a node may have cached.
 """
@@ -19,28 +22,29 @@ from __future__ import annotations
 import errno
 import math
 import os
-import signal
 import stat
 import time
-from collections import defaultdict
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, field
-from types import FrameType
+from dataclasses import dataclass, field, replace
+from functools import cache
 
 from blake3 import blake3
 
 from swarmcache.chunks import TIME_STEP_NS_MAX, FileVersion
-from swarmcache.client import reply_stream
+from swarmcache.client import open_files, reply_stream
 from swarmcache.client.bundles import NoBundle, read_if_bundle
+from swarmcache.client.calls import POLL_S, TimedOut, check_cancelled, current_names, stream
 from swarmcache.client.cp.acl import read_acl
 from swarmcache.client.cp.temp_files import ENOTSUPP, first_names, make_beside, remove_left_over
 from swarmcache.client.cp.tree import TAKEN, copy_tree, real_place
-from swarmcache.client.cp.writeback import Writeback
+from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.daemon_client import Client, Source, open_source
 from swarmcache.client.exchanges import SMALL_MAX_BYTES
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.slot import WriteSlot
+from swarmcache.client.source import is_directory
 from swarmcache.clock import now_s
 from swarmcache.errors import (
     BadMessage,
@@ -51,14 +55,14 @@ from swarmcache.errors import (
     UsageError,
 )
 from swarmcache.protocol.local import OfferReplica, decode_cache_answer, encode_request
-from swarmcache.storage.disk_calls import unlink_if_there, write_all
+from swarmcache.storage.disk_calls import unlink_if_there
 
 PIECE_BYTES = 512 * 1024
 _ZEROS = bytes(PIECE_BYTES)
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-# Signals with which schedulers end or warn a job (Grid Engine uses the last three). SIGQUIT is left
-# for users who do not want to wait for the file server.
-_ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
+# After the timeout or a signal: for the write in progress to end, which normally takes a quarter of
+# a second, and for the removal of the temporary file.
+CLEANUP_S = 3.0
 _NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOSYS, errno.EOPNOTSUPP, ENOTSUPP)
 
 
@@ -111,22 +115,37 @@ def copy_files(
     ``destination`` is a file, or a directory that receives the sources under their own names. A
     bundle's members are copied into a directory; ``bundle`` says whether the sources are bundles,
     and with None the suffix decides. ``recursive``: copy directories, with an outcome for each file
-    and each failure. ``register``: make the copies replicas. ``timeout_s`` covers the whole call,
-    but cannot interrupt a system call on a hung file server.
+    and each failure. ``register``: make the copies replicas. ``timeout_s`` covers the whole call.
 
     Raises UsageError for invalid arguments. All other failures are outcomes.
     """
-    into_directory = os.path.isdir(destination)
-    sources = list(_expand(sources, bundle, into_directory=into_directory))
-    if not into_directory and len(sources) > 1:
+    run = _Run(client, list(sources), timeout_s)
+
+    def outcomes(report: Callable[[CopyProgress], None] | None) -> Iterator[CopyOutcome]:
+        run.on_progress = report or _show_nothing
+        return _copy_all(run, destination, bundle, recursive=recursive, register=register)
+
+    paths = [*run.unfinished, destination]
+    try:
+        yield from stream(outcomes, paths, timeout_s, on_progress, cleanup_s=CLEANUP_S)
+    except TimedOut as error:
+        yield from _abandoned(run, destination, f"not done within {timeout_s:g} s: {error}")
+
+
+def _copy_all(
+    run: _Run, destination: bytes, bundle: bool | None, *, recursive: bool, register: bool
+) -> Iterator[CopyOutcome]:
+    into_directory = is_directory(destination)
+    run.unfinished = deque(_expand(run.unfinished, bundle, into_directory=into_directory))
+    if not into_directory and len(run.unfinished) > 1:
         raise UsageError(f"{os.fsdecode(destination)!r} must be a directory, for several sources")
-    named = frozenset(sources)
+    named = frozenset(run.unfinished)
     outcomes: dict[bytes, CopyOutcome] = {}
     copied: dict[bytes, bytes] = {}  # see ``copy_tree``
     places = _places(
-        sources, destination, copied, into_directory=into_directory, recursive=recursive
+        run.unfinished, destination, copied, into_directory=into_directory, recursive=recursive
     )
-    with closing(places), closing(_Run(client, on_progress or _show_nothing, timeout_s)) as run:
+    with closing(places), closing(run):
         for index, (source, target, error) in enumerate(places):
             if error:
                 yield CopyOutcome(source, target, error=error)
@@ -136,7 +155,7 @@ def copy_files(
                 yield former
                 continue
             follow = source in named  # another user may have planted links below a directory
-            copy = _Copy(run, index, source, target, follow=follow, register=register)
+            run.copy = copy = _Copy(run, index, source, target, follow=follow, register=register)
             file, place = real_place(source, follow=True), real_place(target, follow=follow)
             if copied.get(place, file) != file:
                 copy.outcome.error = TAKEN
@@ -145,7 +164,17 @@ def copy_files(
                 outcomes[target] = copy.outcome
                 if not copy.outcome.error:
                     copied[place] = file
+            run.copy = None
             yield copy.outcome
+
+
+def _abandoned(run: _Run, destination: bytes, reason: str) -> list[CopyOutcome]:
+    """The outcomes of the copy that is stuck, and of the sources after it."""
+    copy, sources = run.copy, list(run.unfinished)
+    outcomes = [] if copy is None else [copy.abandoned(reason)]
+    if copy is not None and sources[:1] == [copy.outcome.source]:
+        del sources[0]
+    return outcomes + [CopyOutcome(source, destination, error=reason) for source in sources]
 
 
 def _expand(
@@ -169,41 +198,28 @@ def _expand(
 
 
 def _places(
-    sources: Iterable[bytes],
+    sources: deque[bytes],
     destination: bytes,
     copied: dict[bytes, bytes],
     *,
     into_directory: bool,
     recursive: bool,
 ) -> Generator[tuple[bytes, bytes, str]]:
-    """Yield (source, target, error) for each file, and for each entry that cannot be copied."""
-    for source in sources:
+    """Yield (source, target, error) for each file, and for each entry that cannot be copied.
+
+    A source is removed from ``sources`` when it is finished.
+    """
+    while sources:
+        source = sources[0]
         name = os.path.basename(source.rstrip(b"/"))
         target = destination
         if into_directory and name not in (b".", b".."):
             target = os.path.join(destination, name)
-        if recursive and os.path.isdir(source):
+        if recursive and is_directory(source):
             yield from copy_tree(source, target, destination, copied)
         else:
             yield source, target, ""
-
-
-@contextmanager
-def signals_end_it() -> Iterator[None]:
-    """Turn the scheduler's signals into SystemExit, so that temporary files are removed."""
-
-    def end(number: int, _: FrameType | None) -> None:
-        raise SystemExit(128 + number)
-
-    former = {number: signal.getsignal(number) for number in _ENDING}
-    for number, handler in former.items():
-        if handler is not signal.SIG_IGN:  # respect nohup
-            signal.signal(number, end)
-    try:
-        yield
-    finally:
-        for number, handler in former.items():
-            signal.signal(number, handler)
+        sources.popleft()
 
 
 def _show_nothing(_: CopyProgress) -> None:
@@ -215,19 +231,20 @@ class _Run:
 
     ``end_s``: their deadline. ``fault``: why the daemon is no longer contacted, so that a hung
     daemon costs one timeout in all. ``cleaned``: the directories already cleared of abandoned
-    temporary files.
+    temporary files. ``copy``: the one in progress. It belongs to the first of the ``unfinished``
+    sources.
     """
 
-    def __init__(
-        self, client: Client, on_progress: Callable[[CopyProgress], None], timeout_s: float | None
-    ) -> None:
+    def __init__(self, client: Client, sources: list[bytes], timeout_s: float | None) -> None:
         self.client = client
-        self.on_progress = on_progress
+        self.unfinished = deque(sources)
+        self.copy: _Copy | None = None
+        self.on_progress: Callable[[CopyProgress], None] = _show_nothing
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self.end_s = now_s() + self.timeout_s
         self.fault = ""
         self.cleaned: set[tuple[int, int]] = set()
-        self.writebacks: defaultdict[int, Writeback] = defaultdict(Writeback)  # by device
+        self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device
         self._slots = ExitStack()
         self._slot: WriteSlot | None = None
         self._device = 0
@@ -276,6 +293,22 @@ class _Copy:
         self._ends: dict[int, bytes] = {}  # the first and last block, by offset
         self._follow = follow  # replace the target of a link, not the link
         self._register = register  # make the copy a replica
+        self._temporary = ""  # the name of the temporary file, while it exists
+        self._renaming = False
+        self._in_place = False
+
+    def abandoned(self, reason: str) -> CopyOutcome:
+        """The outcome if the copy is stuck now. Called in the caller's thread."""
+        outcome = replace(self.outcome, notes=list(self.outcome.notes))
+        if self._in_place:
+            outcome.not_registered = reason if self._register else ""
+        elif self._renaming:
+            outcome.error = f"{reason}; the complete copy may still replace the destination"
+        else:
+            outcome.error = outcome.error or reason
+        if self._temporary:
+            outcome.notes.append(f"{self._temporary} may remain beside it until the next copy")
+        return outcome
 
     def copy(self) -> None:
         """Copy the file and record the result in ``outcome``."""
@@ -309,6 +342,7 @@ class _Copy:
         same_fd = self._same(stack, slot, source, place)
         if same_fd is not None:
             self.outcome.notes.append("the destination was already identical")
+            self._in_place = True
             self._keep_permissions(source, place, same_fd)
             return same_fd
         fd = self._write(stack, slot, source, place)
@@ -320,7 +354,11 @@ class _Copy:
             self._progress.waiting_for = slot.file_server or "the file server"
             self._run.on_progress(self._progress)
 
-        if not slot.wait(show, self._run.end_s):
+        check_cancelled()
+        while not slot.wait(show, min(self._run.end_s, now_s() + POLL_S)):
+            check_cancelled()
+            if now_s() < self._run.end_s:
+                continue
             server = self._progress.waiting_for
             others = f": all slots of {server} are taken" if server else ""
             raise CopyFailed(f"not done within {self._run.timeout_s:g} s{others}")
@@ -337,20 +375,25 @@ class _Copy:
     def _write(self, stack: ExitStack, slot: WriteSlot, source: Source, place: _Target) -> int:
         with _errors("create a temporary file in the destination directory"):
             fd, name = make_beside(place.directory_fd)
-        stack.callback(os.close, fd)
+        stack.callback(open_files.close, open_files.track(fd))
+        self._temporary = name
         try:
             if place.listable:
                 self._remove_abandoned(place, fd)
             self._copy_bytes(slot, source, fd)
             self._finish(slot, source, place, fd)
             self._settle(source, place, fd, wait=self._register and not slot.reason)
+            self._renaming = True
+            check_cancelled()
             with _errors("rename the copy to the destination"):
                 os.rename(
                     name, place.name, src_dir_fd=place.directory_fd, dst_dir_fd=place.directory_fd
                 )
         except BaseException:
+            self._renaming = False
             self._remove(name, place)
             raise
+        self._in_place, self._temporary = True, ""
         try:
             os.fsync(place.directory_fd)
         except OSError as error:
@@ -397,6 +440,7 @@ class _Copy:
     def _remove(self, name: str, place: _Target) -> None:
         try:
             unlink_if_there(name, place.directory_fd)
+            self._temporary = ""
         except OSError as error:
             self.outcome.notes.append(f"cannot remove {name}: {error.strerror}")
 
@@ -406,7 +450,7 @@ class _Copy:
         sparse = found.st_blocks * 512 < found.st_size
         buffer = memoryview(bytearray(PIECE_BYTES))
         offset = last_bytes = 0
-        writeback = self._run.writebacks[os.fstat(fd).st_dev]
+        writeback = self._run.writeback_for(os.fstat(fd).st_dev)
         writeback.begin_file()
         while True:
             with _errors("read the source"):
@@ -420,7 +464,7 @@ class _Copy:
                 if sparse and bytes(piece) == _ZEROS[: len(piece)]:
                     os.ftruncate(fd, offset + len(piece))
                 else:
-                    write_all(fd, piece, offset)
+                    writeback.write(fd, piece, offset)
                 flushed = writeback.after_write(fd, len(piece))
             if offset == 0:
                 self._ends[0] = bytes(piece)
@@ -552,7 +596,7 @@ class _Copy:
                 fd = place.open()
             except FileNotFoundError:  # removed meanwhile
                 return None
-        stack.callback(os.close, fd)
+        stack.callback(open_files.close, open_files.track(fd))
         offset = 0
         while True:
             with _errors("read the source"):
@@ -598,6 +642,7 @@ class _Target:
         self.clashes = False
         self.latest_ns = 0
         self.former: os.stat_result | None = None
+        current_names().revalidate(destination)
         with _errors("use the destination"):
             try:
                 there = os.stat(destination, follow_symlinks=follow)

@@ -11,9 +11,12 @@ import os
 import stat
 from collections.abc import Iterator
 
+from swarmcache.client.calls import check_cancelled
 from swarmcache.client.cp.temp_files import new_name
-from swarmcache.client.directories import UNFINISHED_PREFIX
 from swarmcache.client.local_socket import reason_of
+from swarmcache.client.names import Names
+from swarmcache.client.source import is_directory, real_path_of
+from swarmcache.client.transient import is_transient
 
 TAKEN = "another source has the same destination"
 
@@ -21,9 +24,9 @@ TAKEN = "another source has the same destination"
 def real_place(path: bytes, *, follow: bool) -> bytes:
     """Return the real path of a directory entry or, with ``follow``, of its target."""
     if follow:
-        return os.path.realpath(path)
+        return real_path_of(path)
     directory, name = os.path.split(path)
-    return os.path.join(os.path.realpath(directory), name)
+    return os.path.join(real_path_of(directory or b"."), name)
 
 
 def copy_tree(
@@ -37,7 +40,7 @@ def copy_tree(
     other source overwrites it; the links are added to it.
     """
     within = os.path.realpath(source)
-    if os.path.commonpath([os.path.realpath(target), within]) == within:
+    if os.path.commonpath([real_path_of(target), within]) == within:
         yield source, target, "a directory cannot be copied into itself"
         return
     closed: list[tuple[bytes, bytes, int]] = []
@@ -77,7 +80,8 @@ def _copy_below(
             continue
         directories = []
         for name in names:
-            if name.startswith(UNFINISHED_PREFIX):
+            check_cancelled()
+            if is_transient(name):
                 continue
             below, place = os.path.join(source, name), os.path.join(target, name)
             if os.path.islink(below):
@@ -101,13 +105,14 @@ def _make_directory(path: bytes, mode: int, *, follow: bool) -> bool:
     """Create a directory. Returns False if it exists. Raises OSError."""
 
     def is_there() -> bool:
-        return os.path.isdir(path) and (follow or not os.path.islink(path))
+        return is_directory(path) and (follow or not os.path.islink(path))
 
     if is_there():  # checked first: a server may return EACCES instead of EEXIST
         return False
     try:
         os.mkdir(path, mode)
     except FileExistsError:
+        Names().enter(os.path.dirname(path))  # another node has created it during this call
         if is_there():
             return False
         raise

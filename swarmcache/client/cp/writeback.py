@@ -6,21 +6,35 @@ the writer flushes after each window: the amount that takes ``WINDOW_S`` at the 
 The flush is ``fdatasync``, which works with every client-side cache. Some servers take a long,
 fixed time to commit (Lustre on ZFS waits for a transaction group; object stores upload the whole
 file again). There the flush is ``sync_file_range``, which sends the page cache without a commit.
+
+NFS gets each window in one direct write instead. Nothing ends a wait for the page cache's
+writeback, not even SIGKILL, so a process with dirty pages on a hung mount could not exit.
 """
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import os
 import time
+from contextlib import suppress
+
+from swarmcache.client.names import nfs_options
+from swarmcache.storage.disk_calls import write_all
 
 WINDOW_S = 0.25  # half of a lease's safety margin, because a server may slow down
 WINDOW_MIN_BYTES = 512 * 1024
 WINDOW_MAX_BYTES = 64 << 20
 # A commit that takes longer for the smallest window would cost over a fifth of the throughput.
 COMMIT_MAX_S = WINDOW_S / 5
+# A direct write always commits. With a slow commit, its window takes up to this long.
+DIRECT_WINDOW_MAX_S = 2.0
 _WRITE_AND_WAIT = 1 | 2 | 4  # linux/fs.h: SYNC_FILE_RANGE_WRITE_AND_WAIT
+
+
+def writeback_for(device: int) -> Writeback:
+    return Writeback() if nfs_options(device) is None else DirectWriteback()
 
 
 class Writeback:
@@ -29,6 +43,7 @@ class Writeback:
     def __init__(self) -> None:
         self._slow_commit = False
         self._probed = False
+        self._window_s = WINDOW_S
         self._window_bytes = WINDOW_MIN_BYTES
         self._dirty_bytes = 0
         self._began_s = 0.0
@@ -44,6 +59,10 @@ class Writeback:
         if not self._dirty_bytes:
             self._began_s = time.monotonic()
 
+    def write(self, fd: int, piece: memoryview, offset: int) -> None:
+        """Raises OSError."""
+        write_all(fd, piece, offset)
+
     def after_write(self, fd: int, size_bytes: int) -> bool:
         """Flush if the window is full, and return whether it was. Raises OSError."""
         self._dirty_bytes += size_bytes
@@ -51,7 +70,7 @@ class Writeback:
             return False
         sent_bytes = self._dirty_bytes
         self.flush(fd)
-        fitting = sent_bytes * WINDOW_S / max(time.monotonic() - self._began_s, 1e-9)
+        fitting = sent_bytes * self._window_s / max(time.monotonic() - self._began_s, 1e-9)
         self._window_bytes = int(min(max(fitting, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES))
         return True
 
@@ -66,6 +85,54 @@ class Writeback:
         if slow and not self._probed:
             self._probed = True
             self._slow_commit = _commit_s(fd) > COMMIT_MAX_S
+
+
+class DirectWriteback(Writeback):
+    """Collects each window in memory, and sends it with O_DIRECT. NFS needs no alignment."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._buffer = bytearray()
+        self._extents: list[list[int]] = []  # start and end in the file; holes lie between them
+        self._filled_bytes = 0
+
+    def begin_file(self) -> None:
+        super().begin_file()
+        self._buffer, self._extents, self._filled_bytes = bytearray(), [], 0
+
+    def write(self, fd: int, piece: memoryview, offset: int) -> None:
+        if not self._extents or self._extents[-1][1] != offset:
+            self._extents.append([offset, offset])
+        self._extents[-1][1] += len(piece)
+        self._buffer[self._filled_bytes : self._filled_bytes + len(piece)] = piece
+        self._filled_bytes += len(piece)
+
+    def flush(self, fd: int) -> None:
+        extents, self._extents = self._extents, []
+        full = self._filled_bytes == WINDOW_MIN_BYTES
+        self._dirty_bytes = self._filled_bytes = 0
+        with memoryview(self._buffer) as buffer:
+            began_s, at = time.monotonic(), 0
+            for start, end in extents:
+                _write_directly(fd, buffer[at : at + end - start], start)
+                at += end - start
+            if full and not self._probed and time.monotonic() - began_s > COMMIT_MAX_S:
+                self._probed, began_s = True, time.monotonic()
+                _write_directly(fd, buffer[:1], extents[0][0])  # times the commit alone
+                commit_s = time.monotonic() - began_s
+                self._window_s = min(max(WINDOW_S, 5 * commit_s), DIRECT_WINDOW_MAX_S)
+
+
+def _write_directly(fd: int, data: memoryview, offset: int) -> None:
+    """Write and commit. The flag does not stay, because the daemon gets this descriptor."""
+    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+    with suppress(OSError):  # the write then goes through the page cache
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT)
+    try:
+        write_all(fd, data, offset)
+        os.fdatasync(fd)
+    finally:
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags)
 
 
 def _commit_s(fd: int) -> float:

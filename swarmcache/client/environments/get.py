@@ -19,7 +19,7 @@ from swarmcache.client.environments.layer import LAYER_NAME, Derived, Layer, Lin
 from swarmcache.client.environments.prefixes import Relocation
 from swarmcache.client.exchanges import Answer
 from swarmcache.client.local_socket import reason_of
-from swarmcache.client.source import real_path_of
+from swarmcache.client.source import lexists, real_path_of
 from swarmcache.client.trees.scan import SYSTEM_PREFIXES
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 
@@ -79,7 +79,7 @@ def get_environment(asked: bytes, get: Get) -> Answer:
         return Answer(asked, source, usable=False, reason=reason_of(error))
     if os.path.basename(source) == LAYER_NAME:
         return Answer(asked, source, cached=True, hit=True)
-    if not any(os.path.exists(os.path.join(source, each)) for each in (_CONFIG, b"conda-meta")):
+    if not any(lexists(os.path.join(source, each)) for each in (_CONFIG, b"conda-meta")):
         reason = "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
         return Answer(asked, source, reason=reason, reason_code=ReasonCode.UNCACHEABLE)
     copy = get(asked)
@@ -134,7 +134,7 @@ def _files(layer: Layer, names: Iterable[bytes]) -> Iterator[bytes]:
 def _old_prefixes(source: bytes, scripts: dict[bytes, bytes]) -> set[bytes]:
     """The paths under which the environment was installed; they may lead through links."""
     in_shebangs = {found[1] for head in scripts.values() if (found := _SHEBANG_PREFIX.match(head))}
-    prefixes = {each for each in in_shebangs if os.path.realpath(each) == source}
+    prefixes = {each for each in in_shebangs if real_path_of(each) == source}
     # This one counts even if the venv was moved since.
     for quoted in _ACTIVATE_PREFIX.findall(scripts.get(b"bin/activate", b"")):
         prefixes.add(os.fsencode(shlex.split(os.fsdecode(quoted))[0]))
@@ -198,7 +198,7 @@ def _base_executable(source: bytes, config: bytes) -> bytes:
     home = settings.get(b"home", b"")
     # With ``venv --copies`` only the settings tell.
     for path in (source + b"/bin/python", home + b"/python" + b".".join(version[:2])):
-        real = os.path.realpath(path)
+        real = real_path_of(path)
         if os.path.isfile(real) and not real.startswith(source + b"/bin/"):
             return real
     raise ValueError(f"its base Python in {os.fsdecode(home)!r} does not exist on this node")
@@ -213,7 +213,7 @@ def _plan_base(layer: Layer, executable: bytes, get: Get) -> bytes:
     """
     prefix = os.path.dirname(os.path.dirname(executable))
     names = (b"conda-meta", b"envs", b"pkgs", _CONFIG)
-    if [each for each in names if os.path.exists(os.path.join(prefix, each))] == [b"conda-meta"]:
+    if [each for each in names if lexists(os.path.join(prefix, each))] == [b"conda-meta"]:
         return os.fsencode(get_environment(prefix, get).check()) + executable[len(prefix) :]
     libraries = [
         each for each in (b"lib", b"lib64") if glob.glob(each + b"/py*/os.py", root_dir=prefix)

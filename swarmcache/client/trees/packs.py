@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 
 from swarmcache.chunks import FileVersion
+from swarmcache.client import open_files
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.trees.root import FILE, Root
 from swarmcache.client.trees.workers import TaskGroup, Workers
@@ -75,10 +76,10 @@ def _read_files(
 
 def _read_file(root: Root, entry: Entry, buffer: memoryview) -> bool:
     """Fill the buffer, and return whether the file still matches its entry afterwards."""
-    fd = os.open(entry.source or entry.name, FILE, dir_fd=root.fd)
+    fd = open_files.track(os.open(entry.source or entry.name, FILE, dir_fd=root.fd))
     try:
         while buffer and (count := os.readv(fd, [buffer])):
             buffer = buffer[count:]
         return not buffer and entry.matches(os.fstat(fd))
     finally:
-        os.close(fd)
+        open_files.close(fd)

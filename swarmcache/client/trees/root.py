@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from swarmcache.client.calls import current_names
 from swarmcache.client.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
 from swarmcache.procfs import parse_mountinfo
@@ -24,6 +25,7 @@ class Root:
 
     def __init__(self, asked: bytes) -> None:
         """Raises SourceUnreadable."""
+        current_names().revalidate(asked)
         try:
             self.fd = os.open(asked, DIRECTORY)
             self.status = os.fstat(self.fd)

@@ -13,16 +13,17 @@ import stat
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
 import msgspec
 
+from swarmcache.client import open_files
 from swarmcache.client.local_socket import reason_of
+from swarmcache.client.names import Names, nfs_options
+from swarmcache.client.transient import is_transient
 from swarmcache.client.trees.root import DIRECTORY, FILE, FileSystemTypes, Root
 from swarmcache.client.trees.workers import TaskGroup, Workers
 from swarmcache.errors import SourceChanged
-from swarmcache.locations import COPY_PREFIX
 from swarmcache.protocol.trees import Scan
 from swarmcache.runtime.server_stat import refresh_attributes
 from swarmcache.snapshots import ENTRIES_MAX, PACKED_FILE_MAX_BYTES, Entry, Kind, encode_snapshot
@@ -34,10 +35,7 @@ LINKED_ENTRIES_MAX = 1_000_000
 # On a local disk these belong to the node's system, even if the tree is on the same disk.
 SYSTEM_PREFIXES = (b"/bin/", b"/etc/", b"/lib/", b"/lib64/", b"/sbin/", b"/usr/")
 KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
-# Their clients answer ``stat`` from a cache for up to a minute.
-ATTRIBUTE_CACHES = frozenset({"nfs", "nfs4"})
 
-_UNFINISHED = os.fsencode(COPY_PREFIX)  # the temporary file of a ``cp``
 _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _INODE = struct.Struct("<QQ")
@@ -108,7 +106,9 @@ class _Scanner:
         self._gate = gate
         self._group = TaskGroup(workers)
         self._types = FileSystemTypes()
-        self._refresh_first = self._types.of(root.status.st_dev) in ATTRIBUTE_CACHES
+        # NFS answers ``stat`` and lookups from a cache for up to a minute.
+        self._refresh_first = nfs_options(root.status.st_dev) is not None
+        self._names = Names()  # not those of the request: they are older than the scan
         self._uid = os.geteuid()
         self._groups = {os.getegid(), *os.getgroups()}
         self._records: list[bytes] = []
@@ -130,6 +130,8 @@ class _Scanner:
                 self._follow(name, target)
 
     def select(self, names: Sequence[bytes]) -> None:
+        self._gate()
+        self._names.enter(self._root.path)
         for start in range(0, len(names), NAMES_PER_TASK):
             self._group.submit(self._select, names[start : start + NAMES_PER_TASK])
         self._group.wait()
@@ -192,7 +194,7 @@ class _Scanner:
         self._gate()
         if not self._refresh_first:
             status = os.lstat(path, dir_fd=self._root.fd)
-            if self._types.of(status.st_dev) not in ATTRIBUTE_CACHES:
+            if nfs_options(status.st_dev) is None:
                 return status
         refresh_attributes(path, self._root.fd)
         return os.lstat(path, dir_fd=self._root.fd)
@@ -213,13 +215,21 @@ class _Scanner:
                 self._add(Entry(name, Kind.DIRECTORY, source=source))
             self._directories.append((path, _marks(status)))
             prefix = name + b"/" if name else b""
-            with os.scandir(fd) as listing:
-                while names := [os.fsencode(e.name) for e in islice(listing, NAMES_PER_TASK)]:
-                    self._gate()
-                    kept = [prefix + each for each in names if not each.startswith(_UNFINISHED)]
-                    self._group.submit(self._examine, region, kept)
+            names = [prefix + each for each in self._names_in(fd) if not is_transient(each)]
         finally:
             os.close(fd)
+        for start in range(0, len(names), NAMES_PER_TASK):
+            self._group.submit(self._examine, region, names[start : start + NAMES_PER_TASK])
+
+    def _names_in(self, fd: int) -> Iterator[bytes]:
+        """List a directory. Old NFS clients start again if an entry is refreshed meanwhile."""
+        with os.scandir(fd) as listing:
+            for count, entry in enumerate(listing):
+                if not count % NAMES_PER_TASK:
+                    self._gate()
+                if count > self._records_max:
+                    raise _TooLarge
+                yield os.fsencode(entry.name)
 
     def _examine(self, region: Region, names: list[bytes]) -> None:
         if len(self._records) + len(names) > self._records_max:
@@ -246,6 +256,7 @@ class _Scanner:
     def _select(self, names: Sequence[bytes]) -> None:
         for name in names:
             try:
+                self._names.enter(os.path.dirname(os.path.join(self._root.path, name)))
                 status = self._status(name)
                 small = stat.S_ISREG(status.st_mode) and status.st_size <= PACKED_FILE_MAX_BYTES
                 if small and status.st_dev == self._root.status.st_dev:
@@ -256,11 +267,11 @@ class _Scanner:
     def _add_file(self, name: bytes, source: bytes, status: os.stat_result) -> None:
         """Raises OSError if the file cannot be read."""
         if self._task.careful or not self._mode_allows_reading(status):
-            fd = os.open(source or name, FILE, dir_fd=self._root.fd)
+            fd = open_files.track(os.open(source or name, FILE, dir_fd=self._root.fd))
             try:
                 os.read(fd, 1)
             finally:
-                os.close(fd)
+                open_files.close(fd)
         if abs(status.st_mtime_ns) >= 2**63:
             raise OSError(0, "its modification time is out of range")
         stable = self._task.stable_inodes and status.st_dev == self._root.status.st_dev
@@ -293,6 +304,7 @@ class _Scanner:
             self._add(Entry(name, Kind.SYMLINK, target=text))
             return
         path = source or os.path.join(self._root.path, name)
+        self._names.revalidate(os.path.join(os.path.dirname(path), text))
         target = os.path.realpath(path)
         try:
             status = self._status(target)

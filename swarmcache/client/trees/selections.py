@@ -11,9 +11,11 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
+from itertools import islice
 
 from blake3 import blake3
 
+from swarmcache.client.calls import current_names
 from swarmcache.client.exchanges import SELECTION_FILES_MIN, Answer, Progress
 from swarmcache.client.local_socket import Connections
 from swarmcache.client.trees.options import TreeOptions
@@ -96,14 +98,19 @@ def _answer(asked: bytes, name: bytes, size_bytes: int, done: Done) -> Answer:
 def _by_file_system(paths: Sequence[bytes]) -> list[dict[bytes, list[int]]]:
     """For each file system, the indexes of the paths by real parent directory and name."""
     parents: dict[bytes, tuple[bytes, int]] = {}
+    names = current_names()
 
     def resolve(parent: bytes) -> None:
+        names.revalidate(parent)
         with suppress(OSError, ValueError):
             parents[parent] = os.path.realpath(parent), os.stat(parent or b".").st_dev
 
     with closing(Workers(RESOLVING_THREADS)) as workers, suppress(RuntimeError):
         group = TaskGroup(workers)
-        for parent in set(map(os.path.dirname, paths)):
+        distinct = set(map(os.path.dirname, paths))
+        for parent in islice(distinct, 1):  # or each thread revalidates the top directories
+            names.revalidate(parent)
+        for parent in distinct:
             group.submit(resolve, parent)
         group.wait()
     found: dict[int, dict[bytes, list[int]]] = defaultdict(dict)

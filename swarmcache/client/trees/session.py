@@ -1,7 +1,7 @@
 """Asks the daemon for the copy of a directory, and serves it until it answers.
 
-See ``protocol/trees.py``. The calling thread only receives, so timeouts, signals and progress
-callbacks work while the file server hangs.
+See ``protocol/trees.py``. The calling thread only receives, so the daemon's timeouts and progress
+reports work while the file server hangs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from swarmcache.client.exchanges import GRACE_S, Progress
+from swarmcache.client.calls import GRACE_S, await_daemon
+from swarmcache.client.exchanges import Progress
 from swarmcache.client.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
@@ -170,7 +171,7 @@ class Session:
         arrival.register(self._socket, select.POLLIN)
         while size_bytes:
             # The second poll is for a process that was suspended during the first.
-            if not (arrival.poll(self._silence_s() * 1000) or arrival.poll(0)):
+            if not (await_daemon(arrival, self._silence_s()) or arrival.poll(0)):
                 raise DaemonUnavailable("the daemon did not answer in time")
             try:
                 parts.append(self._socket.recv(min(size_bytes, 1 << 20)))

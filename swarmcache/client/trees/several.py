@@ -6,8 +6,9 @@ import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from functools import partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 
+from swarmcache.client.calls import POLL_S, check_cancelled, in_this_call
 from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.client.trees.workers import Workers
 
@@ -49,13 +50,17 @@ def get_several(
         try:
             try:
                 for index in indexes:
-                    workers.submit(partial(run, index))
+                    workers.submit(partial(in_this_call(run), index))
             except RuntimeError:  # the process limit allows no thread at all
                 yield from (get(index, on_progress) for index in indexes)
                 return
             for index in indexes:
                 while index not in answers:
-                    event = events.get()
+                    check_cancelled()
+                    try:
+                        event = events.get(timeout=POLL_S)
+                    except Empty:
+                        continue
                     if isinstance(event, BaseException):
                         raise event
                     if isinstance(event, tuple):

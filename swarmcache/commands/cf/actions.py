@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarmcache.client.bundles import NoBundle
-from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files, signals_end_it
+from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Answer, Client, Progress, real_path_of
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.locate import FileLocations, locate, own_path, path_by_settings
@@ -87,23 +87,22 @@ def copy(
     bundle: bool | None = None,
 ) -> int:
     """Copy a file, or a bundle's members, to a file server. Return 1 if any copy failed."""
-    if not os.path.isfile(source):
+    if not os.path.isfile(real_path_of(source)):
         print_stderr(f"ERROR: file not found '{os.fsdecode(source)}'")
         return EXIT_FAILED
     if _is_same(source, destination):  # happens when -d fell back to the original path
         print_stderr(f"LOG: {os.fsdecode(source)} and {os.fsdecode(destination)} are the same file")
         return 0
     try:
-        with signals_end_it():
-            outcomes = copy_files(
-                client,
-                [source],
-                destination,
-                bundle=bundle,
-                register=register,
-                on_progress=_WaitLog().update,
-            )
-            copied = [_log_outcome(outcome) for outcome in outcomes]
+        outcomes = copy_files(
+            client,
+            [source],
+            destination,
+            bundle=bundle,
+            register=register,
+            on_progress=_WaitLog().update,
+        )
+        copied = [_log_outcome(outcome) for outcome in outcomes]
     except UsageError as error:
         print_stderr(
             f"ERROR: cannot copy {os.fsdecode(source)} to {os.fsdecode(destination)}: {error}"

@@ -36,7 +36,8 @@ from swarmcache.commands.cf.arguments import (
 )
 from swarmcache.commands.cf.config import CfConfig, read_config
 from swarmcache.commands.cf.output import TransferLog, log_not_connected, print_result
-from swarmcache.errors import INTERRUPTED, DaemonUnavailable, UsageError
+from swarmcache.commands.signals import run_until_signal
+from swarmcache.errors import DaemonUnavailable, UsageError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -55,9 +56,7 @@ def run_cf(words: list[str]) -> int:
     for warning in arguments.warnings:
         print_stderr(warning)
     try:
-        return _run(arguments)
-    except KeyboardInterrupt:
-        return INTERRUPTED
+        return run_until_signal(lambda: _run(arguments), copies=arguments.mode == COPY)
     except BrokenPipeError:
         abandon_stdout()
         return EXIT_FAILED

@@ -47,6 +47,7 @@ from swarmcache.protocol.local import (
 from tests.support.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.disk_helpers import as_stranger, needs_root
+from tests.support.no_threads import refuse_call_threads
 from tests.support.scripted_daemon import HANG_UP, Asked, EndingDaemons, ScriptedDaemon, caching_in
 
 as_root = pytest.mark.as_root
@@ -364,9 +365,10 @@ def test_an_interrupt_during_connect_leaks_no_connection(
 
 @pytest.mark.parametrize("lines", range(1, 8))
 def test_an_interrupt_after_the_reply_raises_no_other_error(
-    daemon: ScriptedDaemon, source: Path, lines: int
+    daemon: ScriptedDaemon, source: Path, lines: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """^C arrives n lines into the cleanup of the request."""
+    refuse_call_threads(monkeypatch)
     left = lines
 
     def trace(frame: FrameType, event: str, _: object) -> Any:

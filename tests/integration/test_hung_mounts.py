@@ -1,0 +1,282 @@
+"""Timeouts and signals end every command and call while a mount hangs.
+
+The mount is a stand-in; ``tests/cluster/test_nfs_client_hangs.py`` has real NFS.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import swarmcache
+from swarmcache import aio
+from swarmcache.client import calls, timeouts
+from swarmcache.client.cp import copy
+from swarmcache.filesystem import SwarmcacheFileSystem
+from tests.support import hung_paths
+from tests.support.box import wait_until
+from tests.support.hung_paths import HungPaths
+from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
+
+pytestmark = pytest.mark.slow
+
+BLAME = "the file server did not answer in time"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNode]:
+    with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
+        local.start_tracker()
+        yield local.start_daemon("node")
+
+
+@pytest.fixture
+def client(node: LocalNode) -> Iterator[swarmcache.Client]:
+    with swarmcache.Client(node.socket) as client:
+        yield client
+
+
+@pytest.fixture
+def mount(tmp_path: Path) -> Path:
+    (tmp_path / "mount").mkdir()
+    (tmp_path / "mount/file").write_text("remote")
+    (tmp_path / "local").write_text("local")
+    return tmp_path / "mount"
+
+
+@pytest.fixture
+def hung(mount: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HungPaths]:
+    for module in (calls, timeouts):
+        monkeypatch.setattr(module, "GRACE_S", 0.0)
+    monkeypatch.setattr(copy, "CLEANUP_S", calls.CLEANUP_S)
+    hung = HungPaths(mount, monkeypatch.setattr)
+    yield hung
+    hung.answering.set()
+    wait_until(lambda: not calls._cancelled, PATIENCE_S, "the abandoned calls to end")
+
+
+def outcome_of(function) -> str:
+    """The path and its reason, or the error."""
+    try:
+        result = function()
+    except swarmcache.SwarmcacheError as error:
+        return f"{type(error).__name__}: {error}"
+    return f"{result}: {result.reason}"
+
+
+# --- the API -------------------------------------------------------------------------------------
+
+CALLS = {
+    "get": (lambda client, path: client.get(path, 0), "{path}"),
+    "stale": (lambda client, path: client.get(path, 0, max_stale_s=60), "{path}"),
+    "list": (lambda client, path: client.get_many([path] * 1000, 0)[-1], "{path}"),
+    "strict": (lambda client, path: client.get(path, 0, strict=True), "NotCached"),
+    "hold": (lambda client, path: client.hold(path, 0).answer, "{path}"),
+    "iter": (lambda client, path: next(client.iter_files([path], 1, 0, strict=True)), "NotCached"),
+    "env": (lambda client, path: client.env(path, 0), "{path}"),
+    "extract": (lambda client, path: client.extract(path, 0), "NotCached"),
+    "cp to": (lambda client, path: client.cp(__file__, path, timeout_s=0), "CopyFailed"),
+    "cp from": (lambda client, path: client.cp(path, "/dev/null", timeout_s=0), "CopyFailed"),
+}
+
+
+@pytest.mark.usefixtures("hung")
+@pytest.mark.parametrize("name", CALLS)
+def test_a_timeout_ends_a_call_and_blames_the_file_server(client, mount, name):
+    function, start = CALLS[name]
+
+    outcome = outcome_of(lambda: function(client, mount / "file"))
+
+    assert outcome.startswith(start.format(path=mount / "file") + ": ")
+    assert outcome.endswith(BLAME)
+
+
+@pytest.mark.usefixtures("hung")
+def test_a_timeout_ends_a_strict_read_through_fsspec(node, mount):
+    files = SwarmcacheFileSystem(str(node.socket), timeout_s=0, strict=True)
+
+    with pytest.raises(swarmcache.NotCached, match=BLAME):
+        files.cat_file(str(mount / "file"))
+
+
+@pytest.mark.usefixtures("hung")
+async def test_a_timeout_ends_a_coroutine_even_behind_calls_without_one(node, mount):
+    path = mount / "file"
+
+    async def hold() -> swarmcache.Answer:
+        async with client.hold(path, 0) as answer:
+            return answer
+
+    async with aio.Client(node.socket) as client:
+        endless = [asyncio.create_task(client.get(path)) for _ in range(aio.THREADS_MAX)]
+        *answers, extract, cp = await asyncio.gather(
+            *(client.get(path, 0), hold(), client.env(path, 0), client.extract(path, 0)),
+            client.cp(__file__, path, timeout_s=0),
+            return_exceptions=True,
+        )
+        for task in endless:
+            task.cancel()
+        await asyncio.wait(endless)
+
+    assert [(answer, answer.reason) for answer in answers] == [(str(path), BLAME)] * 3
+    assert [type(extract), type(cp)] == [swarmcache.NotCached, swarmcache.CopyFailed]
+
+
+@pytest.mark.usefixtures("hung")
+async def test_cancelled_coroutines_leave_the_client_usable(node, mount, hung):
+    async with aio.Client(node.socket) as client:
+        tasks = [asyncio.create_task(client.get(mount / "file")) for _ in range(aio.THREADS_MAX)]
+        await asyncio.to_thread(
+            wait_until, lambda: len(hung.stuck) == len(tasks), PATIENCE_S, "the calls to hang"
+        )
+        for task in tasks:
+            task.cancel()
+
+        assert (await client.get(mount.parent / "local")).cached
+
+
+@pytest.mark.parametrize("method", ["get", "hold", "env", "extract", "locate"])
+def test_a_signal_handler_ends_a_call_without_a_timeout(client, mount, hung, method):
+    def interrupt() -> None:
+        wait_until(lambda: hung.stuck, PATIENCE_S, "the call to hang")
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    former = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    threading.Thread(target=interrupt).start()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            getattr(client, method)(mount / "file")
+    finally:
+        signal.signal(signal.SIGUSR1, former)
+
+
+def test_retries_leave_few_threads_and_do_not_affect_other_mounts(client, mount, hung, monkeypatch):
+    monkeypatch.setattr(calls, "STUCK_MAX", 2)
+
+    reasons = {client.get(mount / "file", 0).reason for _ in range(50)}
+
+    assert (reasons, len(hung.stuck)) == ({BLAME}, 2)
+    assert client.get("/etc/passwd", PATIENCE_S).cached
+    hung.answering.set()
+    assert client.get(mount / "file", PATIENCE_S).cached
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_a_forked_child_does_not_count_the_stuck_threads_of_its_parent(
+    client, mount, hung, monkeypatch
+):
+    monkeypatch.setattr(calls, "STUCK_MAX", 1)
+    assert client.get(mount / "file", 0).reason == BLAME
+
+    if not (child := os.fork()):
+        hung.answering.set()
+        os._exit(not client.get(mount / "file", 10).cached)
+
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def test_an_iterator_continues_after_a_file_that_hangs(client, mount, hung):
+    local = mount.parent / "local"
+    client.get(local, PATIENCE_S, strict=True)
+
+    with client.iter_files([mount / "file", local], 0, 1) as files:
+        assert next(files) == str(mount / "file")
+        hung.answering.set()
+        assert [Path(each).read_text() for each in files] == ["local"]
+
+
+@pytest.mark.parametrize(("step", "content"), [("fsync", "remote"), ("rename", "local")])
+def test_a_copy_that_was_abandoned_does_what_its_error_says(
+    client, mount, hung, monkeypatch, step, content
+):
+    """The server answers again after the timeout."""
+    destination, real = mount.parent / "results/file", getattr(os, step)
+    destination.parent.mkdir()
+    destination.write_text("remote")
+    monkeypatch.setattr(os, step, lambda *args, **options: (hung.wait(), real(*args, **options)))
+
+    with pytest.raises(swarmcache.CopyFailed, match=BLAME) as raised:
+        client.cp(mount.parent / "local", destination, timeout_s=2)
+    hung.answering.set()
+    wait_until(lambda: not calls._cancelled, PATIENCE_S, "the copy to end")
+
+    assert ("may still replace" in str(raised.value)) == (content == "local")
+    assert [each.read_text() for each in destination.parent.iterdir()] == [content]
+
+
+def test_progress_is_reported_in_the_thread_of_the_caller(client, mount):
+    threads = set()
+
+    client.cp(mount / "file", mount / "copy", lambda _: threads.add(threading.get_ident()))
+
+    assert threads == {threading.get_ident()}
+
+
+# --- commands ------------------------------------------------------------------------------------
+
+
+def start(node: LocalNode, mount: Path, line: str) -> subprocess.Popen[str]:
+    """``@`` in the line stands for the hung directory."""
+    return subprocess.Popen(
+        [*hung_paths.COMMAND, mount, *line.replace("@", str(mount)).split()],
+        env={"SWARMCACHE_SOCKET": str(node.socket)},
+        cwd=mount.parent,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+
+
+def test_a_timeout_ends_a_command_with_its_documented_result(node, mount):
+    expected = {
+        "get --timeout 0 @/file @": (0, "@/file\n@\n"),
+        "get --timeout 0 --strict mount/list.bundle": (3, "@/list.bundle\n"),
+        "get --timeout 0 --extract @/file": (1, ""),
+        "env --timeout 0 @": (0, "@\n"),
+        "cp --timeout 0 local @": (4, ""),
+        "cp -r --timeout 0 @ copy": (4, ""),
+    }
+    processes = {line: start(node, mount, line) for line in expected}
+    found = {}
+
+    for line, process in processes.items():
+        stdout, stderr = process.communicate(timeout=PATIENCE_S)
+        assert BLAME in stderr, line
+        found[line] = (process.returncode, stdout.replace(str(mount), "@"))
+
+    assert found == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "number", "code"),
+    [
+        *(
+            (line, signal.SIGINT, -signal.SIGINT)
+            for line in (
+                *("get @/file", "get --config @/file local", "env @", "cp local @", "pin @/file"),
+                *("prefetch --all @", "locate @", "path @", "ls @", "forget @", "cf @/file"),
+                "doctor --clean @",
+            )
+        ),
+        ("get @/file", signal.SIGTERM, -signal.SIGTERM),
+        ("cp local @", signal.SIGTERM, 128 + signal.SIGTERM),
+        ("cf -cp local @/file", signal.SIGTERM, 128 + signal.SIGTERM),
+    ],
+)
+def test_a_signal_ends_a_command(node, mount, line, number, code):
+    with start(node, mount, line) as process:
+        try:
+            assert "stuck\n" in iter(process.stderr.readline, "")
+            process.send_signal(number)
+
+            assert process.wait(PATIENCE_S) == code
+            assert "Traceback" not in process.stderr.read()
+        finally:
+            process.kill()
