@@ -36,11 +36,24 @@ CLEANUP_S = 0.5
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
+EXITING_MAX = 8  # more than the threads of one ``hold``
 _NEVER = float("inf")
 
 _running: dict[int, Call] = {}  # by thread
 _cancelled: set[Call] = set()  # those whose threads have not ended
-os.register_at_fork(after_in_child=_running.clear)
+_exiting: list[int] = []  # the kernel's ids of the latest threads whose calls have ended
+
+
+def _await_exiting_threads() -> None:
+    """A thread outlives its call by microseconds, and Python 3.12 warns of a fork beside it."""
+    end_s = time.monotonic() + POLL_S
+    threads, _exiting[:] = set(_exiting) - {_thread.get_native_id()}, []
+    for thread in threads:
+        while os.access(f"/proc/self/task/{thread}", os.F_OK) and time.monotonic() < end_s:
+            time.sleep(0.0001)
+
+
+os.register_at_fork(before=_await_exiting_threads, after_in_child=_running.clear)
 os.register_at_fork(after_in_child=_cancelled.clear)
 
 
@@ -184,6 +197,8 @@ class Call:
             self.run_here(self._post_all, produce)
         except BaseException as error:
             self._error = None if self._cancelled else error
+        _exiting.append(_thread.get_native_id())
+        del _exiting[:-EXITING_MAX]
         self._ended = True
         _cancelled.discard(self)
         self._posted.set()

@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,7 +24,7 @@ from swarmcache.filesystem import SwarmcacheFileSystem
 from tests.support import hung_paths
 from tests.support.box import wait_until
 from tests.support.hung_paths import HungPaths
-from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
+from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons, LocalNode
 
 pytestmark = pytest.mark.slow
 
@@ -180,6 +181,26 @@ def test_a_forked_child_does_not_count_the_stuck_threads_of_its_parent(
         os._exit(not client.get(mount / "file", 10).cached)
 
     assert os.waitpid(child, 0)[1] == 0
+
+
+def test_no_thread_of_a_finished_call_is_left_at_a_fork(node, mount):
+    """Python 3.12 would warn that the process is multi-threaded."""
+    program = """
+import os, sys, swarmcache
+counts = set()
+os.register_at_fork(before=lambda: counts.add(len(os.listdir("/proc/self/task"))))  # runs last
+from swarmcache.client import calls
+calls.POLL_S = 10
+for _ in range(100):
+    swarmcache.Client(sys.argv[1]).get(sys.argv[2])
+    if not os.fork():
+        os._exit(0)
+    os.wait()
+print(counts)
+"""
+    command = [sys.executable, "-c", program, node.socket, mount / "file"]
+
+    assert subprocess.check_output(command, cwd=PACKAGE_PARENT, text=True) == "{1}\n"
 
 
 def test_an_iterator_continues_after_a_file_that_hangs(client, mount, hung):
