@@ -35,6 +35,7 @@ from importlib.resources import files as resources
 from pathlib import Path
 from threading import Thread
 
+from swarmcache.client.calls import call
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
 
 # Programs that have no option or command for writing.
@@ -122,7 +123,8 @@ class DryRun:
                     found[value] = None
             if not moved:
                 break
-        return list(filter(os.path.exists, list(found)[:FILES_MAX]))
+        paths = list(found)[:FILES_MAX]
+        return call(lambda _: list(filter(os.path.exists, paths)), paths)
 
     def _environment(self, variables: Mapping[str, str], cds_done: int) -> dict[str, str]:
         own = {

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from swarmcache.client.calls import call
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import NodeBytes, files_of, locate, rank_hosts
 from swarmcache.commands import report
@@ -137,9 +138,12 @@ def _report_unreadable(path: bytes, reason: str) -> None:
 def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Rankings:
     """Rank nodes by their cached bytes. Raises NoPreference and the errors of ``locate``."""
     paths = {path: None for files in wanted.values() for path in files}  # an ordered set
-    members = {path: list(files_of(path, None, _report_unreadable)) for path in paths}
+    members = call(
+        lambda _: {path: list(files_of(path, None, _report_unreadable)) for path in paths}, ()
+    )
     files = list(dict.fromkeys(file for some in members.values() for file in some))
-    found = dict(zip(files, locate(client, files, on_notice=report, bundle=False), strict=True))
+    located = call(lambda _: list(locate(client, files, on_notice=report, bundle=False)), ())
+    found = dict(zip(files, located, strict=True))
     nodes = scheduler.nodes()
 
     def rank(paths: Iterable[bytes]) -> list[NodeBytes]:
