@@ -1,5 +1,7 @@
 """Clients exit while the kernel's NFS client waits for its server, also with files open."""
 
+import pytest
+
 from tests.support.nfs import MARKS
 
 pytestmark = MARKS
@@ -33,6 +35,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
 def test_timeouts_end_commands_with_their_documented_results(nfs):
     nfs.n1.run("mkdir d; echo data >d/f; swarmcache get --strict d d/f")
     nfs.server.run("cut_off n1")
@@ -81,6 +84,7 @@ def test_signals_end_commands_in_the_middle_of_a_transfer(nfs):
     assert nfs.server.run("ls results") == ""
 
 
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
 def test_direct_writes_keep_the_content_and_the_holes(nfs):
     nfs.n1.run("""
         cd /var/tmp; rm -f sparse; head -c 3000001 /dev/urandom >sparse

@@ -101,6 +101,7 @@ def test_a_hit_costs_one_call_per_directory_however_many_files_it_has(nfs):
     assert calls_of("a/b/{1..20}") <= directories + 20 * per_file
 
 
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
 def test_a_deleted_file_that_is_still_open_is_not_copied(nfs):
     names = nfs.n1.run("""
         mkdir d; touch d/{kept,deleted,.nfsrc}; exec 3<d/deleted; rm d/deleted
