@@ -20,7 +20,7 @@ from swarmcache.units import HostPort
 
 log = logging.getLogger(__name__)
 
-END_S = 30  # shorter than systemd's stop timeout
+END_S = 30  # under systemd, the units' TimeoutStopSec comes first
 # Net allocations between two garbage collections; Python's default is 700 to 2,000.
 YOUNG_OBJECTS_MAX = 50_000
 

@@ -271,7 +271,7 @@ def test_users_get_ports_of_their_own(setup):
 def test_the_written_units_pass_systemd_verification(setup, image, tmp_path, uid):
     command = tmp_path / "my %zone" / "swarmcache"
     command.parent.mkdir()
-    command.touch(0o755)
+    command.symlink_to("/bin/true")
     setup("--head", "--node", "--cache-dir=/local disk/cache", "--command", command, uid=uid)
     units = [each for each in (image / (USER_UNITS if uid else UNITS)).iterdir() if each.is_file()]
 
@@ -301,3 +301,16 @@ def test_the_wheel_has_every_data_file_of_the_package(tmp_path):
     with zipfile.ZipFile(build_wheel(tmp_path)) as wheel:
         assert data - set(wheel.namelist()) == set()
     assert "swarmcache/commands/setup/units/swarmcache.socket" in data
+
+
+def test_a_command_that_needs_this_shells_variables_is_refused(setup, image, tmp_path, monkeypatch):
+    command = tmp_path / "swarmcache"
+    command.write_text('#!/bin/sh\n: "${LD_LIBRARY_PATH:?no libpython}"\n')
+    command.chmod(0o755)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+
+    said = setup("--join", "head", "--command", command, uid=1000, code=1)
+
+    assert f"a unit could not run {command}" in said
+    assert "no libpython" in said
+    assert not image.exists()

@@ -23,6 +23,7 @@ from swarmcache.commands.setup.settings import (
     settings_text,
 )
 from swarmcache.commands.setup.systemd import unit_files
+from swarmcache.commands.setup.trial_run import check_command
 from swarmcache.config import Config, load_secrets
 from swarmcache.disk import check_places
 from swarmcache.errors import ConfigError, LocalError, UsageError
@@ -78,6 +79,8 @@ def make_plan(machine: Machine, request: Request, *, force: bool) -> Plan:
     config, settings = _settings(machine, request)
     if len(config.cache.dirs) > 1 and request.runs_daemon and not machine.is_image:
         check_places(config.cache.dirs)
+    if not machine.is_image:
+        check_command(machine.command, without_capabilities=machine.is_system and request.is_head)
     units = [
         _unit(machine.staged(machine.units_dir / name), text)
         for name, text in unit_files(machine, request, config).items()
