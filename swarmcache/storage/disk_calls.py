@@ -44,7 +44,8 @@ _DISK_FAILED = (
 _CANNOT_RESERVE = (errno.EOPNOTSUPP, errno.ENOSYS)
 # Errors of file systems that cannot reflink, or not between these two files.
 _CANNOT_CLONE = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
-_FICLONE = 0x40049409  # linux/fs.h
+# From linux/fs.h. These architectures encode the direction of an ioctl in other bits.
+_FICLONE = 0x80049409 if os.uname().machine.startswith(("ppc", "mips", "sparc")) else 0x40049409
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2  # FALLOC_FL_* of linux/falloc.h
 # SQLite integers are signed 64 bit; some stacked file systems use the topmost bit of an inode.
 _INODE_MASK = (1 << 63) - 1
@@ -211,7 +212,13 @@ def prepare_to_read_past_cache(fd: int) -> None:
     with suppress(OSError):
         if os.fstat(fd).st_size < mmap.PAGESIZE:
             os.pwrite(fd, bytes(mmap.PAGESIZE), 0)
-        fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_DIRECT)
+        flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT)
+        try:
+            read_past_cache(fd)
+        except OSError:
+            # An overlay accepts the flag. If its upper layer does not, every later call fails.
+            fcntl.fcntl(fd, fcntl.F_SETFL, flags)
 
 
 def read_past_cache(fd: int) -> None:
