@@ -36,6 +36,7 @@ from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting
 from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.ipc import LocalServer
 from swarmcache.daemon.maintenance import Maintenance
+from swarmcache.daemon.mounts import misplaced_cache
 from swarmcache.daemon.peers import PeerEffect, PeerLinks
 from swarmcache.daemon.peers_file import PeersFile
 from swarmcache.daemon.pending import PendingRequests
@@ -103,6 +104,9 @@ class Daemon:
             examiner = stack.enter_context(closing(SourceExaminer(config)))
             reader = stack.enter_context(closing(SourceReader(config)))
             cache = stack.enter_context(closing(open_cache(config)))
+            for directory in cache.all_directories:
+                if misplaced := misplaced_cache(directory.path):
+                    log.warning("%s", misplaced)
             threads = Threads()
             stack.push_async_callback(asyncio.to_thread, threads.close)
             self._session = await stack.enter_async_context(client_session())

@@ -18,7 +18,7 @@ import os
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import cached_property
 from typing import Annotated
@@ -112,12 +112,15 @@ class Segment:
     """A run of entries, kept compressed. Equal ``data`` means equal entries.
 
     ``pack_digest`` identifies the packed files by name and change marks, not by content.
+    ``self_identifying``: each has an inode number and so precise a ctime that no file on another
+    file system has the same marks.
     """
 
     data: bytes
     pack_digest: bytes
     pack_bytes: int
     pack_files: int
+    self_identifying: bool = False
 
     def entries(self) -> list[Entry]:
         return decode_segment(self.data)
@@ -161,7 +164,8 @@ class Snapshot:
         if pack_bytes > PACK_MAX_BYTES or self.entry_count > ENTRIES_MAX:
             raise BadMessage("the snapshot has an oversized pack or too many entries")
         digest = blake3(_encode(packed)).digest()
-        self.segments.append(Segment(compressed, digest, pack_bytes, len(packed)))
+        identifying = all(entry.inode and entry.ctime_ns % 10**6 for entry in packed)
+        self.segments.append(Segment(compressed, digest, pack_bytes, len(packed), identifying))
         self.originals += [entry for entry in entries if entry.kind is Kind.ORIGINAL]
         self.files += len(files)
         self.size_bytes += sum(entry.size_bytes for entry in files)
@@ -177,7 +181,8 @@ class TreeSource:
 
     ``root`` is its real path. ``home`` is that of ``FileVersion``, and ``identity`` tells the
     directory from others that had this path. ``selection`` is empty for the whole directory; for a
-    list of files below it (``get_many``, bundles) it is the digest of their names.
+    list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
+    other nodes may know the same directory by another ``identity``.
     """
 
     root: bytes
@@ -185,6 +190,7 @@ class TreeSource:
     home: str = ""
     identity: str = ""
     selection: bytes = b""
+    aliased: bool = False
 
     @cached_property
     def key(self) -> bytes:
@@ -196,6 +202,12 @@ class TreeSource:
 
     def pack_version(self, segment: Segment) -> FileVersion:
         return self._version(b"pack", segment.pack_digest, segment.pack_bytes)
+
+    def pack_alias(self, segment: Segment) -> FileVersion | None:
+        """A second version of the pack, equal on nodes that mount the export in other ways."""
+        if not (self.aliased and segment.self_identifying and segment.pack_bytes):
+            return None
+        return replace(self, identity="").pack_version(segment)
 
     @property
     def _origin(self) -> str:

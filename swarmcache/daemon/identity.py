@@ -24,7 +24,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.config import Config
-from swarmcache.daemon.mounts import Mount
+from swarmcache.daemon.mounts import SERVER_INODES, Mount
 
 log = logging.getLogger(__name__)
 
@@ -33,15 +33,6 @@ LOCAL_FILE_SYSTEMS = frozenset(
     {"bcachefs", "btrfs", "cramfs", "devtmpfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs"}
     | {"hfsplus", "iso9660", "jfs", "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs"}
     | {"rootfs", "squashfs", "tmpfs", "udf", "vfat", "xfs", "zfs"}
-)
-# Network file systems whose server assigns the inode numbers.
-_SERVER_INODES = frozenset(
-    {"beegfs", "ceph", "fuse.ceph-fuse", "fuse.glusterfs", "gfs2", "gpfs", "lustre", "nfs", "nfs4"}
-    | {"ocfs2", "panfs", "wekafs"}
-)
-# Network file systems whose clients may number the inodes themselves.
-_CLIENT_INODES = frozenset(
-    {"afs", "cifs", "dvs", "fuse.gcsfuse", "fuse.juicefs", "fuse.quobyte", "fuse.sshfs", "smb3"}
 )
 # "host:/path" or "//host/share": a file system of another type is on a server, too.
 _NAMES_A_SERVER = re.compile(r"[^/]+:/|//[^/]+/")
@@ -55,13 +46,15 @@ class FileSystem:
 
     ``home``: see ``chunks.origin_of``. ``name``: equal on all nodes that see this file system.
     ``per_node``: only this machine is known to see it. ``stable_inodes``: all nodes that see it see
-    the same inode numbers.
+    the same inode numbers. ``named_by_mount``: ``name`` comes from the mount source, which other
+    nodes may spell differently.
     """
 
     home: str
     name: str
     per_node: bool
     stable_inodes: bool
+    named_by_mount: bool = False
 
 
 class Identities:
@@ -78,18 +71,19 @@ class Identities:
     def file_system(self, path: bytes, mount: Mount) -> FileSystem:
         """The file system of a real path on this mount. Does no I/O."""
         local = mount.fs_type in LOCAL_FILE_SYSTEMS
-        stable_inodes = local or mount.fs_type in _SERVER_INODES
+        stable_inodes = local or mount.fs_type in SERVER_INODES
         # A user chooses the name and the owners of their own mount, so it has a separate home.
         users_home = f"{MOUNTED_BY}{mount.uid}" if mount.uid else ""
         if not (path + b"/").startswith(self._node_local):
-            configured = None if mount.uid else self._config.file_server_for_path(path)
-            if configured is not None:
+            configured = self._config.file_server_for_path(path)
+            if configured is not None and mount.trusted:
                 return FileSystem("", _token(configured), False, stable_inodes)
             if _is_on_a_server(mount):
                 name = _token(f"{mount.source}\0{os.fsdecode(mount.root)}")
-                return FileSystem(users_home, name, False, stable_inodes)
-            if not (local or mount.uid):
-                _warn_not_shared(mount.point, mount.fs_type, mount.source)
+                return FileSystem(users_home, name, False, stable_inodes, named_by_mount=True)
+            if not local:
+                stranger_uid = None if mount.trusted else mount.uid
+                _warn_not_shared(mount.point, mount.fs_type, mount.source, stranger_uid)
         home = users_home or (self._boot_id if local else NODE_LOCAL + self._boot_id)
         return FileSystem(home, self._boot_id, True, True)
 
@@ -124,8 +118,7 @@ def _is_on_a_server(mount: Mount) -> bool:
     """Whether the mount source names one file system for the whole cluster."""
     if mount.fs_type in LOCAL_FILE_SYSTEMS or mount.source == _BEEOND:
         return False
-    known = mount.fs_type in _SERVER_INODES or mount.fs_type in _CLIENT_INODES
-    return known or _NAMES_A_SERVER.match(mount.source) is not None
+    return mount.networked or _NAMES_A_SERVER.match(mount.source) is not None
 
 
 def _generation(device: str) -> int:
@@ -148,12 +141,21 @@ def _token(name: str) -> str:
 
 
 @lru_cache(maxsize=1024)  # once per mount
-def _warn_not_shared(point: bytes, fs_type: str, source: str) -> None:
+def _warn_not_shared(point: bytes, fs_type: str, source: str, stranger_uid: int | None) -> None:
+    remedy = (
+        "If all nodes see the same one, add the path to the paths of a [file_servers] entry; if"
+        " not, add it to daemon.node_local_paths"
+    )
+    if stranger_uid is not None:
+        remedy = (
+            f"It was mounted by uid {stranger_uid}, so the paths of a [file_servers] entry apply to"
+            " it only in a daemon of that user"
+        )
     log.warning(
         "files below %s (%s, type %s) are not shared with other nodes, which may have another file"
-        " system there. If all nodes see the same one, add the path to the paths of a"
-        " [file_servers] entry; if not, add it to daemon.node_local_paths",
+        " system there. %s",
         os.fsdecode(point),
         source,
         fs_type,
+        remedy,
     )

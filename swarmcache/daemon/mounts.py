@@ -8,10 +8,11 @@ import select
 import socket
 import threading
 from collections.abc import Iterable
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from swarmcache.config import Config
-from swarmcache.errors import SourceUnreadable
+from swarmcache.errors import LocalError, SourceUnreadable
 from swarmcache.file_servers import file_server_of
 from swarmcache.procfs import parse_mountinfo
 
@@ -19,8 +20,14 @@ from swarmcache.procfs import parse_mountinfo
 # that sent it, because it is not a valid ``control.Name``.
 SOURCE_NAME_MAX = 512
 _FUSE_USER = re.compile(rb"(?:^|,)user_id=(\d+)")
-_REMOTE_TYPES = frozenset(
-    {"beegfs", "ceph", "cifs", "fuse", "gpfs", "lustre", "nfs", "nfs4", "panfs", "smb3", "wekafs"}
+# Network file systems whose server assigns the inode numbers.
+SERVER_INODES = frozenset(
+    {"beegfs", "ceph", "fuse.ceph-fuse", "fuse.glusterfs", "gfs2", "gpfs", "lustre", "nfs", "nfs4"}
+    | {"ocfs2", "panfs", "wekafs"}
+)
+# Network file systems whose clients may number the inodes themselves.
+_CLIENT_INODES = frozenset(
+    {"afs", "cifs", "dvs", "fuse.gcsfuse", "fuse.juicefs", "fuse.quobyte", "fuse.sshfs", "smb3"}
 )
 
 
@@ -41,9 +48,22 @@ class Mount:
     root: bytes = b"/"
 
     @property
+    def networked(self) -> bool:
+        """Whether this is a known network file system."""
+        return self.fs_type in SERVER_INODES or self.fs_type in _CLIENT_INODES
+
+    @property
     def remote(self) -> bool:
         """Whether this is a known network file system or FUSE."""
-        return self.fs_type.partition(".")[0] in _REMOTE_TYPES
+        return self.networked or self.fs_type.partition(".")[0] == "fuse"
+
+    @property
+    def trusted(self) -> bool:
+        """Whether root or the daemon's user has made it, so that ``paths`` may apply to it.
+
+        Any other user could imitate a file server's files, with their names and owners.
+        """
+        return self.uid in (0, os.geteuid())
 
 
 class MountTable:
@@ -93,6 +113,19 @@ def find_mount(mounts: dict[bytes, Mount], path: bytes) -> Mount:
             raise SourceUnreadable("it is on no file system that the daemon sees")
         point = point.rpartition(b"/")[0] or b"/"
     return mount
+
+
+def misplaced_cache(directory: str) -> LocalError | None:
+    """What is wrong with a cache directory at this real path, if it is not on a local disk."""
+    with closing(MountTable()) as table, suppress(SourceUnreadable):
+        mount = find_mount(table.current(), os.fsencode(directory))
+        if mount.networked:
+            return LocalError(
+                f"the cache directory {directory} is on a network file system ({mount.fs_type}):"
+                " its copies load a file server, and other nodes may open it too",
+                remedy="name a directory on a local disk in cache.dir",
+            )
+    return None
 
 
 def unmatched_file_servers(config: Config, mounts: Iterable[Mount]) -> list[str]:

@@ -168,7 +168,7 @@ class SourceExaminer:
         identity = view.identities.of_directory(file_system, status)
         prefixes = tuple(os.path.join(bytes(each), b"") for each in self._config.get.immutable)
         return SourceDirectory(
-            TreeSource(path, uid, file_system.home, identity),
+            TreeSource(path, uid, file_system.home, identity, aliased=file_system.named_by_mount),
             file_server,
             self.is_local(path),
             (path + b"/").startswith(prefixes),
@@ -204,13 +204,13 @@ class SourceExaminer:
 
     def _file_server(self, path: bytes, mount: Mount) -> str:
         """The name under which the tracker counts the slots for a real path."""
+        file_server = self._config.file_server_for_path(path)
+        if file_server is not None and mount.trusted:
+            return file_server
         if mount.uid:
             # A user chooses the name, the mount point and the file owners of their own mount, so it
             # shares neither slots nor copies with other users.
             return user_mount_name(mount.source, mount.uid)
-        file_server = self._config.file_server_for_path(path)
-        if file_server is not None:
-            return file_server
         if mount.fs_type in LOCAL_FILE_SYSTEMS:
             return f"{self._host}:{mount.source}"
         return mount.source

@@ -1,5 +1,7 @@
 """Ordinary use on the kernel's NFS server and clients, with root squash and default caching."""
 
+import pytest
+
 from tests.support.nfs import MARKS
 
 pytestmark = MARKS
@@ -67,3 +69,55 @@ def test_another_user_does_not_get_a_private_file(nfs):
 
 def test_doctor_finds_nothing_wrong(nfs_cluster):
     assert "nothing is wrong" in nfs_cluster.run("on n1 swarmcache doctor")
+
+
+@pytest.mark.parametrize("mounted", ["by address", "in part"])
+def test_a_directory_is_shared_with_a_node_that_mounts_the_export_in_another_way(nfs, mounted):
+    source, point = "10.9.0.1:/export", nfs.mount_point
+    if mounted == "in part":
+        source, point = f"nfs01:{nfs.server.directory}", nfs.directory
+    show = 'cat "$(swarmcache get --strict directory)"/* | md5sum'
+    nfs.server.run("mkdir directory; head -c 100000 /dev/urandom | split -b 40000 - directory/")
+    expected = nfs.server.run("cat directory/* | md5sum")
+    assert nfs.n1.run(show) == expected
+    before = nfs.served_bytes()
+    try:
+        mount = f"mount --mkdir -t nfs -o vers={nfs.version},nolock {source} {point}"
+        nfs.n2.run(f"umount --lazy {nfs.mount_point}; {mount}", user="root")
+
+        assert nfs.n2.run(show) == expected
+        assert nfs.served_bytes() == before
+    finally:
+        nfs.guest.run(f"on n2 umount --lazy {point}; mount_export n2")
+
+
+OWN_DAEMON = """
+    export SWARMCACHE_CONFIG=/dev/null SWARMCACHE_SOCKET=$(mktemp -d)/socket
+    export SWARMCACHE_CACHE__DIR={cache}
+    log=$(mktemp)
+    swarmcache daemon --listen 127.0.0.1:0 2>$log &
+    until grep -q 'ready on' $log; do kill -0 $!; sleep 0.5; done
+    {script}
+    kill $!
+    wait $! || {{ cat $log >&2; exit 1; }}
+    cat $log >&2
+"""
+
+
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
+def test_the_daemon_and_doctor_report_a_cache_on_nfs(nfs):
+    script = OWN_DAEMON.format(cache="$PWD/cache", script="swarmcache doctor || echo exit $?")
+
+    job = nfs.n1.start(script)
+
+    warning = "is on a network file system (nfs4)"
+    assert warning in " ".join(job.output().split())
+    assert job.stdout.endswith("exit 1\n")
+    assert warning in job.stderr
+
+
+def test_a_daemon_with_its_cache_on_an_overlay_over_tmpfs_serves_and_stops_cleanly(nfs_cluster):
+    """The guest's root is such an overlay, like that of a diskless node."""
+    get = 'echo content >/local/file; cat "$(swarmcache get --strict /local/file)"'
+
+    assert nfs_cluster.run(OWN_DAEMON.format(cache="/srv/cache", script=get)) == "content"

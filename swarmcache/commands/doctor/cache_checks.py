@@ -27,6 +27,7 @@ from swarmcache.commands.doctor.findings import (
 from swarmcache.commands.doctor.tree_walk import walk
 from swarmcache.commands.output import size_text
 from swarmcache.config import Config
+from swarmcache.daemon.mounts import misplaced_cache
 from swarmcache.disk import check_places
 from swarmcache.errors import (
     CacheDirUnusable,
@@ -84,6 +85,8 @@ class _Directory:
 
     def examine(self, *, single: bool) -> Found:
         """Run the checks. Raises LocalError, OSError."""
+        if misplaced := misplaced_cache(os.path.realpath(self._root)):
+            yield error_finding(misplaced, self._root)
         if single and not os.path.lexists(self._root):
             yield Note("the cache directory will be created when the daemon starts", self._root)
             return

@@ -401,11 +401,11 @@ class TreeRequest:
             segment = snapshot.segments[index]
             pack = await self._get_pack(segment) if segment.pack_bytes else b""
             async with unpacking:
-                await self._in_thread(build.unpack, index, pack)
+                self._transfers.announce(await self._in_thread(build.unpack, index, pack))
             self._progress.done_files += segment.pack_files
 
     async def _get_pack(self, segment: Segment) -> bytes:
-        version, read_here = self._source.pack_version(segment), False
+        version, read_here = await self._transfers.version_of_pack(self._source, segment), False
 
         async def read(lease: PackLease) -> bytes:
             nonlocal read_here

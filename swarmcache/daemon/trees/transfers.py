@@ -28,6 +28,7 @@ from swarmcache.core.node.events import (
     RefuseReplica,
     ReplicaDropped,
     ReplicaOffered,
+    ReplicasRecovered,
     ScanEnded,
     ScanWanted,
     WriteFailed,
@@ -44,7 +45,7 @@ from swarmcache.errors import (
     SwarmcacheError,
 )
 from swarmcache.protocol.control import SnapshotId
-from swarmcache.snapshots import is_of_a_tree
+from swarmcache.snapshots import Segment, TreeSource, is_of_a_tree
 from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.units.packs import pack_layout
 
@@ -124,6 +125,26 @@ class TreeTransfers:
             raise
 
     # --- downloads ------------------------------------------------------------------------------
+
+    async def version_of_pack(self, source: TreeSource, segment: Segment) -> FileVersion:
+        """The pack's own version, or its alias if only that can be had without the file server."""
+        version, alias = source.pack_version(segment), source.pack_alias(segment)
+        if alias is None or await self._context.on_disk(self._cache.renew, version.version_id):
+            return version
+        if await self._context.on_disk(self._cache.renew, alias.version_id):
+            return alias
+        try:
+            async with asyncio.timeout(self._context.config.get.stall_s):
+                ids = [version.version_id, alias.version_id]
+                holders, _ = await self._context.pending.holders(ids)
+        except TimeoutError:
+            return version
+        return alias if holders and holders[1].count and not holders[0].count else version
+
+    def announce(self, version_ids: list[bytes]) -> None:
+        """Tell the tracker of packs that this node serves without having downloaded them."""
+        if version_ids:
+            self._submit(ReplicasRecovered(version_ids))
 
     async def get(
         self,

@@ -369,8 +369,11 @@ class TreeBuild:
             self._plan.downloads[version.path] = 0
             return True
 
-    def unpack(self, index: int, pack: bytes) -> None:
-        """Write the small files of a segment. Several threads may call this."""
+    def unpack(self, index: int, pack: bytes) -> list[bytes]:
+        """Write the small files of a segment. Several threads may call this.
+
+        Returns both ids of a pack that has an alias and can now be served from the copy.
+        """
         record, hasher = self._record, blake3()
         with self._disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
             for entry, data in self._snapshot.segments[index].unpack(pack):
@@ -388,6 +391,8 @@ class TreeBuild:
             record.inodes += used[1]
             if self._allowance is not None:
                 self._allowance.spend(*used)
+        served = index in record.aliases and index in record.pack_sizes
+        return record.ids_of_pack(index) if served else []
 
     # --- end ----------------------------------------------------------------------------------
 
@@ -519,6 +524,7 @@ def _new_record(
         offset = snapshot.data.index(segment.data, offset)
         extents.append((offset, len(segment.data)))
         offset += len(segment.data)
+    aliases = enumerate(map(source.pack_alias, snapshot.segments))
     return structs.replace(
         old,
         created_s=old.created_s or time.time(),
@@ -535,6 +541,7 @@ def _new_record(
         firsts=[_first_name(segment.entries()) for segment in snapshot.segments],
         extents=extents,
         packs=[source.pack_version(segment).version_id for segment in snapshot.segments],
+        aliases={index: alias.version_id for index, alias in aliases if alias is not None},
         pack_sizes={},
         checksums={},
         members={},

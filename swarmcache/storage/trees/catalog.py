@@ -146,7 +146,7 @@ class Selected:
                     disk.erase(files, record.user, top, lambda path: disk.is_link(files, path))
                 else:
                     disk.remove(unit)
-                    parts = filter(None, [*record.packs, record.snapshot_id])  # none if private
+                    parts = filter(None, [*record.pack_ids, record.snapshot_id])  # none if private
                     self.directory.evictor.take_away(parts, float("inf"), time.time())
         finally:
             disk.release(unit)
@@ -212,7 +212,7 @@ def forget(
                 [record.unit_id], newest_s, even_pinned=force
             )
             if gone:
-                directory.evictor.take_away(record.packs, float("inf"), time.time())
+                directory.evictor.take_away(record.pack_ids, float("inf"), time.time())
         why = "it is pinned" if pinned else "it is in use"
         yield Forgotten(record.files, size_bytes, []) if gone else Forgotten(0, 0, [(whole, why)])
 

@@ -43,11 +43,11 @@ class Packs:
         record = unit.record
         with self._lock:
             for index in indexes:
-                version_id = record.packs[index]
-                self._unpacked[version_id] = None
-                if index in record.pack_sizes:
-                    self._served[version_id] = (unit, index)
-                    self._of_unit.setdefault(unit, set()).add(version_id)
+                for version_id in record.ids_of_pack(index):
+                    self._unpacked[version_id] = None
+                    if index in record.pack_sizes:
+                        self._served[version_id] = (unit, index)
+                        self._of_unit.setdefault(unit, set()).add(version_id)
 
     def update(self, unit: Unit) -> None:
         """The record of a unit has changed."""
@@ -86,7 +86,7 @@ class Packs:
             return None
         record = unit.record
         size_bytes, checksum = record.pack_sizes.get(index), record.checksums.get(index)
-        if not (size_bytes and checksum) or record.packs[index] != version_id:
+        if not (size_bytes and checksum) or version_id not in record.ids_of_pack(index):
             return None
         return Manifest(pack_layout(size_bytes), (checksum,))
 

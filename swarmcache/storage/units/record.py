@@ -65,6 +65,7 @@ class Record(Struct, omit_defaults=True):
     firsts: list[bytes] = []
     extents: list[tuple[int, int]] = []
     packs: list[bytes] = []
+    aliases: dict[int, bytes] = {}  # see ``TreeSource.pack_alias``
     # The sizes of the packs that can be assembled from the copy, see ``packs``.
     pack_sizes: dict[int, int] = {}
     # The checksum of the read-only small files of each segment that is completely written.
@@ -84,6 +85,15 @@ class Record(Struct, omit_defaults=True):
     @property
     def snapshot_name(self) -> str:
         return f"{self.unit_id.hex()}.{self.digest.hex()}"
+
+    @property
+    def pack_ids(self) -> list[bytes]:
+        """The version ids of all packs, with their aliases."""
+        return [*self.packs, *self.aliases.values()]
+
+    def ids_of_pack(self, index: int) -> list[bytes]:
+        alias = self.aliases.get(index)
+        return [self.packs[index], alias] if alias else [self.packs[index]]
 
     def without_claims(self) -> Record:
         """The part that stays true if the files of the copy never reach the disk."""

@@ -6,12 +6,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from blake3 import blake3
 
 from swarmcache.chunks import FileVersion, origin_of
 from swarmcache.config import load
 from swarmcache.daemon.identity import Identities
 from swarmcache.daemon.mounts import Mount
 from swarmcache.runtime.server_stat import server_stat
+from swarmcache.snapshots import Entry, Kind, Snapshot, TreeSource, encode_snapshot
 
 PATH = b"/scratch/file"
 SECOND_NS = 1_700_000_000 * 10**9
@@ -52,6 +54,72 @@ def test_a_users_mount_of_a_local_image_is_not_shared():
     mount = Mount(b"/scratch", "fuse.squashfuse", "squashfuse", uid=1000)
 
     assert seen(mount) != seen(mount, "two")
+
+
+USERS_MOUNT = Mount(b"/scratch", "fuse.daos", "dfuse", uid=1000)
+
+
+def test_paths_apply_to_a_users_mount_in_that_users_daemon(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+
+    assert seen(USERS_MOUNT, "one", NAMED) == seen(USERS_MOUNT, "two", NAMED, device=2)
+    assert seen(USERS_MOUNT, "one", NAMED).shared
+    assert seen(USERS_MOUNT) != seen(USERS_MOUNT, "two")
+
+
+@pytest.mark.parametrize(
+    ("daemon_uid", "settings", "remedy"),
+    [
+        (0, NAMED, "only in a daemon of that user"),
+        (1001, NAMED, "only in a daemon of that user"),
+        (1000, {}, "add the path to the paths"),
+    ],
+)
+def test_a_users_mount_that_is_not_shared_is_reported_once(
+    monkeypatch, caplog, daemon_uid, settings, remedy
+):
+    monkeypatch.setattr(os, "geteuid", lambda: daemon_uid)
+    mount = replace(USERS_MOUNT, source=f"dfuse-{daemon_uid}")
+
+    assert seen(mount, "one", settings) != seen(mount, "two", settings)
+    [warning] = caplog.messages
+    assert remedy in warning
+
+
+@pytest.mark.parametrize("fs_type", ["afs", "dvs", "gfs2", "ocfs2", "nfs4", "fuse.sshfs"])
+def test_every_type_that_nodes_share_is_remote(fs_type):
+    mount = Mount(b"/scratch", fs_type, "/dev/shared")
+
+    assert seen(mount) == seen(mount, "two")
+    assert mount.remote
+
+
+def test_a_directory_has_the_identity_that_released_daemons_give_it():
+    identities = Identities(load({}, {}, Path("/dev/null")), "one")
+    status = SimpleNamespace(st_ino=7, st_dev=1)
+
+    identity = identities.of_directory(identities.file_system(PATH, NFS), status)
+
+    assert identity == blake3(b"nfs01:/export\0/").hexdigest(16) + ":7"
+
+
+def pack_alias(identity, *, uid=1000, inode=7, ctime_ns=PRECISE_NS):
+    entries = [
+        Entry(b"a", Kind.FILE, 1, 0, PRECISE_NS, 6),
+        Entry(b"b", Kind.FILE, 1, 0, ctime_ns, inode),
+    ]
+    [segment] = Snapshot(encode_snapshot(entries)).segments
+    return TreeSource(b"/scratch", uid, "", identity, aliased=True).pack_alias(segment)
+
+
+def test_a_pack_has_an_alias_only_if_inode_and_ctime_identify_all_of_its_files():
+    assert pack_alias("by name") == pack_alias("by address") is not None
+    assert pack_alias("by name") not in (
+        pack_alias("by name", uid=0),
+        pack_alias("by name", inode=8),
+    )
+    assert pack_alias("by name", inode=0) is None
+    assert pack_alias("by name", ctime_ns=SECOND_NS) is None
 
 
 def test_containers_on_one_kernel_share_only_the_same_file():
