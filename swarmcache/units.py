@@ -34,6 +34,14 @@ def format_size(size_bytes: int) -> str:
     return f"{size_bytes}B"
 
 
+def rounded_size(size_bytes: int) -> str:
+    """Format a size for messages: "1.5 GiB"."""
+    for letter, power in zip("PTGMK", range(5, 0, -1), strict=True):
+        if size_bytes >= 1024**power:
+            return f"{size_bytes / 1024**power:.1f} {letter}iB"
+    return f"{size_bytes} B"
+
+
 def format_duration(duration_s: float) -> str:
     """Format a duration exactly, in the largest unit that divides it."""
     for unit in ("d", "h", "m"):

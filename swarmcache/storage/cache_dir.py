@@ -113,7 +113,7 @@ class CacheDir:
             self.partials = PartialFiles(self.root.partial_fd, self.account, self._tree, self.gate)
             self.store = ReplicaStore(self.root, self.index, self._tree, self.partials)
             self._objects, self._uses = self.store.objects, self.store.uses
-            self.links = UserLinks(self.store, min_age_s)
+            self.links = UserLinks(self.store)
             self.checks = ReplicaChecks(self.store)
             self.units = UnitDisk(self.store, self.links)
             self.account.unit_usage = self.units.usage

@@ -21,6 +21,7 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from itertools import islice
 
+from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
 from swarmcache.storage.cache_index import Replica
@@ -47,6 +48,9 @@ class EvictionHooks:
     # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
     # time of the last one. See ``Cache.stream``.
     streamed: dict[bytes, float] = field(default_factory=dict)
+    # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
+    # until it ends, and what earlier jobs have left may go at once.
+    job_start_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +78,36 @@ class Evictor:
         self._min_age_s = min_age_s
         self.hooks = EvictionHooks()
         self._pass_lock = threading.Lock()
+        links.newest_evictable_s = self._newest_s
+
+    def _newest_s(self) -> float:
+        """Copies that were used after this time are young."""
+        job_start_s = self.hooks.job_start_s
+        return time.time() - self._min_age_s if job_start_s is None else job_start_s
+
+    def why_young(self) -> str:
+        """What protects the young copies, for messages."""
+        if self.hooks.job_start_s is not None:
+            return "were given to this job"
+        return f"were used within cache.min_age ({self._min_age_s:g} s)"
+
+    def admit_unrequested(self, version: FileVersion) -> None:
+        """Before caching a file that a job has written. Raises NoSpace, LocalError.
+
+        A job's cache may fill the disk. Such files leave half of that to the job's own output, and
+        may be evicted until the job asks for them.
+        """
+        if self.hooks.job_start_s is None:
+            return
+        if self._account.room_bytes() - version.size_bytes < self._account.usage_max_bytes() // 2:
+            raise NoSpace("the rest of the disk is left to the job")
+        self.hooks.streamed[version.version_id] = time.monotonic()
 
     def _search(self, newest_s: float | None = None, overhead_bytes: int = 0) -> Search:
-        """A search among the copies last used by ``newest_s``; by default ``min_age_s`` ago."""
+        """A search among the copies last used by ``newest_s``; by default those not young."""
         now_s = time.time()
-        newest_s = now_s - self._min_age_s if newest_s is None else newest_s
+        if newest_s is None:
+            newest_s = self._newest_s()
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
         count = self.hooks.count_elsewhere
         return Search(self._store, self._units, newest_s, idle_s, overhead_bytes, count)
@@ -95,7 +124,7 @@ class Evictor:
 
         An upper bound, because open files are not checked for.
         """
-        newest_s = time.time() - self._min_age_s
+        newest_s = self._newest_s()
         if version_id is None:
             held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
             packs = self._units.packs.evictable()
@@ -120,7 +149,7 @@ class Evictor:
     def pinned_bytes(self) -> int:
         """The size of all that is pinned. Slow. Raises LocalError."""
         units_bytes = sum(each.stored_bytes for each in self._units.summaries() if each.pinned)
-        return Kept(*self._index.kept(time.time() - self._min_age_s)).pinned_bytes + units_bytes
+        return Kept(*self._index.kept(self._newest_s())).pinned_bytes + units_bytes
 
     def make_room(
         self,
@@ -198,7 +227,7 @@ class Evictor:
 
     def is_protected(self, version_id: bytes) -> bool:
         """Whether a replica is pinned or was used within ``min_age_s``. Raises LocalError."""
-        newest_s = time.time() - self._min_age_s
+        newest_s = self._newest_s()
         used = self._uses.used_s(version_id) > newest_s
         return used or bool(self._index.wanted([version_id], newest_s))
 
@@ -243,6 +272,8 @@ class Evictor:
         Examines at most ``files_max``; returns the numbers removed and examined. Those in use are
         marked as used at ``now_s``. Slow. Raises LocalError.
         """
+        if self.hooks.job_start_s is not None:
+            since_s = min(since_s, self.hooks.job_start_s)
         search = self._search(since_s)
         dropped = examined = 0
         old = [each.version_id for each in search.units(Kept())]
@@ -343,7 +374,7 @@ class Evictor:
         if goal.limited:
             return search.for_limit(wanted_bytes, goal.limited, skip)
         shares = self._account.shares(goal.demand, wanted_bytes, goal.overhead_bytes)
-        return search.for_space(wanted_bytes, shares, self._min_age_s, skip)
+        return search.for_space(wanted_bytes, shares, self.why_young(), skip)
 
     def _take_from(self, user: str, version_ids: Sequence[bytes], newest_s: float) -> list[Replica]:
         """Evict replicas, and return those that ``user`` is no longer charged for.

@@ -56,6 +56,7 @@ from swarmcache.storage.space import (
 from swarmcache.storage.sparse import SparseWriter
 from swarmcache.storage.user_links import UserLinks
 from swarmcache.storage.user_tree import User
+from swarmcache.units import rounded_size
 
 log = logging.getLogger(__name__)
 
@@ -141,9 +142,10 @@ class PartialStore:
                 if refusal.reason_code == ReasonCode.USER_LIMIT:
                     refusal = NoSpace(f"not enough free space: {os.fsdecode(claim.version.path)}")
                 reserved_bytes = self.account.reserved_bytes()
-                fetched = f"{reserved_bytes} bytes are reserved for files that are being fetched, "
-                why = f"{fetched if reserved_bytes else ''}{reason}"
-                raise NoSpace(f"{refusal}: {why}") from reason
+                size = rounded_size(reserved_bytes)
+                fetched = f"{size} are reserved for files that are being fetched, "
+                why = f"{fetched if reserved_bytes else ''}{reason.problem}"
+                raise NoSpace(f"{refusal.problem}: {why}", remedy=refusal.remedy) from reason
             finally:
                 self.account.claim = None
 
@@ -350,7 +352,7 @@ class PartialStore:
             rest = replace(demand, size_bytes=demand.size_bytes - over_bytes)
             spare_bytes = evictor.spare_bytes() + evictor.outdated_bytes(outdated)
             if missing_bytes > spare_bytes + evictor.yielded_bytes(rest):  # so evict none in vain
-                raise NoSpace(evictor.kept().why(account.limits.min_age_s))
+                raise NoSpace(evictor.kept().why(evictor.why_young()))
         try:
             evictor.lower_charge(demand.user, over_bytes, OVERHEAD_BYTES, outdated)
         except NoSpace as error:

@@ -21,6 +21,7 @@ from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.storage.cache_index import CacheIndex
 from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.partial import Partial
+from swarmcache.units import rounded_size
 
 # Headroom under both limits for scratch files and the index's write-ahead log, which grows a little
 # beyond LOG_SIZE_MAX_BYTES between checkpoints (measured: 4.8 MiB).
@@ -228,15 +229,29 @@ class SpaceAccount:
         allowed, free = self._rooms_bytes(demand.version)
         if demand.size_bytes > max(0, min(allowed, free)):
             raise NoSpace(
-                f"not enough free space: {shown} needs {demand.size_bytes} bytes, but"
-                f" {_tighter(allowed, free)} leaves {max(0, min(allowed, free))} on this node"
+                f"not enough free space: {shown} needs {rounded_size(demand.size_bytes)}, but"
+                f" {_tighter(allowed, free)} leaves {rounded_size(max(0, min(allowed, free)))} on"
+                " this node",
+                remedy=self._remedy(allowed, free),
             )
         allowed, free = self._rooms_inodes(demand) if demand.files else (0, 0)
         if min(allowed, free) < 0:
             raise NoSpace(
                 f"not enough free inodes: {shown} needs {-min(allowed, free)} more than"
-                f" {_tighter(allowed, free)} leaves on this node"
+                f" {_tighter(allowed, free)} leaves on this node",
+                remedy=self._remedy(allowed, free),
             )
+
+    def _remedy(self, allowed: int, free: int) -> str:
+        """What helps against the tighter limit."""
+        disk = os.fstatvfs(self._fd)
+        capacity_bytes = disk.f_blocks * disk.f_frsize
+        remedy = "remove copies with 'swarmcache rm', "
+        if allowed < free and self.limits.max_usage(capacity_bytes) < capacity_bytes:
+            return remedy + "or raise cache.max_usage ($SWARMCACHE_CACHE__MAX_USAGE)"
+        if allowed >= free and self.limits.min_free(capacity_bytes):
+            return remedy + "free disk space, or lower cache.min_free ($SWARMCACHE_CACHE__MIN_FREE)"
+        return remedy + "or put the cache on a larger disk (--cache-dir)"
 
     def missing_bytes(self, demand: Demand) -> tuple[int, int]:
         """The shortfall under the tighter limit, and the overhead that each eviction frees
@@ -298,8 +313,9 @@ class SpaceAccount:
     def user_limit_error(self, demand: Demand, over_bytes: int, why: str = "") -> NoSpace:
         """The refusal of a demand that ``over_user_limit`` does not allow."""
         return NoSpace(
-            f"{os.fsdecode(demand.version.path)} would put user {demand.user} {over_bytes} bytes"
-            f" above cache.max_usage_per_user ({self.user_max_bytes()} bytes) on this node"
+            f"{os.fsdecode(demand.version.path)} would put user {demand.user}"
+            f" {rounded_size(over_bytes)} above cache.max_usage_per_user"
+            f" ({rounded_size(self.user_max_bytes() or 0)}) on this node"
             + (f": {why}" if why else ""),
             reason_code=ReasonCode.USER_LIMIT,
         )

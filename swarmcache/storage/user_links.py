@@ -25,13 +25,13 @@ from swarmcache.storage.user_tree import User
 class UserLinks:
     """The links of one cache directory. ``link`` and ``unlink`` need the store's lock."""
 
-    def __init__(self, store: ReplicaStore, min_age_s: float) -> None:
+    def __init__(self, store: ReplicaStore) -> None:
         self._store = store
         self._index = store.index
         self._tree = store.tree
         self._objects = store.objects
         self._scratch_fd = store.partials.fd  # on the same file system, and private to the daemon
-        self._min_age_s = min_age_s
+        self.newest_evictable_s: Callable[[], float] = time.time  # ``Evictor`` sets it
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
         # See ``UnitDisk.make_way``.
         self.displace_units: Callable[[User, bytes], list[int]] = lambda user, path: []
@@ -114,7 +114,7 @@ class UserLinks:
 
         All its users now have another version, so no job is about to open it.
         """
-        old_s = time.time() - self._min_age_s
+        old_s = self.newest_evictable_s() - 1  # a disk may round times up
         self._objects.set_read(replica.version_id, old_s)
         self._store.uses.forget(replica.version_id)
         self._index.touch({replica.version_id: old_s})

@@ -24,6 +24,7 @@ from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import ONE_FILE
 from swarmcache.storage.units.unit_disk import UnitDisk
+from swarmcache.units import rounded_size
 
 log = logging.getLogger(__name__)
 
@@ -46,14 +47,14 @@ class Kept:
     others_count: int = 0
     in_use_bytes: int = 0
 
-    def why(self, min_age_s: float) -> str:
+    def why(self, why_young: str) -> str:
         """Why not enough can be evicted."""
         reasons = (
-            (self.young_bytes, f"were used within cache.min_age ({min_age_s:g} s)"),
+            (self.young_bytes, why_young),
             (self.pinned_bytes, "are pinned"),
             (self.in_use_bytes, "are in use"),
         )
-        told = [f"{size_bytes} bytes {reason}" for size_bytes, reason in reasons if size_bytes]
+        told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size]
         return f"of what is cached {', '.join(told)}" if told else "nothing can be evicted"
 
 
@@ -101,7 +102,7 @@ class Search:
         self._count_elsewhere = count_elsewhere
 
     def for_space(
-        self, wanted_bytes: int, shares: Shares, min_age_s: float, skip: Collection[bytes] = ()
+        self, wanted_bytes: int, shares: Shares, why_young: str, skip: Collection[bytes] = ()
     ) -> list[Candidate]:
         """Victims that free ``wanted_bytes``. Raises NoSpace, which says what protects the rest."""
         kept = Kept(*self._index.kept(self.newest_s))
@@ -122,7 +123,7 @@ class Search:
 
             victims = self._unused(queues, choose, kept, skip)
         if not victims:
-            why = kept.why(min_age_s)
+            why = kept.why(why_young)
             fair = "; the users above their share have too little that is idle"
             raise NoSpace(why + fair if shares.above else why)
         return victims

@@ -20,6 +20,7 @@ from swarmcache.storage import disk_calls, partial_store
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import PAGE_ROWS, CacheIndex, Trust
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.units import rounded_size
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -227,7 +228,7 @@ def test_pinned_held_open_or_served_files_stay_and_the_error_says_why(root: Path
     with Path(paths[2]).open("rb"), pytest.raises(NoSpace) as refused:
         begin(cache, 2)
     each_bytes = SIZE_BYTES + 4096
-    kept = f"{each_bytes} bytes are pinned, {3 * each_bytes} bytes are in use"
+    kept = f"{rounded_size(each_bytes)} are pinned, {rounded_size(3 * each_bytes)} are in use"
     assert kept in str(refused.value)
     assert here(cache, versions) == [True] * 5
 
@@ -268,7 +269,7 @@ def test_nothing_is_evicted_in_vain(three: tuple[CacheDir, list[FileVersion]], r
     assert left_in_partial(root) == []
 
     cache.hold(versions[2].version_id)
-    with pytest.raises(NoSpace, match="bytes are in use"):
+    with pytest.raises(NoSpace, match="KiB are in use"):
         begin(cache, 3)
     assert here(cache, versions) == [True] * 3
 
