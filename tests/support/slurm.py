@@ -1,10 +1,13 @@
 """A real Slurm on the hosts of a box: munged everywhere, slurmctld on `head`, slurmd on the nodes.
 
-    slurm = Slurm(box, {"node1": 1, "node2": 2, "node3": 3})      # all nodes are idle
+    slurm = Slurm(box, {"node1": 1, "node2": 2, "node3": 3}, "/bin/true")    # all nodes are idle
     job = slurm.sbatch(box.nodes[0], "--wrap", "sleep 1000")
     slurm.wait_for({job: ("RUNNING", "node1")})
 
 All state stays in the box, whose hosts have a private `/run`. Each job gets a whole node.
+
+Processes are tracked by `proctrack/cgroup`, Slurm's default. For that each node mounts a named
+cgroup v1 hierarchy without controllers, which leaves the machine's own cgroups alone.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import os
 import shutil
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from tests.support.box import Box, Host, Process, wait_until
@@ -24,6 +28,7 @@ PATH = f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/s
 TIMEOUT_S = 30.0
 # An existing account, because slurmd looks up the user of each job.
 USER, UID = "daemon", 1
+CGROUPS = "/run/cgroups"
 Where = tuple[str, str]
 
 
@@ -32,27 +37,46 @@ def missing_programs() -> list[str]:
     return [program for program in PROGRAMS if shutil.which(program, path=PATH) is None]
 
 
+def _remove_cgroups(root: Path) -> None:
+    """The kernel keeps a hierarchy with cgroups in it, even after its last mount is gone."""
+
+    def removed() -> bool:
+        for procs in sorted(root.glob("*/**/cgroup.procs"), key=lambda path: -len(path.parts)):
+            with suppress(OSError):  # a process has exited or forked meanwhile
+                for pid in procs.read_text().split():
+                    (root / "cgroup.procs").write_text(pid)
+                procs.parent.rmdir()
+        return not any(path.is_dir() for path in root.iterdir())
+
+    wait_until(removed, TIMEOUT_S, "the removal of Slurm's cgroups")
+
+
 class Slurm:
     """The controller and its nodes. The constructor returns once all nodes are idle.
 
-    `weights`: by node name; Slurm prefers the idle node with the lowest weight.
+    `weights`: by node name; Slurm prefers the idle node with the lowest weight. `settings` replace
+    or extend those of slurm.conf.
     """
 
-    def __init__(self, box: Box, weights: Mapping[str, int], prolog: str) -> None:
+    def __init__(self, box: Box, weights: Mapping[str, int], prolog: str, **settings: str) -> None:
         self._box = box
         config, self._key = box.directory / "slurm.conf", box.directory / "munge.key"
         self.env = {"SLURM_CONF": str(config), "PATH": PATH}
-        config.write_text(self._settings(weights, prolog))
+        config.write_text(self._settings(weights, {"Prolog": prolog, **settings}))
+        config.with_name("cgroup.conf").write_text(
+            f"CgroupPlugin=cgroup/v1\nCgroupMountpoint={CGROUPS}\n"
+        )
         self._key.write_bytes(os.urandom(1024))
         self._key.chmod(0o400)
         for munge in [self._start_munge(host) for host in (box.head, *box.nodes)]:
             munge.wait_for_stderr("Created socket", TIMEOUT_S)
         box.head.start(["slurmctld", "-D"], env=self.env)
         for node in box.nodes:
+            self._mount_cgroups(node)
             node.start(["slurmd", "-D", "-N", node.name], env=self.env)
         self.wait_until_idle()
 
-    def _settings(self, weights: Mapping[str, int], prolog: str) -> str:
+    def _settings(self, weights: Mapping[str, int], settings: Mapping[str, str]) -> str:
         lines = [
             "ClusterName=box",
             f"SlurmctldHost=head({self._box.head.address})",
@@ -63,12 +87,10 @@ class Slurm:
             "SlurmctldPidFile=/run/slurmctld.pid",
             "SlurmdSpoolDir=/run/slurmd",
             "SlurmdPidFile=/run/slurmd.pid",
-            # A namespace has no cgroups of its own.
-            "ProctrackType=proctrack/linuxproc",
+            "ProctrackType=proctrack/cgroup",
             "TaskPlugin=task/none",
             "MpiDefault=none",
             "PropagateResourceLimits=NONE",
-            f"Prolog={prolog}",
             # One job per node, regardless of this machine's CPUs. Schedule every second.
             "SelectType=select/linear",
             "SlurmdParameters=config_overrides",
@@ -77,11 +99,19 @@ class Slurm:
             # A job that is cancelled while it starts misses SIGTERM, and would get 30 s to end.
             "KillWait=1",
         ]
+        lines = [line for line in lines if line.partition("=")[0] not in settings]
+        lines += [f"{name}={value}" for name, value in settings.items()]
         for node in self._box.nodes:
             weight = weights[node.name]
             lines.append(f"NodeName={node.name} NodeAddr={node.address} CPUs=1 Weight={weight}")
         lines.append("PartitionName=main Nodes=ALL Default=YES State=UP DefaultTime=60")
         return "\n".join(lines) + "\n"
+
+    def _mount_cgroups(self, node: Host) -> None:
+        point, name = f"{CGROUPS}/freezer", f"slurm{os.urandom(4).hex()}"
+        node.run(["mkdir", "-p", point])
+        node.run(["mount", "-t", "cgroup", "-o", f"none,name={name}", "none", point])
+        self._box._cleanup.callback(_remove_cgroups, Path(f"/proc/{node.keeper.pid}/root{point}"))
 
     def _start_munge(self, host: Host) -> Process:
         """Needs --force, because munged rejects a key below a world-writable directory."""
