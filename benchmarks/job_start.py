@@ -29,17 +29,19 @@ RATE_MBIT = 1000
 # The node's own. swarmcache would cache any other base Python too, unlike the other tools.
 PYTHON = "/usr/bin/python3"
 COPY = LOCAL / "copy"
+# Named, because LOCAL is a tmpfs and the hosts share /tmp.
+RUN = f'swarmcache run --cache-dir {LOCAL} --prefetch "$SOURCE" --'
 _SBCAST = f"sbcast {' '.join(Sbcast.OPTIONS)}"
 
 # By subject and tool: the job's commands before the step, and those that print a task's copy.
 STAGING = {
     "file": {
-        OURS: ('swarmcache run --prefetch "$SOURCE" --', 'swarmcache get --strict "$SOURCE"'),
+        OURS: (RUN, 'swarmcache get --strict "$SOURCE"'),
         "sbcast": (f'{_SBCAST} "$SOURCE" {COPY} &&', f"echo {COPY}"),
         "cp -r": ("", f'cp -r "$SOURCE" {COPY} && echo {COPY}'),
     },
     "venv": {
-        OURS: ('swarmcache run --prefetch "$SOURCE" --', 'swarmcache env --strict "$SOURCE"'),
+        OURS: (RUN, 'swarmcache env --strict "$SOURCE"'),
         "tar and sbcast": (
             f'tar -cf {COPY}.out -C "$SOURCE" . && {_SBCAST} {COPY}.out {COPY}.tar &&',
             f"mkdir {COPY} && tar -xf {COPY}.tar -C {COPY} && echo {COPY}",

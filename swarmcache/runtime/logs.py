@@ -42,6 +42,11 @@ def formatter_for(stream: TextIO) -> logging.Formatter:
     return _JournalFormatter(_LINE) if _is_journal(stream) else logging.Formatter(_DATED_LINE)
 
 
+def one_line(text: str) -> str:
+    """Escape the control characters of a message."""
+    return text.translate(_CONTROL)
+
+
 def announce(text: str) -> None:
     """Print a line on stderr, regardless of the log level.
 
@@ -92,7 +97,7 @@ class ServerLog(logging.StreamHandler[TextIO]):
         """``logging`` serialises calls of this method, which must not raise."""
         try:
             error = repr(record.exc_info[1]) if record.exc_info else ""
-            record.msg, record.args = record.getMessage().translate(_CONTROL), None
+            record.msg, record.args = one_line(record.getMessage()), None
             text = _Text(record.levelno, record.name, record.msg, error)
         except Exception:
             self.handleError(record)

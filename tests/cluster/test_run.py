@@ -2,108 +2,23 @@
 
 import os
 import signal
-from pathlib import Path
+import socket
+import struct
 
 import pytest
 
-from tests.support.box import Box, require, wait_until
-from tests.support.slurm import TIMEOUT_S, UID, Slurm, missing_programs
+from tests.support.run_site import SCRATCH_MIB, copies_in, site_with, wait_for_text
+from tests.support.slurm import UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 MIB = 1 << 20
-# Like ssh, runs a shell command on a host with a fresh environment. The host's server listens on a
-# socket in the box's directory.
-SSH = """#!/bin/sh
-while [ "${1#-}" != "$1" ]; do shift; done
-[ -S "$0.$1" ] || { echo "ssh: Could not resolve hostname $1" >&2; exit 255; }
-exec python -IS -c '
-import socket, sys
-with socket.socket(socket.AF_UNIX) as sock:
-    sock.connect(sys.argv[1])
-    socket.send_fds(sock, [sys.argv[2].encode()], [0, 1, 2])
-    sock.recv(1)' "$0.$1" "$2"
-"""
-SSHD = """
-import os, socket, subprocess, sys
-server = socket.socket(socket.AF_UNIX)
-server.bind(sys.argv[1])
-server.listen()
-while True:
-    client, _ = server.accept()
-    command, fds, _, _ = socket.recv_fds(client, 65536, 3)
-    streams = dict(zip(["stdin", "stdout", "stderr"], fds))
-    env = {"PATH": os.environ["PATH"]}
-    subprocess.Popen(command, shell=True, env=env, pass_fds=[client.fileno()], **streams)
-    client.close()
-    for fd in fds:
-        os.close(fd)
-"""
-
-
-class Site:
-    def __init__(self, box):
-        self.box, self.first = box, box.nodes[0]
-        self.slurm = Slurm(box, {node.name: 1 for node in box.nodes}, "/bin/true")
-        self.shared = box.directory / "shared"
-        self.shared.mkdir()
-        os.chown(self.shared, UID, UID)
-        (self.shared / "ssh").write_text(SSH)
-        (self.shared / "ssh").chmod(0o755)
-        # The hosts of a box share /tmp, but each has its own /var/tmp.
-        path = f"{self.shared}:{self.slurm.env['PATH']}"
-        self.env = {**self.slurm.env, "PATH": path, "TMPDIR": "/var/tmp"}
-        for node in box.nodes[1:3]:
-            command = ["python", "-IS", "-c", SSHD, f"ssh.{node.name}"]
-            node.start(command, env=self.env, uid=UID, directory=self.shared)
-            wait_until((self.shared / f"ssh.{node.name}").exists, TIMEOUT_S, "the ssh server")
-
-    def shell(self, script, **env):
-        return self.first.run(["bash", "-c", script], env=self.env | env, uid=UID, check=False)
-
-    def submit(self, script, *options):
-        """Submit a job for all nodes; returns its id and the file with its output."""
-        words = ["sbatch", "--parsable", "-N4", f"--output={self.shared}/%j", *options]
-        job = self.first.run([*words, f"--wrap={script}"], env=self.env, uid=UID).stdout.strip()
-        return job, self.shared / job
-
-    def leftovers(self):
-        """The files in /var/tmp and the agents' processes, on all nodes."""
-        found = []
-        for node in self.box.nodes:
-            root = Path(f"/proc/{node.keeper.pid}/root")
-            found += root.glob("var/tmp/swarmcache*")
-            found += [p for p in root.glob("proc/[0-9]*/cmdline") if "run.agent" in text_of(p)]
-        return found
-
-    def wait_until_clean(self):
-        wait_until(lambda: not self.leftovers(), TIMEOUT_S, "the swarm to clean up")
-
-
-def text_of(path):
-    try:
-        return path.read_text()
-    except OSError:
-        return ""
-
-
-def wait_for_text(path, text):
-    wait_until(lambda: text in text_of(path), 2 * TIMEOUT_S, f"{text!r} in {path}")
-    return text_of(path)
-
-
-def copies_in(output, file):
-    return [x for x in output.splitlines() if x.startswith("/var/tmp/") and x.endswith(str(file))]
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    require()
-    if missing := ", ".join(missing_programs()):
-        assert os.environ.get("CI") != "true", f"not installed: {missing}"
-        pytest.skip(f"not installed: {missing}")
-    with Box(hosts=4, rate_mbit=None, directory=tmp_path_factory.mktemp("run")) as box:
-        yield Site(box)
+    with site_with(4, tmp_path_factory.mktemp("run")) as site:
+        yield site
 
 
 def test_all_tasks_get_a_copy_that_left_the_file_server_once(site):
@@ -158,7 +73,7 @@ def test_start_serves_later_commands_and_can_keep_its_cache(site):
     file = site.box.put("kept", os.urandom(MIB))
     done = site.shell(
         f"swarmcache start --keep-cache && swarmcache run swarmcache get {file}; swarmcache stop;"
-        f"swarmcache run --keep-cache --prefetch {file} true; rm -r /var/tmp/swarmcache-1-kept"
+        f"swarmcache run --keep-cache --prefetch {file} true; rm -r $TMPDIR/swarmcache-1-kept"
     )
 
     assert copies_in(done.stdout, file), done.stderr
@@ -186,4 +101,194 @@ def test_the_command_runs_despite_bad_input_and_gets_stdin_and_signals(site):
     assert f"ignoring --cache-dir {export}/cache: it is on a network file system" in done.stderr
     assert f"--prefetch: '{export}/missing'" in done.stderr
     assert not (export / "cache").exists()
+    assert site.leftovers() == []
+
+
+def test_each_component_of_a_heterogeneous_job_has_daemons(site):
+    file = site.box.put("heterogeneous", os.urandom(MIB))
+    get = f"swarmcache get {file}"
+    script = f"swarmcache start; srun --het-group=0,1 {get}; srun --het-group=1 {get}"
+    _, output = site.submit(f"{script}; swarmcache stop; echo over", "-N1", ":", "-N2")
+
+    text = wait_for_text(output, "over")
+
+    assert len(copies_in(text, file)) == 5, text
+    assert "3 nodes got 1.0 MiB from the file server, 2.0 MiB from peers" in text
+    site.wait_until_clean()
+
+
+def test_tasks_that_each_call_run_are_told_once(site):
+    file = site.box.put("per_task", b"weights")
+    _, output = site.submit(f"srun -O -n2 swarmcache run swarmcache get {file}; echo over", "-N1")
+
+    text = wait_for_text(output, "over")
+
+    assert len(copies_in(text, file)) == 2, text
+    assert text.count("each task starts a swarm of its own") == 1
+    site.wait_until_clean()
+
+
+def test_a_job_with_one_node_gets_its_daemon_even_without_a_step(site):
+    file = site.box.put("no_step", b"weights")
+
+    done = site.shell(
+        f"swarmcache run swarmcache get {file}", SLURM_JOB_ID="9999", SLURMD_NODENAME="node1"
+    )
+
+    assert copies_in(done.stdout, file), done.stderr
+    assert "node1: a cancelled job may leave its cache, for lack of a step: srun:" in done.stderr
+    assert "1 node got 7 B" in done.stderr
+    assert site.leftovers() == []
+
+
+def test_without_a_job_id_stop_spares_the_swarm_of_another_live_session(site):
+    file = site.box.put("sessions", b"weights")
+    script = f"swarmcache start; swarmcache get {file}; exec sleep 1000"
+    other = site.first.start(["bash", "-c", script], env=site.env, uid=UID)
+    (copy,) = copies_in(wait_for_text(other.stdout_file, str(file)), file)
+
+    done = site.shell(f"swarmcache start; swarmcache stop; swarmcache stop; cat {copy}")
+    assert done.stdout == "weights", done.stderr
+    assert "nothing to stop" in done.stderr
+
+    os.kill(other.pid, signal.SIGKILL)
+    other.wait(10)
+    assert "1 node got 7 B" in site.shell("swarmcache stop").stderr
+    assert site.leftovers() == []
+
+
+def test_a_node_whose_var_tmp_is_on_the_file_server_has_its_socket_elsewhere(site):
+    file, node = site.box.put("shared_var_tmp", os.urandom(MIB)), site.box.nodes[1]
+    shared = site.box.export / "var_tmp"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    # The checkout or the box may be in /var/tmp, and must stay visible.
+    script = f"""cd /var/tmp; mount --bind {shared} /var/tmp
+        for d in $(ls); do mkdir /var/tmp/$d; mount -c --rbind /proc/$$/cwd/$d /var/tmp/$d; done"""
+    node.run(["sh", "-ec", script])
+    try:
+        task = f"swarmcache get {file}; ls {shared} | grep swarmcache-{UID}-job; true"
+        _, output = site.submit(f"swarmcache run -- srun sh -c '{task}'; echo over")
+        *paths, total, _ = wait_for_text(output, "over").splitlines()
+    finally:
+        node.run(["umount", "--lazy", "/var/tmp"])
+
+    assert len(paths) == len(copies_in("\n".join(paths), file)) == 4, paths
+    assert "4 nodes got 1.0 MiB from the file server" in total
+    site.wait_until_clean()
+
+
+# --- space ----------------------------------------------------------------------------------------
+
+
+def test_the_cache_can_fill_its_disk_and_evicts_nothing_that_the_job_was_given(site):
+    files = [site.box.put(f"third{n}", os.urandom(SCRATCH_MIB // 4 * MIB)) for n in range(4)]
+    task = f"for f in {' '.join(map(str, files))}; do swarmcache get $f; done | xargs ls -U"
+
+    done = site.shell(f"swarmcache run sh -c '{task}'")
+
+    assert [len(copies_in(done.stdout, file)) for file in files] == [1, 1, 1, 0], done.stderr
+    assert f"{files[3]} needs 32.0 MiB" in done.stderr
+    assert "96.0 MiB were given to this job: remove copies with 'swarmcache rm'" in done.stderr
+    limited = site.shell(
+        f"swarmcache run swarmcache get {files[0]}", SWARMCACHE_CACHE__MAX_USAGE="20%"
+    )
+    assert limited.stdout == f"{files[0]}\n"
+    assert "raise cache.max_usage" in limited.stderr
+
+
+def test_a_kept_cache_gives_up_the_copies_of_earlier_jobs_only(site):
+    first, second = (site.box.put(f"kept{n}", os.urandom(SCRATCH_MIB // 4 * MIB)) for n in (1, 2))
+    run = "swarmcache run --keep-cache sh -c"
+
+    done = site.shell(
+        f"{run} 'swarmcache get {first}'; {run} 'swarmcache get {second}; swarmcache get {first}';"
+        "rm -r $TMPDIR/swarmcache-1-kept"
+    )
+
+    assert done.stdout.splitlines()[2] == str(first), done.stderr
+    assert len(copies_in(done.stdout, first)) == len(copies_in(done.stdout, second)) == 1
+
+
+def test_copies_of_checkpoints_leave_the_disk_to_the_job(site):
+    results = site.box.export / "results"
+    results.mkdir()
+    os.chown(results, UID, UID)
+    save = f"head -c 20M /dev/urandom > $TMPDIR/new && swarmcache cp $TMPDIR/new {results}/$n"
+    task = f"for n in 1 2 3 4; do {save} || exit; done; head -c 50M /dev/zero > $TMPDIR/new"
+
+    done = site.shell(f"swarmcache run sh -c '{task}'; echo $?; rm $TMPDIR/new")
+
+    assert done.stdout.splitlines()[-1] == "0", done.stderr
+    assert len(list(results.iterdir())) == 4
+
+
+def test_a_cache_in_memory_says_so_and_takes_half_of_the_jobs_memory(site):
+    small, large = site.box.put("small", os.urandom(MIB)), site.box.put("large", bytes(40 * MIB))
+
+    done = site.shell(
+        f"swarmcache run --cache-dir /var/tmp swarmcache get {small} {large}",
+        SLURM_MEM_PER_NODE="64",
+    )
+
+    copy, original = done.stdout.splitlines()
+    assert copy.startswith("/var/tmp/swarmcache-") and original == str(large)
+    assert (
+        "the cache is in memory, because /var/tmp is a tmpfs, and takes up to 32.0 MiB"
+        in done.stderr
+    )
+
+
+# --- degradation ----------------------------------------------------------------------------------
+
+
+def test_nodes_that_cannot_share_a_mount_say_so_once(site):
+    file = site.box.put("not_shared", os.urandom(MIB))
+    shards = [site.box.put(f"shard{rank}", os.urandom(MIB)) for rank in range(4)]
+    local = {"SWARMCACHE_DAEMON__NODE_LOCAL_PATHS": str(file)}
+    _, apart = site.submit(f"swarmcache run srun swarmcache get {file}; echo over", **local)
+    task = f"swarmcache get {site.box.export}/shard$SLURM_PROCID"
+    _, sharded = site.submit(f"swarmcache run srun sh -c '{task}'; echo over")
+
+    text = wait_for_text(apart, "over")
+
+    assert text.count("nothing from peers") == 1
+    assert "swarmcache: node1, node2, node3 and 1 more: got nothing from peers" in text
+    text = wait_for_text(sharded, "over")
+    assert all(copies_in(text, shard) for shard in shards)
+    assert text.count("swarmcache: ") == 1, "only the summary"
+    site.wait_until_clean()
+
+
+@pytest.mark.parametrize("command", ["run", "start"])
+def test_what_a_daemon_logs_reaches_the_jobs_output(site, command):
+    """The warning is about a modified copy. `stop` prints it if `start` has no file for that."""
+    file = site.box.put(f"modified_{command}", b"weights")
+    get = f"swarmcache get {file}"
+    task = f"for n in 1 2; do p=$({get}); chmod u+w $p; echo more >> $p; done; {get}"
+    script = f"swarmcache run sh -c '{task}'"
+    if command == "start":
+        script = f"swarmcache start 2>&1 | cat; {task}; swarmcache stop"
+
+    done = site.shell(script)
+
+    assert done.stderr.count(f"swarmcache: node1: warning: the copy of {file} was modified") == 1
+
+
+def test_a_daemon_that_dies_is_reported_while_the_job_runs_and_its_copies_stay(site):
+    file = site.box.put("crash", b"weights")
+    task = f"swarmcache get {file}; echo started; exec sleep 1000"
+    run = site.first.start(["swarmcache", "run", "sh", "-c", task], env=site.env, uid=UID)
+    (copy,) = copies_in(wait_for_text(run.stdout_file, "started"), file)
+    (path,) = (each for top in site.files_on(site.first) for each in top.glob("daemon.sock"))
+
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.connect(str(path))
+        credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        os.kill(struct.unpack("3i", credentials)[0], signal.SIGKILL)
+
+    run.wait_for_stderr("original paths: the daemon died of signal 9", 30)
+    assert site.shell(f"cat {copy}").stdout == "weights"
+    os.kill(run.pid, signal.SIGINT)
+    run.wait(30)
     assert site.leftovers() == []

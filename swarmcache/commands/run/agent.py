@@ -1,35 +1,42 @@
 """The agent: the program that srun or ssh starts on each node.
 
-It creates the directories, forks the server, and removes the directories when stdin ends or SIGTERM
-arrives. As a separate process it can do that at once, whatever state the server is in.
+It creates the directories, forks the server, and removes the directories when its ``Lifetime`` is
+over. As a separate process it can do that whatever state the server is in.
 """
 
 from __future__ import annotations
 
 import os
+import select
 import signal
 import socket
-import sys
+import time
 import traceback
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import NoReturn
 
 import msgspec
 
-from swarmcache.commands.run.directories import make_directories
+from swarmcache.commands.run import messages
+from swarmcache.commands.run.directories import Directories, make_directories
+from swarmcache.commands.run.job_processes import users_of_swarm
+from swarmcache.commands.run.lifetime import Lifetime
 from swarmcache.commands.run.messages import Hello, Plan, Ready, send, send_problem
 from swarmcache.commands.run.prefetch import prefetch
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
 
-_AWAITED = {signal.SIGTERM, signal.SIGCHLD}
+_POLL_S = 0.25
+# How long the server may take to exit. After SIGTERM, SIGKILL is near. The cache is crash-safe.
+_SERVER_END_MAX_S, _SERVER_END_HURRIED_MAX_S = 35.0, 2.0
 
 
 def main() -> None:
     """Serve the plan on stdin."""
-    if not (line := sys.stdin.buffer.readline()).endswith(b"\n"):
+    line, unread = _first_line()
+    if not line:
         return
     plan = msgspec.json.decode(line, type=Plan)
     for name, value in plan.environ:
@@ -40,54 +47,115 @@ def main() -> None:
         send(Ready())
         return
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # an ignored signal need not become pending
     os.umask(0o022)
     with ExitStack() as stack:
         try:
             directories = make_directories(plan, os.environ, stack)
-            agent, server = os.getpid(), os.fork()
+            server = _Server(plan, directories)
         except (SwarmcacheError, OSError) as error:
             send_problem(str(error), fatal=True)
             return
-        if server == 0:
+        lifetime = _supervise(plan, server, unread)
+        server.stop(_SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S)
+    server.wait_for_tracker()
+
+
+def _first_line() -> tuple[bytes, bytes]:
+    """The first line of stdin and what was read beyond it; nothing if stdin ends before."""
+    received = b""
+    while b"\n" not in received:
+        if not (data := os.read(0, 1 << 16)):
+            return b"", b""
+        received += data
+    line, _, rest = received.partition(b"\n")
+    return line, rest
+
+
+def _supervise(plan: Plan, server: _Server, unread: bytes) -> Lifetime:
+    """Return when the job is over. If the server dies, the job may still be using its copies."""
+    lifetime, users = Lifetime(time.monotonic()), users_of_swarm(plan.name, plan.job)
+    while True:
+        *lines, unread = unread.split(b"\n")
+        for line in lines:
+            order = msgspec.json.decode(line, type=messages.Order)
+            if isinstance(order, messages.Join):
+                server.tell(order)
+            lifetime.stopped |= isinstance(order, messages.Stop)
+        if not lifetime.terminated and signal.SIGTERM in signal.sigpending():
+            lifetime.terminated = True
+            send(messages.Terminated())
+        server.check()
+        if lifetime.is_over(time.monotonic(), users.exist):
+            return lifetime
+        if select.select([] if lifetime.stdin_ended else [0], [], [], _POLL_S)[0]:
+            data = os.read(0, 1 << 16)
+            lifetime.heard_s, lifetime.stdin_ended = time.monotonic(), not data
+            unread += data
+
+
+class _Server:
+    """The child process with the daemon. It stops when its stdin ends."""
+
+    def __init__(self, plan: Plan, directories: Directories) -> None:
+        stdin, self._orders = os.pipe()
+        self._alive, alive_end = os.pipe()  # ends when this node runs no tracker
+        self._exited = False
+        agent, self._pid = os.getpid(), os.fork()
+        if self._pid == 0:
             die_with(agent)
-            _become_server(plan, *directories)
-        _supervise(server)
+            os.dup2(stdin, 0)
+            os.close(self._orders)
+            _become_server(plan, directories, alive_end)
+        os.close(stdin)
+        os.close(alive_end)
+
+    def tell(self, order: messages.Join) -> None:
+        with suppress(BrokenPipeError):
+            os.write(self._orders, messages.encode(order))
+
+    def check(self) -> bool:
+        """Report a crash, and return whether the server has exited."""
+        if not self._exited:
+            pid, status = os.waitpid(self._pid, os.WNOHANG)
+            self._exited = pid != 0
+            if os.WIFSIGNALED(status):
+                send_problem(f"the daemon died of signal {os.WTERMSIG(status)}", fatal=True)
+        return self._exited
+
+    def stop(self, wait_max_s: float) -> None:
+        os.close(self._orders)
+        if not _wait_until(self.check, wait_max_s):
+            os.kill(self._pid, signal.SIGKILL)
+            # A thread that waits for a hung FUSE mount delays the exit, but not the clean-up.
+            _wait_until(lambda: os.waitpid(self._pid, os.WNOHANG)[0] != 0, 1.0)
+
+    def wait_for_tracker(self) -> None:
+        """Slurm kills what is left of a task, and other nodes may still need the tracker."""
+        os.read(self._alive, 1)
 
 
-def _become_server(plan: Plan, *directories: Path) -> NoReturn:
-    """Never returns, because the caller's cleanup is the agent's job."""
+def _wait_until(condition: Callable[[], bool], wait_max_s: float) -> bool:
+    end_s = time.monotonic() + wait_max_s
+    while not (met := condition()) and time.monotonic() < end_s:
+        time.sleep(0.01)
+    return met
+
+
+def _become_server(plan: Plan, directories: Directories, alive_fd: int) -> NoReturn:
+    """Never returns, because the caller's cleanup is the agent's job. SIGTERM stays blocked."""
     try:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _AWAITED)
         with lasting_imports():
             from swarmcache.commands.run.server import serve
 
-        serve(plan, *directories)
+        serve(plan, directories, alive_fd)
     except (SwarmcacheError, OSError) as error:
         send_problem(str(error), fatal=True)
     except BaseException as error:
         send_problem(traceback.format_exception_only(error)[-1].strip(), fatal=True)
     finally:
         os._exit(0)
-
-
-def _supervise(server: int) -> None:
-    """Return when the job is over and the server has exited."""
-    while signal.sigwait(_AWAITED) == signal.SIGCHLD:
-        pid, status = os.waitpid(server, os.WNOHANG)
-        if not pid:  # it was suspended or resumed
-            continue
-        if status:  # a crash; the job may still be using its copies
-            send_problem(f"the daemon died of signal {os.WTERMSIG(status)}", fatal=True)
-            with suppress(KeyboardInterrupt):
-                signal.signal(signal.SIGTERM, signal.default_int_handler)
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, _AWAITED)
-                sys.stdin.buffer.read()
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        return
-    # SIGKILL follows soon, so do not wait for a clean shutdown. The cache is crash-safe.
-    os.kill(server, signal.SIGKILL)
-    os.waitpid(server, 0)
 
 
 if __name__ == "__main__":

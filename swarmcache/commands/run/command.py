@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import shutil
 from typing import Annotated
 
@@ -11,12 +12,21 @@ import typer
 from swarmcache.client.local_socket import Connection, standing_sockets
 from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.options import timeout_option
-from swarmcache.commands.run import background, job
-from swarmcache.commands.run.launchers import Launcher, find_launchers
+from swarmcache.commands.run import background, job, slurm
+from swarmcache.commands.run.launcher import Launcher
+from swarmcache.commands.run.launchers import find_launchers
 from swarmcache.commands.run.messages import Options, Plan
+from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.swarm import Swarm
 from swarmcache.errors import DaemonUnavailable
-from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, job_of, swarm_prefix
+from swarmcache.locations import (
+    SWARM_SOCKET_NAME,
+    SWARMS_DIRS,
+    job_of,
+    sockets_meant_by,
+    swarm_owner,
+    swarm_prefix,
+)
 
 START_TIMEOUT_S = 60.0
 
@@ -30,7 +40,8 @@ CacheDirOption = Annotated[
     str | None,
     typer.Option(
         metavar="DIR",
-        help="Put the cache below DIR. Default: $SLURM_TMPDIR, $TMPDIR or /tmp, if it is local.",
+        help="Put the cache below DIR. Default: $SLURM_TMPDIR, $TMPDIR, /tmp or /var/tmp, if it is"
+        " on a local disk.",
     ),
 ]
 PrefetchOption = Annotated[
@@ -65,32 +76,35 @@ def run(
 ) -> None:
     """Run COMMAND with a private swarm on the job's nodes.
 
-    Starts a daemon on each node of the Slurm, PBS or Grid Engine job, or else on this machine, and
-    removes everything when COMMAND ends. It needs no settings and no root. If this node has a
+    Starts a daemon on each node of the Slurm, PBS, Grid Engine or LSF job, or else on this machine,
+    and removes everything when COMMAND ends. It needs no settings and no root. If this node has a
     daemon already, that one is used. COMMAND also runs if daemons cannot start; "get" then prints
-    the original paths on those nodes.
+    the original paths on those nodes. Problems of the daemons are reported on stderr.
 
     The exit code is COMMAND's, or 2: usage error, 126: COMMAND cannot be executed, 127: it was not
     found.
     """
-    launchers = find_launchers(hosts, os.environ)
-    plan = _plan(_options(prefetch, cache_dir, keep_cache, interface), launchers)
+    plan, launchers = _prepare(hosts, _options(prefetch, cache_dir, keep_cache, interface))
     if shutil.which(command[0]) is None and not os.path.exists(command[0]):
         report(f"cannot run {command[0]}: command not found")
         raise typer.Exit(job.EXIT_NOT_FOUND)
-    environ, swarm = dict(os.environ), Swarm(plan)
+    environ, swarm, ending = dict(os.environ), Swarm(plan), job.Ending(EXIT_FAILED)
+    if plan.name:
+        environ["SWARMCACHE_SOCKET"] = _socket_of(plan)
+        if any(launcher.exclusive for launcher in launchers):
+            environ["SLURM_OVERLAP"] = "1"
+    descriptors_max = _allow_descriptors()
     try:
-        if plan.name or plan.options.prefetch:
-            swarm.start(launchers, start_timeout)
-        if plan.name:
-            environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
-        status = job.run_job(command, environ)
+        swarm.start(launchers, start_timeout, report)
+        ending = job.run_job(
+            command, environ, descriptors_max, lambda: swarm.served_in_thread(report)
+        )
     finally:
-        if summary := swarm.stop():
-            report(summary)
-    if status < 0:
-        job.die_of(-status)
-    raise typer.Exit(status)
+        for line in swarm.stop(at_once=not ending.terminated):
+            report(line)
+    if ending.status < 0:
+        job.die_of(-ending.status)
+    raise typer.Exit(ending.status)
 
 
 @app.command()
@@ -109,14 +123,16 @@ def start(
 
     Exit code 0: at least one node is ready. 1: none is. 2: usage error.
     """
-    launchers = find_launchers(hosts, os.environ)
-    plan = _plan(_options(prefetch, cache_dir, keep_cache, interface), launchers)
+    plan, launchers = _prepare(hosts, _options(prefetch, cache_dir, keep_cache, interface))
     swarm = Swarm(plan)
+    _allow_descriptors()
     if plan.name:
-        ready = background.start(swarm, lambda: swarm.start(launchers, start_timeout))
+        if any(each.exclusive for each in launchers) and "SLURM_OVERLAP" not in os.environ:
+            report("before Slurm 22.05, srun waits for the swarm to end: export SLURM_OVERLAP=1")
+        ready = background.start(swarm, lambda: swarm.start(launchers, start_timeout, report))
     else:
         report("using the daemon that is already running")
-        ready = not plan.options.prefetch or swarm.start(launchers, start_timeout)
+        ready = not launchers or swarm.start(launchers, start_timeout, report)
         swarm.stop()
     raise typer.Exit(0 if ready else EXIT_FAILED)
 
@@ -125,11 +141,15 @@ def start(
 def stop() -> None:
     """Stop the swarm that "start" started in this job, on this host.
 
+    Outside a job, that is the swarm of this session, or of one that has ended.
+
     Exit code 0, also if there is none.
     """
-    summary = background.stop()
-    if summary != "":
-        report(summary or "nothing to stop: 'swarmcache start' has no swarm in this job and host")
+    lines = background.stop()
+    if lines is None:
+        report("nothing to stop: 'swarmcache start' has no swarm in this job and host")
+    for line in lines or ():
+        report(line)
 
 
 def _options(
@@ -147,10 +167,21 @@ def _options(
     return Options(paths, base, keep_cache, interface)
 
 
-def _plan(options: Options, launchers: list[Launcher]) -> Plan:
-    name = f"{swarm_prefix(os.geteuid())}{job_of(os.environ)}-{os.urandom(4).hex()}"
-    return Plan(
-        name="" if _has_daemon() else name,
+def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
+    """The plan and its launchers, of which there are none if there is nothing to do."""
+    uid = os.geteuid()
+    if not sockets_meant_by(os.environ.get("SWARMCACHE_SOCKET", ""), os.environ, uid):
+        del os.environ["SWARMCACHE_SOCKET"]  # another job's
+    daemons = not _has_daemon()
+    needed = daemons or bool(options.prefetch)
+    # Invalid hosts are an error in any case.
+    launchers = (
+        find_launchers(hosts, os.environ, daemons=daemons) if needed or hosts is not None else []
+    )
+    name = f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}"
+    plan = Plan(
+        name=name if daemons else "",
+        job=job_of(os.environ),
         secret=os.urandom(32).hex().encode(),
         options=options,
         alone=sum(len(launcher.nodes) for launcher in launchers) == 1,
@@ -159,7 +190,22 @@ def _plan(options: Options, launchers: list[Launcher]) -> Plan:
             for variable, value in os.environb.items()
             if variable.startswith(b"SWARMCACHE_") or variable in (b"TMPDIR", b"SLURM_TMPDIR")
         ],
+        memory_bytes=slurm.memory_bytes(os.environ),
     )
+    return plan, launchers if needed else []
+
+
+def _socket_of(plan: Plan) -> str:
+    """Its path on this node. Where it is in another of ``SWARMS_DIRS``, clients find it there."""
+    parent = next((place.path for place in socket_places()), SWARMS_DIRS[0])
+    return f"{parent}/{plan.name}/{SWARM_SOCKET_NAME}"
+
+
+def _allow_descriptors() -> tuple[int, int]:
+    """Raise the limit, because each host of ssh takes two. Returns the former one."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+    return limits
 
 
 def _has_daemon() -> bool:

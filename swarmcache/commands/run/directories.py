@@ -1,6 +1,6 @@
 """Creates and removes a swarm's directories on one node.
 
-    /var/tmp/NAME       the daemon's socket and log, and the tracker's journal
+    /var/tmp/NAME       the daemon's socket and log, and the tracker's journal; see ``SWARMS_DIRS``
     BASE/NAME.cache     the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
 
 An agent holds an ``flock`` on each. An unlocked one is left over from an agent that was killed, and
@@ -11,83 +11,90 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
+from swarmcache.commands.run import places
 from swarmcache.commands.run.messages import Plan, send_problem
-from swarmcache.daemon.mounts import Mount, MountTable, find_mount
+from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
-from swarmcache.storage.own_directory import checked_path, open_own_directory
+from swarmcache.storage.own_directory import open_own_directory
 
-_TMP = "/tmp"  # noqa: S108 (the owner of each directory in it is checked)
 # A younger directory may be about to be locked.
 _STALE_MIN_S = 60
 
 
-def make_directories(plan: Plan, environ: Mapping[str, str], stack: ExitStack) -> tuple[Path, Path]:
-    """Return the directories for the socket and the cache, which ``stack`` removes.
+@dataclass(frozen=True, slots=True)
+class Directories:
+    """``own`` is for the socket. ``kept`` and ``in_memory`` describe the cache."""
 
-    Raises DirectoryUnusable, OSError.
-    """
-    base = _cache_base(plan.options.cache_dir, environ)
-    for parent in {base, Path(SWARMS_DIRS[0])}:
-        _remove_stale(parent)
-    cache = _kept(base, stack) if plan.options.keep_cache else None
-    cache = cache or _temporary(base / f"{plan.name}.cache", stack)
-    return _temporary(Path(SWARMS_DIRS[0], plan.name), stack), cache / "files"
+    own: Path
+    cache: Path
+    kept: bool
+    in_memory: bool
 
 
-def _cache_base(chosen: bytes | None, environ: Mapping[str, str]) -> Path:
-    """The first candidate that is a writable directory on a local file system."""
-    with closing(MountTable()) as table:
-        mounts = table.current()
+def make_directories(plan: Plan, environ: Mapping[str, str], stack: ExitStack) -> Directories:
+    """Create the directories, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
+    keep, parents = plan.options.keep_cache, places.socket_places()
+    candidates = places.best_first(places.cache_candidates(plan.job, environ), keep=keep)
+    bases = [*_chosen(plan, environ), *candidates]
+    for path in {place.path for place in [*parents, *bases]}:
+        _remove_stale(path)
+    if (own := _temporary(parents, plan.name, stack)) is None:
+        raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+    if keep and bases and (kept := _kept(bases[0], stack)):
+        return Directories(own[1], kept / "files", True, bases[0].in_memory)
+    if (cache := _temporary(bases, f"{plan.name}.cache", stack)) is None:
+        raise DirectoryUnusable(
+            "found no local disk for the cache", remedy="name one with --cache-dir"
+        )
+    return Directories(own[1], cache[1] / "files", False, cache[0].in_memory)
 
-    def mount_of(path: str) -> Mount:
-        return find_mount(mounts, os.fsencode(os.path.realpath(path)))
 
-    def problem_of(path: str, *, make: bool = False) -> str:
-        if (mount := mount_of(path)).remote:
-            return f"it is on a network file system ({mount.fs_type})"
+def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    if plan.options.cache_dir is None:
+        return []
+    place = places.examine(os.fsdecode(plan.options.cache_dir), plan.job, environ, make=True)
+    if place.problem:
+        send_problem(f"ignoring --cache-dir {place.path}: {place.problem}")
+        return []
+    return [place]
+
+
+def _temporary(
+    parents: Iterable[places.Place], name: str, stack: ExitStack
+) -> tuple[places.Place, Path] | None:
+    """Create a directory in the first parent that is this node's alone."""
+    for parent in parents:
+        path = parent.path / name
         try:
-            checked_path(f"{path}/cache", "--cache-dir", os.geteuid(), make=make)
-        except OSError as error:
-            return str(error.strerror)
-        except DirectoryUnusable as error:
-            return error.problem
-        usable = os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)
-        return "" if usable else "it is not a writable directory"
-
-    if chosen is not None:
-        if not (problem := problem_of(os.fsdecode(chosen), make=True)):
-            return Path(os.fsdecode(chosen))
-        send_problem(f"ignoring --cache-dir {os.fsdecode(chosen)}: {problem}")
-    named = [environ.get(variable, "") for variable in ("SLURM_TMPDIR", "TMPDIR")]
-    # A cache in tmpfs counts against the job's memory.
-    defaults = sorted([_TMP, SWARMS_DIRS[0]], key=lambda path: mount_of(path).fs_type == "tmpfs")
-    for path in [*named, *defaults]:
-        if os.path.isabs(path) and not problem_of(path):
-            return Path(path)
-    raise DirectoryUnusable("found no local disk for the cache", remedy="name one with --cache-dir")
+            path.mkdir(0o700)
+        except FileExistsError:
+            send_problem(f"not using {parent.path}, which other nodes of this job share")
+            continue
+        _lock(path, stack)
+        stack.callback(remove_tree, path)
+        return parent, path
+    return None
 
 
-def _temporary(path: Path, stack: ExitStack) -> Path:
-    path.mkdir(0o700)
-    _lock(path, stack)
-    stack.callback(_remove, path)
-    return path
-
-
-def _kept(base: Path, stack: ExitStack) -> Path | None:
-    path = base / f"swarmcache-{os.geteuid()}-kept"
+def _kept(base: places.Place, stack: ExitStack) -> Path | None:
+    path = base.path / places.kept_name()
     try:
         _lock(path, stack)
     except BlockingIOError:
         send_problem(f"another job uses {path}, so this job's cache is not kept")
         return None
+    if base.per_job:
+        send_problem(
+            f"the cache is not kept if the scheduler removes {base.path} with the job:"
+            " name a lasting directory with --cache-dir"
+        )
     return path
 
 
@@ -102,15 +109,4 @@ def _remove_stale(parent: Path) -> None:
         with suppress(OSError, DirectoryUnusable), ExitStack() as stack:
             if time.time() - path.lstat().st_mtime > _STALE_MIN_S:
                 _lock(path, stack)  # also rejects links, and other users' directories
-                _remove(path)
-
-
-def _remove(path: Path) -> None:
-    shutil.rmtree(path, ignore_errors=True)
-    if path.exists():  # it has read-only directories
-        for parent, names, _ in os.walk(path):
-            for directory in (Path(parent, name) for name in names):
-                if not directory.is_symlink():
-                    with suppress(OSError):
-                        directory.chmod(0o700)
-        shutil.rmtree(path, ignore_errors=True)
+                remove_tree(path)

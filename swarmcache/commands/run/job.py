@@ -6,7 +6,9 @@ import os
 import resource
 import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple
 
 from swarmcache.commands import report
 from swarmcache.commands.run.processes import JOB_SIGNALS, die_with
@@ -16,8 +18,23 @@ _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
 _SI_KERNEL = 0x80
 
 
-def run_job(command: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Return the command's exit code, or the negated signal that killed it.
+class Ending(NamedTuple):
+    """``status``: the exit code, or the negated signal that killed the command.
+
+    ``terminated``: SIGTERM has arrived, so processes of the command may still be handling it.
+    """
+
+    status: int
+    terminated: bool = False
+
+
+def run_job(
+    command: Sequence[str],
+    environ: Mapping[str, str],
+    descriptors_max: tuple[int, int],
+    meanwhile: Callable[[], AbstractContextManager[None]],
+) -> Ending:
+    """Run the command with this ``RLIMIT_NOFILE``, and wait for it within ``meanwhile``.
 
     The forwarded signals stay blocked afterwards, so that they cannot interrupt the cleanup.
     """
@@ -26,6 +43,7 @@ def run_job(command: Sequence[str], environ: Mapping[str, str]) -> int:
 
     def prepare() -> None:
         die_with(parent)
+        resource.setrlimit(resource.RLIMIT_NOFILE, descriptors_max)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     try:
@@ -37,14 +55,26 @@ def run_job(command: Sequence[str], environ: Mapping[str, str]) -> int:
         )
     except OSError as error:
         report(f"cannot run {command[0]}: {error.strerror}")
-        return EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_EXECUTE
+        return Ending(
+            EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_EXECUTE
+        )
+    with meanwhile():
+        return _wait_for(child)
+
+
+def _wait_for(child: subprocess.Popen[bytes]) -> Ending:
+    received = set()
     while (status := child.poll()) is None:
         info = signal.sigwaitinfo(_AWAITED)
+        received.add(info.si_signo)
         # The terminal sends Ctrl-C to the child too, and srun treats a second one as an abort.
         typed = info.si_code == _SI_KERNEL and info.si_signo in (signal.SIGINT, signal.SIGQUIT)
         if info.si_signo != signal.SIGCHLD and not typed:
             child.send_signal(info.si_signo)
-    return status
+    # A scheduler signals one process after the other, and the command may have been first.
+    return Ending(
+        status, signal.SIGTERM in {*received, *signal.sigpending(), -status, status - 128}
+    )
 
 
 def die_of(number: int) -> None:

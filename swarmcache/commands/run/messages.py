@@ -1,8 +1,8 @@
 """The messages between the coordinator and its agents, one line of JSON each.
 
-The coordinator sends ``Plan`` and ``Join``. srun copies its stdin to all tasks, so all agents get
-the same two lines. An agent sends ``Hello``, ``Serving``, ``Ready`` and finally ``Totals``. Its
-output may be mixed with other text, such as a login banner or a traceback.
+The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
+all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Serving``, ``Ready`` and
+finally ``Totals``. Its output may be mixed with other text, such as a login banner or a traceback.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from contextlib import suppress
 import msgspec
 
 # srun splits lines of more than 1,024 bytes.
+_LINE_MAX_BYTES = 1000
 _TEXT_MAX_BYTES = 700
 
 
@@ -34,19 +35,30 @@ class Plan(Message):
 
     An empty ``name`` means that the nodes have daemons already, and the agents only prefetch.
     ``alone``: there are no other nodes. ``environ``: variables that ssh does not pass on.
+    ``memory_bytes``: what Slurm allows the job on a node, if it says so.
     """
 
     name: str
+    job: str
     secret: bytes
     options: Options
     alone: bool
     environ: list[tuple[bytes, bytes]]
+    memory_bytes: int | None
 
 
 class Join(Message):
     """The tracker's address. The agent that offered it runs the tracker."""
 
     tracker: str
+
+
+class Heartbeat(Message):
+    """The coordinator is alive."""
+
+
+class Stop(Message):
+    """Clean up now. If stdin ends without this, an agent waits for the job's processes."""
 
 
 class Hello(Message):
@@ -64,26 +76,40 @@ class Ready(Message):
     """The node has finished prefetching."""
 
 
+class Terminated(Message):
+    """The agent has received SIGTERM."""
+
+
 class Problem(Message):
-    """A problem to report. After a ``fatal`` one the node has no daemon."""
+    """A problem to report. After a ``fatal`` one the node has no daemon.
+
+    Of all problems of one ``kind``, only one is shown. By default the text is the kind.
+    """
 
     text: str
     fatal: bool = False
+    kind: str = ""
 
 
 class Totals(Message):
-    """Where the bytes that the node's clients requested came from."""
+    """Where the bytes that the node's clients requested came from, and what it sent to peers.
+
+    ``files``: checksums of the paths of a few files that it fetched.
+    """
 
     file_server_bytes: int
     peers_bytes: int
     cache_bytes: int
+    uploaded_bytes: int
+    files: list[int]
 
 
 class Exited(Message):
     """The agent has exited. Its wrapper script sends this."""
 
 
-Report = Hello | Serving | Ready | Problem | Totals | Exited
+Order = Join | Heartbeat | Stop
+Report = Hello | Serving | Ready | Terminated | Problem | Totals | Exited
 
 
 def encode(message: Message) -> bytes:
@@ -105,5 +131,9 @@ def send(report: Report) -> None:
         os.write(1, encode(report))
 
 
-def send_problem(text: str, *, fatal: bool = False) -> None:
-    send(Problem(text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore"), fatal))
+def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
+    text = text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore")
+    problem = Problem(text, fatal, kind)
+    while len(encode(problem)) > _LINE_MAX_BYTES:  # escapes have made it longer
+        problem.text = problem.text[: len(problem.text) // 2]
+    send(problem)

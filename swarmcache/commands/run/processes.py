@@ -1,11 +1,14 @@
-"""Signal handling that the coordinator, the agents and COMMAND need."""
+"""How the processes of a swarm are started, and what they do with signals."""
 
 from __future__ import annotations
 
 import ctypes
 import os
+import shlex
 import signal
 import sys
+
+from swarmcache.commands.run.messages import Exited, encode
 
 # Signals that users and schedulers send to all processes of a job. The swarm ignores them.
 JOB_SIGNALS = (
@@ -17,11 +20,14 @@ JOB_SIGNALS = (
     signal.SIGALRM,
     signal.SIGXCPU,
 )
+# In the environment of a swarm's own processes, so that no agent waits for them.
+HELPER_VARIABLE = "_SWARMCACHE_HELPER"
 _PR_SET_PDEATHSIG = 1
 
 
 def ignore_job_signals() -> None:
-    for number in JOB_SIGNALS:
+    """Also SIGTERM: the swarm outlives the processes that handle it."""
+    for number in (*JOB_SIGNALS, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
 
 
@@ -35,3 +41,19 @@ def die_with(parent: int) -> None:
 def python_module(name: str) -> list[str]:
     """The command that runs a module. A venv needs none of the job's ``PYTHON*`` variables."""
     return [sys.executable, "-I" if sys.prefix != sys.base_prefix else "-P", "-m", name]
+
+
+def agent_command() -> list[str]:
+    """The agent in a wrapper that reports its exit, because srun continues without it.
+
+    The wrapper forwards SIGTERM, which Slurm may send to nothing but the task itself.
+    """
+    ignored = " ".join(number.name.removeprefix("SIG") for number in JOB_SIGNALS)
+    exited = shlex.quote(encode(Exited()).decode().strip())
+    # ssh passes this through the login shell. For csh it has no newline, and a space after "!".
+    script = (
+        f'trap "" {ignored}; cd /; exec 3<&0; "$@" <&3 3<&- 2>&1 & agent=$! ;'
+        ' trap "kill $agent" TERM; while kill -0 $agent 2>/dev/null; do wait $agent; done;'
+        f" echo {exited}"
+    )
+    return ["/bin/sh", "-c", script, "sh", *python_module("swarmcache.commands.run.agent")]

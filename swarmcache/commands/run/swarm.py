@@ -1,25 +1,35 @@
-"""The coordinator: starts the agents, waits until they are ready, and stops them."""
+"""The coordinator: starts the agents, reports their problems while the job runs, and stops them."""
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import selectors
+import signal
 import subprocess
+import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
-from swarmcache.commands import report
-from swarmcache.commands.output import size_text
 from swarmcache.commands.run import messages
-from swarmcache.commands.run.launchers import Launcher
+from swarmcache.commands.run.launcher import Launcher
+from swarmcache.commands.run.lifetime import HEARTBEAT_S
+from swarmcache.commands.run.problems import Problems, isolated, summary
 from swarmcache.commands.run.processes import ignore_job_signals
 
 STOP_MAX_S = 120.0  # includes deleting the cache
-_NAMES_SHOWN_MAX = 3
+_LAUNCHER_END_MAX_S = 5.0
+# A problem is printed this much later, together with the other nodes that have it by then.
+_GATHER_S = 2.0
 _LABEL = re.compile(rb" *(\d+): (.*)")
+_NO_DAEMON = "no daemon, so jobs there get the original paths"
+_ISOLATED = (
+    "got nothing from peers, and read from the file server what other nodes also read:"
+    " check that the nodes reach each other (--interface) and mount the same file system"
+)
 
 
 @dataclass(slots=True)
@@ -38,34 +48,48 @@ class _Node:
 
 @dataclass(slots=True)
 class _Channel:
-    """A running launcher. ``output``: its own last line."""
+    """A running launcher, which leads a process group. ``output``: its own last line."""
 
+    launcher: Launcher
     process: subprocess.Popen[bytes]
     nodes: list[_Node]
-    labelled: bool
-    unsent: bytes
+    unsent: bytes = b""
     received: bytes = b""
     output: str = ""
+    ended: bool = False
+
+    def signal(self, number: int) -> None:
+        with suppress(OSError):  # the leader is not reaped yet, so its id is not reused
+            os.killpg(self.process.pid, number)
 
 
 class Swarm:
-    """The agents of one job. Call ``start``, and ``stop`` in the end."""
+    """The agents of one job. Call ``start``, keep serving it, and call ``stop`` in the end.
+
+    ``terminated``: an agent has received SIGTERM.
+    """
 
     def __init__(self, plan: messages.Plan) -> None:
         self._plan = plan
         self._nodes: list[_Node] = []
         self._channels: list[_Channel] = []
         self._selector = selectors.PollSelector()
-        self._has_tracker = False
-        self._problems: dict[str, list[str]] = {}  # the nodes' names by text
+        self._has_tracker = self._started = self._stopping = False
+        self._problems = Problems()
+        self._heartbeat_s, self._tell_s = 0.0, math.inf
+        self.terminated = False
 
-    def start(self, launchers: Sequence[Launcher], silence_max_s: float) -> bool:
+    def start(
+        self, launchers: Sequence[Launcher], silence_max_s: float, tell: Callable[[str], None]
+    ) -> bool:
         """Wait until each node is ready, has failed or is silent; return whether any is ready.
 
-        Problems go to stderr. A node that is merely slow still joins later.
+        ``tell`` gets the problems. A node that is merely slow still joins later.
         """
         for launcher in launchers:
-            self._launch(launcher)
+            nodes = [_Node(name) for name in launcher.nodes]
+            self._nodes += nodes
+            self._launch(launcher, nodes)
 
         def deadline_s() -> float:
             waiting = (n for n in self._nodes if not (n.ready or n.failure or n.exited))
@@ -73,48 +97,91 @@ class Swarm:
 
         self._exchange(deadline_s)
         for node in self._nodes:
-            if not node.ready:
+            if node.failure or not node.ready:
                 reason = node.failure or f"no response in {silence_max_s:g} s (--start-timeout)"
-                self._note(node, f"no daemon, so jobs there get the original paths: {reason}")
-        for text, names in self._problems.items():
-            more = len(names) - _NAMES_SHOWN_MAX
-            shown = ", ".join(sorted(names)[:_NAMES_SHOWN_MAX])
-            report(f"{shown}{f' and {more} more' if more > 0 else ''}: {text}")
+                self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
+        self._started = True
+        for line in self._problems.take():
+            tell(line)
         return any(node.ready for node in self._nodes)
 
-    def wait_for(self, fd: int) -> bool:
-        """Wait until ``fd`` is readable (True) or all agents have exited (False)."""
+    @property
+    def has_agents(self) -> bool:
+        return not all(node.exited for node in self._nodes)
+
+    def serve(self, fd: int, tell: Callable[[str], None] | None) -> bool:
+        """Serve the agents for at most ``HEARTBEAT_S``, and return whether ``fd`` is readable.
+
+        Without ``tell``, problems are kept for ``stop``.
+        """
         self._selector.register(fd, selectors.EVENT_READ)
         try:
-            while not all(node.exited for node in self._nodes):
-                if self._poll(None):
-                    return True
-            return False
+            readable = self._poll(HEARTBEAT_S)
         finally:
             self._selector.unregister(fd)
+        if tell is not None and self._problems.pending:
+            self._tell_s = min(self._tell_s, time.monotonic() + _GATHER_S)
+            if time.monotonic() >= self._tell_s:
+                self._tell_s = math.inf
+                for line in self._problems.take():
+                    tell(line)
+        return readable
 
-    def stop(self) -> str:
-        """Stop the agents and wait for their cleanup. Returns a summary, or "" if there is none."""
+    @contextmanager
+    def served_in_thread(self, tell: Callable[[str], None]) -> Iterator[None]:
+        """Call ``serve`` for the duration of the block."""
+        done, done_end = os.pipe()
+
+        def keep_serving() -> None:
+            while self.has_agents or self._problems.pending:
+                if self.serve(done, tell):
+                    return
+
+        thread = threading.Thread(target=keep_serving)
+        thread.start()
+        try:
+            yield
+        finally:
+            os.close(done_end)
+            thread.join()
+            os.close(done)
+
+    def stop(self, *, at_once: bool = True) -> list[str]:
+        """Stop the agents and wait for their cleanup. Returns the last problems and a summary.
+
+        Unless ``at_once``, each agent first waits for the job's processes on its node.
+        """
+        self._stopping = True
+        if at_once:
+            for channel in self._channels:
+                self._queue(channel, messages.Stop())
+            self._poll(0)
         for channel in self._channels:
             assert channel.process.stdin is not None
             self._sent(channel, len(channel.unsent))
             channel.process.stdin.close()
-        end_s = time.monotonic() + STOP_MAX_S
-        self._exchange(
-            lambda: end_s if any(n.launched and not n.exited for n in self._nodes) else 0
-        )
-        for channel in self._channels:
-            if not all(node.exited for node in channel.nodes):
-                channel.process.terminate()
-        for channel in self._channels:
-            with suppress(subprocess.TimeoutExpired):
-                channel.process.wait(min(5.0, max(0.0, end_s - time.monotonic())))
-            channel.process.kill()
-        return _summary([node.totals for node in self._nodes if node.totals], len(self._nodes))
+        self._exchange_while(lambda: any(map(_is_running, self._nodes)), STOP_MAX_S)
+        # An agent that still waits for the job cleans up by itself.
+        self._end([c for c in self._channels if at_once or not any(map(_is_running, c.nodes))])
+        totals = {node.name: node.totals for node in self._nodes if node.totals}
+        for name in isolated(totals):
+            self._problems.add(name, _ISOLATED)
+        total = summary([node.totals for node in self._nodes if node.totals], len(self._nodes))
+        return [*self._problems.take(), *filter(None, [total])]
 
-    def _launch(self, launcher: Launcher) -> None:
-        nodes = [_Node(name) for name in launcher.nodes]
-        self._nodes += nodes
+    def _end(self, channels: Sequence[_Channel]) -> None:
+        """Wait for these launchers to exit, and end those that hang."""
+        for channel in channels:
+            if not all(node.exited for node in channel.nodes):
+                # On SIGTERM srun cancels its step. The others ignore that signal.
+                channel.signal(signal.SIGTERM if channel.launcher.labelled else signal.SIGKILL)
+        self._exchange_while(lambda: not all(c.ended for c in channels), _LAUNCHER_END_MAX_S)
+        for channel in channels:
+            if not channel.ended:
+                channel.signal(signal.SIGKILL)
+            channel.process.poll()
+
+    def _launch(self, launcher: Launcher, nodes: list[_Node]) -> None:
         try:
             process = subprocess.Popen(
                 launcher.command,
@@ -128,11 +195,11 @@ class Swarm:
             )
         except OSError as error:
             for node in nodes:
-                _exited(node, f"cannot run {launcher.command[0]}: {error.strerror}")
+                self._exited(node, f"cannot run {launcher.command[0]}: {error.strerror}")
             return
         assert process.stdin is not None and process.stdout is not None
         os.set_blocking(process.stdin.fileno(), False)
-        channel = _Channel(process, nodes, launcher.labelled, b"")
+        channel = _Channel(launcher, process, nodes)
         self._channels.append(channel)
         self._selector.register(process.stdout, selectors.EVENT_READ, channel)
         self._queue(channel, self._plan)
@@ -141,10 +208,19 @@ class Swarm:
 
     def _exchange(self, deadline_s: Callable[[], float]) -> None:
         while (left_s := deadline_s() - time.monotonic()) > 0:
-            self._poll(min(left_s, 60.0))
+            self._poll(min(left_s, HEARTBEAT_S))
 
-    def _poll(self, timeout_s: float | None) -> bool:
-        """Handle one round of I/O. Returns whether the descriptor of ``wait_for`` is readable."""
+    def _exchange_while(self, condition: Callable[[], bool], wait_max_s: float) -> None:
+        end_s = time.monotonic() + wait_max_s
+        self._exchange(lambda: end_s if condition() else 0)
+
+    def _poll(self, timeout_s: float) -> bool:
+        """Handle one round of I/O. Returns whether the descriptor of ``serve`` is readable."""
+        if self._plan.name and time.monotonic() >= self._heartbeat_s:
+            self._heartbeat_s = time.monotonic() + HEARTBEAT_S
+            for channel in self._channels:
+                if not channel.unsent:
+                    self._queue(channel, messages.Heartbeat())
         events = self._selector.select(timeout_s)
         for key, _ in events:
             if key.data is not None:
@@ -155,7 +231,7 @@ class Swarm:
 
     def _queue(self, channel: _Channel, message: messages.Message) -> None:
         assert channel.process.stdin is not None
-        if channel.process.stdin.closed:
+        if channel.process.stdin.closed or channel.ended:
             return
         if not channel.unsent:
             self._selector.register(channel.process.stdin, selectors.EVENT_WRITE, channel)
@@ -177,7 +253,7 @@ class Swarm:
         data = os.read(fd, 1 << 16)
         *lines, channel.received = (channel.received + (data or b"\n")).split(b"\n")
         for line in filter(bytes.strip, lines):
-            if not channel.labelled:
+            if not channel.launcher.labelled:
                 self._on_line(channel.nodes[0], line)
             elif (label := _LABEL.match(line)) and int(label[1]) < len(channel.nodes):
                 self._on_line(channel.nodes[int(label[1])], label[2])
@@ -185,8 +261,22 @@ class Swarm:
                 channel.output = line.decode(errors="replace").strip()
         if not data:
             self._selector.unregister(fd)
+            self._on_end(channel)
+
+    def _on_end(self, channel: _Channel) -> None:
+        channel.ended = True
+        fallback, first = channel.launcher.fallback, channel.nodes[0]
+        if fallback is None or first.launched or self._stopping:
             for node in channel.nodes:
-                _exited(node, node.output or channel.output)
+                self._exited(node, node.output or channel.output)
+            return
+        reason = first.output or channel.output or "srun exited without a message"
+        self._problems.add(
+            fallback.nodes[0], f"a cancelled job may leave its cache, for lack of a step: {reason}"
+        )
+        self._nodes[self._nodes.index(first)] = node = _Node(fallback.nodes[0])
+        channel.nodes = []
+        self._launch(fallback, [node])
 
     def _on_line(self, node: _Node, line: bytes) -> None:
         node.heard_s = time.monotonic()
@@ -201,31 +291,31 @@ class Swarm:
                         self._queue(channel, messages.Join(message.tracker))
             case messages.Ready():
                 node.ready = True
+            case messages.Terminated():
+                self.terminated = True
             case messages.Problem(fatal=True):
-                node.failure = node.failure or message.text
+                self._failed(node, message.text)
             case messages.Problem():
-                self._note(node, message.text)
+                self._problems.add(node.name, message.text, message.kind)
             case messages.Totals():
                 node.totals = message
-            case messages.Exited():
-                _exited(node, node.output)
+            case messages.Exited() if node.launched or not self._has_fallback():
+                self._exited(node, node.output)
 
-    def _note(self, node: _Node, text: str) -> None:
-        self._problems.setdefault(text, []).append(node.name)
+    def _has_fallback(self) -> bool:
+        return any(each.launcher.fallback and not each.ended for each in self._channels)
+
+    def _exited(self, node: _Node, reason: str) -> None:
+        node.exited = True
+        expected = self._stopping or node.totals or (node.ready and not self._plan.name)
+        if not expected:
+            self._failed(node, reason or "the agent exited without a message")
+
+    def _failed(self, node: _Node, reason: str) -> None:
+        if self._started and not node.failure:
+            self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
+        node.failure = node.failure or reason
 
 
-def _exited(node: _Node, reason: str) -> None:
-    node.exited = True
-    node.failure = node.failure or reason or "the agent exited without a message"
-
-
-def _summary(totals: Sequence[messages.Totals], nodes: int) -> str:
-    if not totals:
-        return ""
-    count = str(nodes) if len(totals) == nodes else f"{len(totals)} of {nodes}"
-    return (
-        f"{count} node{'s' if nodes > 1 else ''} got"
-        f" {size_text(sum(each.file_server_bytes for each in totals))} from the file server,"
-        f" {size_text(sum(each.peers_bytes for each in totals))} from peers and"
-        f" {size_text(sum(each.cache_bytes for each in totals))} from the cache"
-    )
+def _is_running(node: _Node) -> bool:
+    return node.launched and not node.exited

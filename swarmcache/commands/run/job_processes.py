@@ -1,0 +1,79 @@
+"""Finds out whether a job still has processes on this node."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from swarmcache.commands.run.processes import HELPER_VARIABLE
+from swarmcache.locations import NO_JOB, jobs_of
+from swarmcache.procfs import Process, processes_of, read_process
+
+# Slurm's cgroup of a job. It also reveals the processes that have cleared their environment.
+_JOB_CGROUP = re.compile(rb"/job_\d+/")
+
+
+class JobProcesses:
+    """The user's processes that ``belongs`` selects, except those of swarms."""
+
+    def __init__(self, belongs: Callable[[Process], bool]) -> None:
+        self._belongs = belongs
+        self._witness: Process | None = None
+
+    def exist(self) -> bool:
+        """Cheap while the process that was found last is alive."""
+        if self._witness is not None:
+            now = read_process(self._witness.pid)
+            if now is not None and now.start_ticks == self._witness.start_ticks:
+                return True
+        # A process that forks and exits during a scan can hide its child from that scan.
+        self._witness = self._scan() or self._scan()
+        return self._witness is not None
+
+    def _scan(self) -> Process | None:
+        for process in processes_of(os.geteuid()):
+            helper = process.pid == os.getpid() or HELPER_VARIABLE in process.environ
+            if not helper and self._belongs(process):
+                return process
+        return None
+
+
+def users_of_swarm(name: str, job: str) -> JobProcesses:
+    """For an agent: the processes of COMMAND, and the job's others that began after this one.
+
+    The older ones, such as the batch script, may be waiting for the agent.
+    """
+    own, in_job = read_process(os.getpid()), _in_job(job)
+    since_ticks = own.start_ticks if own else 0
+
+    def belongs(process: Process) -> bool:
+        if f"/{name}/" in process.environ.get("SWARMCACHE_SOCKET", ""):
+            return True
+        return process.start_ticks > since_ticks and in_job(process)
+
+    return JobProcesses(belongs)
+
+
+def processes_of_job(job: str) -> JobProcesses:
+    """For the coordinator of ``start``: the job's processes, or else those of this session."""
+    if job == NO_JOB:
+        return JobProcesses(lambda process: process.session == os.getsid(0))
+    if "SLURM_JOB_ID" in os.environ and "SLURMD_NODENAME" not in os.environ:
+        return JobProcesses(lambda _: False)  # the shell of salloc can outlive its job
+    return JobProcesses(_in_job(job))
+
+
+def _in_job(job: str) -> Callable[[Process], bool]:
+    cgroup = _JOB_CGROUP.search(_cgroups("self")) if "SLURM_JOB_ID" in os.environ else None
+    return lambda process: (
+        job in jobs_of(process.environ) or bool(cgroup and cgroup[0] in _cgroups(process.pid))
+    )
+
+
+def _cgroups(process: int | str) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{process}/cgroup").read_bytes()
+    return b""

@@ -1,0 +1,34 @@
+"""Decides when an agent stops its daemon and deletes the cache. Pure logic.
+
+SIGTERM does not end the swarm. It may be a warning, as at the start of a preemption's grace time,
+and a job that is being cancelled still needs its copies to save a checkpoint.
+
+Slurm does not close an agent's stdin when it kills the coordinator. So the coordinator sends
+heartbeats, and counts as gone if they cease after SIGTERM. Silence alone means nothing, because
+the coordinator may be suspended.
+
+Invariant: without the order to stop, an agent stays while the job has a process on its node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+HEARTBEAT_S = 0.5
+# Short, because Slurm's SIGKILL follows SIGTERM after 30 s by default.
+SILENCE_MAX_S = 3.0
+
+
+@dataclass(slots=True)
+class Lifetime:
+    """What an agent knows. ``stopped``: the coordinator has sent ``Stop``."""
+
+    heard_s: float
+    terminated: bool = False
+    stdin_ended: bool = False
+    stopped: bool = False
+
+    def is_over(self, now_s: float, job_has_process: Callable[[], bool]) -> bool:
+        silent = self.terminated and now_s > self.heard_s + SILENCE_MAX_S
+        return self.stopped or ((self.stdin_ended or silent) and not job_has_process())

@@ -1,0 +1,26 @@
+"""Chooses the space limits of a job's cache. Pure logic.
+
+The defaults of the settings suit a cache that lasts and that users share. A job's own cache may
+fill its disk, as ``cp -r`` may. Whatever the user has set applies as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+# A tmpfs counts against the job's memory, and the job needs the rest.
+MEMORY_SHARE = 0.5
+
+
+def space_settings(
+    given: Collection[str], *, kept: bool, memory_bytes: int | None
+) -> dict[str, str]:
+    """The settings to add to those with the keys in ``given``.
+
+    ``kept``: the cache outlasts the job. ``memory_bytes``: the job's limit, if the cache is in
+    memory.
+    """
+    settings = {} if kept else {"cache.max_usage": "100%", "cache.min_free": "0B"}
+    if memory_bytes is not None:
+        settings["cache.max_usage"] = f"{int(memory_bytes * MEMORY_SHARE)}B"
+    return {key: value for key, value in settings.items() if key not in given}

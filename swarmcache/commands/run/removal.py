@@ -1,0 +1,52 @@
+"""Removes a tree that a job may have nested deeply or made read-only."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+from swarmcache.storage.disk_calls import OPEN_DIRECTORY
+
+# Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
+_DEPTH_MAX = 32
+
+
+def remove_tree(path: Path) -> None:
+    """Remove as much as possible. Follows no links, and enters no other file system."""
+    with suppress(OSError):
+        path.chmod(0o700)
+        top_fd = os.open(path, OPEN_DIRECTORY)
+        try:
+            names = os.listdir(top_fd)
+            while names:
+                _remove(names.pop(), top_fd, 0, top_fd, names)
+        finally:
+            os.close(top_fd)
+        path.rmdir()
+
+
+def _remove(name: str, parent_fd: int, depth: int, top_fd: int, top_names: list[str]) -> None:
+    with suppress(OSError):
+        try:
+            os.unlink(name, dir_fd=parent_fd)
+            return
+        except IsADirectoryError:
+            status = os.lstat(name, dir_fd=parent_fd)
+        if status.st_dev != os.fstat(top_fd).st_dev:
+            return
+        if ~status.st_mode & stat.S_IRWXU:
+            os.chmod(name, stat.S_IRWXU, dir_fd=parent_fd)
+        if depth == _DEPTH_MAX:
+            moved = os.urandom(8).hex()
+            os.rename(name, moved, src_dir_fd=parent_fd, dst_dir_fd=top_fd)
+            top_names.append(moved)
+            return
+        fd = os.open(name, OPEN_DIRECTORY, dir_fd=parent_fd)
+        try:
+            for below in os.listdir(fd):
+                _remove(below, fd, depth + 1, top_fd, top_names)
+        finally:
+            os.close(fd)
+        os.rmdir(name, dir_fd=parent_fd)

@@ -1,0 +1,130 @@
+"""A job that Slurm ends keeps its copies and daemons while it needs them, and leaves nothing."""
+
+import os
+
+import pytest
+
+from swarmcache.commands.run.lifetime import SILENCE_MAX_S
+from tests.support.box import wait_until
+from tests.support.run_site import copies_in, site_with, text_of, wait_for_text
+from tests.support.slurm import TIMEOUT_S, UID
+
+pytestmark = [pytest.mark.box, pytest.mark.slow]
+
+# After SIGTERM it waits for permission, reads its copy and saves that as a checkpoint.
+TASK = """#!/bin/bash
+trap 'ending=1' TERM
+copy=$(swarmcache get --strict {model}) || exit
+echo working
+exec > {results}/log.$SLURMD_NODENAME 2>&1
+until [ $ending ] && [ -e {go}.$SLURMD_NODENAME ]; do sleep .1; done
+saved={results}/$SLURMD_NODENAME
+swarmcache cp $copy $saved && swarmcache get --strict $saved
+"""
+
+
+class Training:
+    """A task that saves a checkpoint when it is cancelled."""
+
+    def __init__(self, site):
+        name, self._site = os.urandom(4).hex(), site
+        self.model = site.box.put(f"model-{name}", os.urandom(100_000))
+        self._results, self._go = site.shared / name, site.shared / f"go-{name}"
+        self._results.mkdir()
+        os.chown(self._results, UID, UID)
+        self.task = site.shared / f"task-{name}"
+        self.task.write_text(TASK.format(model=self.model, results=self._results, go=self._go))
+        self.task.chmod(0o755)
+
+    def finish_on(self, node):
+        """Let the task save its checkpoint, and wait until the node has removed its files."""
+        assert self._site.files_on(node)
+        self._go.with_suffix(f".{node.name}").touch()
+        wait_until(lambda: not self._site.files_on(node), TIMEOUT_S, f"{node.name} to clean up")
+        log = text_of(self._results / f"log.{node.name}")
+        assert copies_in(log, self._results / node.name), log
+        assert "swarmcache: " not in log
+        assert (self._results / node.name).read_bytes() == self.model.read_bytes()
+
+
+@pytest.fixture(scope="module", params=["cgroup", "linuxproc"])
+def site(request, tmp_path_factory):
+    tracking = f"proctrack/{request.param}"
+    with site_with(2, tmp_path_factory.mktemp("endings"), ProctrackType=tracking) as site:
+        # With linuxproc the job's own srun gets SIGTERM too and kills its step, unless it is an
+        # orphan.
+        site.step = "srun {}" if request.param == "cgroup" else "(srun {} &); sleep 1000"
+        yield site
+
+
+def test_a_cancelled_job_saves_its_checkpoint_on_each_node(site):
+    """The node with the tracker is done first, and the other one still needs a slot."""
+    training = Training(site)
+    job, output = site.submit(f"swarmcache run -- sh -c '{site.step.format(training.task)}'; true")
+    wait_for_text(output, "working", 2)
+    nodes = sorted(
+        site.box.nodes,
+        key=lambda node: not any((each / "tracker").exists() for each in site.files_on(node)),
+    )
+
+    site.slurm.call("scancel", job)
+
+    for node in nodes:
+        training.finish_on(node)
+    site.wait_until_clean()
+
+
+def test_a_cancelled_job_with_one_node_saves_its_checkpoint(site):
+    training = Training(site)
+    script = f"swarmcache start; {site.step.format(training.task)} && swarmcache stop"
+    job, output = site.submit(script, "-N1", "--nodelist=node1")
+    wait_for_text(output, "working")
+
+    site.slurm.call("scancel", job)
+
+    site.shell(f"sleep {SILENCE_MAX_S + 1}")  # the task is slow
+    training.finish_on(site.first)
+    site.wait_until_clean()
+
+
+def test_a_script_that_handles_sigterm_keeps_the_swarm_of_start(site):
+    file = site.box.put(f"model-{os.urandom(4).hex()}", b"weights")
+    handler = f"sleep {SILENCE_MAX_S + 1}; swarmcache get {file}; swarmcache stop; echo over; exit"
+    job, output = site.submit(
+        f"swarmcache start; trap '{handler}' TERM; echo working; sleep 1000 & wait"
+    )
+    wait_for_text(output, "working")
+
+    site.slurm.call("scancel", job)
+
+    assert copies_in(wait_for_text(output, "over"), file)
+    site.wait_until_clean()
+
+
+def test_start_without_stop_leaves_nothing_of_a_deep_and_read_only_tree(site):
+    directory = site.box.export / f"tree-{os.urandom(4).hex()}"
+    directory.mkdir()
+    (directory / "file").write_text("data")
+    spoil = (
+        f'cd "$(swarmcache get --strict {directory})" && mkdir -p $(printf "a/%.0s" $(seq 1100))'
+    )
+    _, output = site.submit(
+        f"swarmcache start; srun sh -c '{spoil} && chmod -R a-w .'; echo exit $?"
+    )
+
+    assert "exit 0" in wait_for_text(output, "exit ")
+    site.wait_until_clean()
+
+
+def test_sigterm_as_a_warning_does_not_end_the_swarm(site):
+    """At the start of a preemption's grace time only the steps get it, and the script goes on."""
+    file = site.box.put(f"model-{os.urandom(4).hex()}", b"weights")
+    steps = 'srun sh -c "echo working; exec sleep 1000"'
+    steps += f"; sleep {SILENCE_MAX_S + 1}; srun swarmcache get {file}"
+    job, output = site.submit(f"swarmcache run -- sh -c '{steps}'; echo over")
+    wait_for_text(output, "working", 2)
+
+    site.slurm.call("scancel", "--signal=TERM", job)
+
+    assert len(copies_in(wait_for_text(output, "over"), file)) == 2
+    site.wait_until_clean()
