@@ -53,19 +53,20 @@ def site(request, tmp_path_factory):
     with site_with(2, tmp_path_factory.mktemp("endings"), ProctrackType=tracking) as site:
         # With linuxproc the job's own srun gets SIGTERM too and kills its step, unless it is an
         # orphan.
-        site.step = "srun {}" if request.param == "cgroup" else "(srun {} &); sleep 1000"
+        site.orphans = request.param == "linuxproc"
+        site.step = "(srun {} &); sleep 1000" if site.orphans else "srun {}"
         yield site
 
 
 def test_a_cancelled_job_saves_its_checkpoint_on_each_node(site):
-    """The node with the tracker is done first, and the other one still needs a slot."""
+    """One node is done first. If it has the tracker, the other one still needs that."""
     training = Training(site)
     job, output = site.submit(f"swarmcache run -- sh -c '{site.step.format(training.task)}'; true")
     wait_for_text(output, "working", 2)
-    nodes = sorted(
-        site.box.nodes,
-        key=lambda node: not any((each / "tracker").exists() for each in site.files_on(node)),
-    )
+    nodes = site.box.nodes[::-1]
+    # The orphaned srun is a process of the job on the first node, until all tasks have exited.
+    if not site.orphans and any((each / "tracker").exists() for each in site.files_on(site.first)):
+        nodes = site.box.nodes
 
     site.slurm.call("scancel", job)
 

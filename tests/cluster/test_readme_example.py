@@ -1,0 +1,104 @@
+"""The README's first example, installed into conda's Python and run by an ordinary user."""
+
+import os
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import nfs
+from tests.support.box import REPOSITORY
+from tests.support.run_site import SSH, SSHD, copies_in, site_with, text_of, wait_for_text
+from tests.support.slurm import UID
+
+pytestmark = [*nfs.MARKS, pytest.mark.conda]
+
+README = (REPOSITORY / "README.md").read_text()
+MODEL = "/nfs/models/llama"
+RUN = re.search(rf"swarmcache run --prefetch {MODEL} -- srun \./train\.sh", README)[0]
+GET = re.search(rf"MODEL=\$\(swarmcache get {MODEL}\)", README)[0]
+SIZES = {"weights": 3 << 20, "config": 1000}
+# After SIGTERM it needs a while, and then its copy and its daemon.
+TRAIN = f"""#!/bin/bash
+trap 'ending=1' TERM
+{GET}
+echo "$MODEL"
+echo "training $$"
+exec > "log.$(hostname)" 2>&1
+until [ $ending ]; do sleep .2; done
+sleep 5
+swarmcache cp "$MODEL/weights" "checkpoint.$(hostname)" && echo saved
+"""
+
+
+@pytest.fixture
+def conda():
+    """The `bin` of an environment into which the Makefile has installed this checkout."""
+    ready = sorted(Path(sys.prefix).glob("conda-*/.ready"))
+    if not ready:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no conda environment")
+    return ready[0].with_name("bin")
+
+
+def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(conda, tmp_path):
+    with site_with(2, tmp_path) as site:
+        model, work = site.box.export / "llama", site.shared / "work"
+        model.mkdir()
+        files = [site.box.put(f"llama/{name}", os.urandom(size)) for name, size in SIZES.items()]
+        work.mkdir()
+        os.chown(work, UID, UID)
+        (work / "train.sh").write_text(TRAIN.replace(MODEL, str(model)))
+        (work / "train.sh").chmod(0o755)
+        script = f"command -v swarmcache\n{RUN.replace(MODEL, str(model))}"
+        job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:/usr/bin:/bin")
+        text = wait_for_text(output, "training", 2)
+
+        site.slurm.call("scancel", job)
+        site.wait_until_clean()
+
+        assert text.startswith(f"{conda}/swarmcache\n")
+        assert len(copies_in(text, model)) == 2 and "swarmcache: " not in text, text
+        assert [site.box.file_server.bytes_read(file) for file in files] == [*SIZES.values()]
+        for node in site.box.nodes:
+            assert text_of(work / f"log.{node.name}") == "saved\n"
+            assert (work / f"checkpoint.{node.name}").read_bytes() == files[0].read_bytes()
+
+
+def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(conda):
+    """The guest has no Slurm. ssh starts the daemons and the tasks, and the test sends SIGTERM."""
+    programs = {
+        "ssh": SSH,
+        "srun": '#!/bin/sh\nssh n2 "cd $PWD; $*" & "$@"; wait\n',
+        "train.sh": TRAIN,
+    }
+    enter = f"cd /nfs/work; export PATH=/local/bin:{conda}:/usr/bin:/bin TMPDIR=/var/tmp"
+    with nfs._guest(systemd=False) as guest:
+
+        def start(node, script):
+            return guest.start(f"as ann {node} bash -ec {shlex.quote(f'{enter}; {script}')}")
+
+        guest.run(
+            f"""server; node n1; node n2; mkdir -p /local/bin /export/work /export/models/llama
+            cd /export/models/llama
+            {"; ".join(f"head -c {size} /dev/urandom >{name}" for name, size in SIZES.items())}
+            cd /local/bin
+            {"; ".join(f"printf %s {shlex.quote(text)} >{name}" for name, text in programs.items())}
+            chmod +x *; chown ann: . /export/work; ln -s $PWD/train.sh /export/work"""
+        )
+        start("n2", f"python -IS -c {shlex.quote(SSHD)} /local/bin/ssh.n2")
+        guest.run("wait_for 60 test -S /local/bin/ssh.n2")
+        job = start("n1", RUN.replace(" run ", " run --hosts n1,n2 --start-timeout 240 "))
+        guest.wait_until(lambda: job.stdout.count("training") == 2, nfs.TIMEOUT_S, "the tasks")
+        served_bytes = int(guest.run("served"))
+
+        guest.run(f"kill -TERM {' '.join(re.findall(r'training (.*)', job.stdout))}")
+
+        assert len(re.findall(rf"^/var/tmp/.*{MODEL}$", job.output(), re.MULTILINE)) == 2
+        assert served_bytes == sum(SIZES.values())
+        assert re.fullmatch("swarmcache: 2 nodes got 3.0 MiB from the file server.*\n", job.stderr)
+        for node in ("n1", "n2"):
+            guest.run(f"cmp /export/models/llama/weights /export/work/checkpoint.{node}")
+            assert guest.run(f"cat /export/work/log.{node}") == "saved"
+        assert guest.run("find /local/n?/tmp /tmp -maxdepth 1 -user ann") == ""
