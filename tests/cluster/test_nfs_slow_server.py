@@ -1,0 +1,110 @@
+"""Slow, pausing and hung file servers, on the kernel's NFS. One slot makes a kept slot obvious."""
+
+import json
+
+import pytest
+
+from tests.support.nfs import MARKS
+
+pytestmark = MARKS
+on_4_2 = pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
+on_3 = pytest.mark.parametrize("nfs", ["3"], indirect=True)
+
+
+@pytest.fixture(scope="module")
+def nfs_settings():
+    return "[file_servers.default]\nslots_max = 1"
+
+
+def once_reading(nfs, script):
+    """Start a job on n1 over a slow link, and return when the server has sent it something."""
+    before = nfs.served_bytes()
+    nfs.server.run("throttle n1 8mbit")
+    job = nfs.n1.start(script)
+    nfs.server.run(f"sent() {{ (($(served) > {before + 300_000})); }}; wait_for 200 sent")
+    return job
+
+
+def hung_nodes(nfs):
+    servers = json.loads(nfs.n2.run("swarmcache status --json"))["cluster"]["file_servers"]
+    return [node["node"] for server in servers for node in server["hung"]]
+
+
+@on_4_2
+def test_a_node_that_hangs_in_a_read_holds_up_no_other_and_is_reported(nfs):
+    nfs.server.run("head -c 12000000 /dev/urandom >large; echo other >other")
+    job = once_reading(nfs, 'cmp large "$(swarmcache get --strict large)"')
+    nfs.server.run("cut_off n1")
+
+    nfs.n2.run("""
+        { read -r large; read -r other; } < <(swarmcache get --strict --timeout 200 large other)
+        cmp large "$large"; cmp other "$other"
+    """)
+
+    assert hung_nodes(nfs) == ["n1:7381"]
+    assert "hung for" in nfs.n1.start("swarmcache doctor", user="root").wait().stdout
+    assert "in: n1:7381" in nfs.n2.start("swarmcache doctor", user="root").wait().stdout
+    nfs.server.run("reconnect n1")
+    assert (job.wait().returncode, job.stderr) == (0, "")
+    assert hung_nodes(nfs) == []
+
+
+@on_3
+def test_a_node_that_hangs_in_a_pack_holds_up_no_other(nfs):
+    nfs.server.run("mkdir data; head -c 6000000 /dev/urandom | split -b 200000 - data/")
+    job = once_reading(nfs, 'diff -r data "$(swarmcache get --strict data)"')
+    nfs.server.run("cut_off n1")
+
+    nfs.n2.run('diff -r data "$(swarmcache get --strict --timeout 200 data)"')
+
+    assert hung_nodes(nfs) == ["n1:7381"]
+    nfs.server.run("reconnect n1")
+    assert (job.wait().returncode, job.stderr) == (0, "")
+
+
+@on_3
+def test_a_node_that_hangs_in_cp_holds_up_no_other_and_finishes_later(nfs):
+    nfs.server.run("echo other >other")
+    to_server = "on n1 tc qdisc change dev eth0 parent 1:4 netem"
+    nfs.server.run(f"cut_off n1; {to_server} rate 4mbit")
+    job = nfs.n1.start("head -c 9000000 /dev/urandom >/var/tmp/out; swarmcache cp /var/tmp/out out")
+    nfs.server.run("written() { find . -size +400k | grep -q .; }; wait_for 200 written")
+    nfs.server.run(f"{to_server} loss 100%")
+
+    nfs.n2.run("swarmcache get --strict --timeout 200 other")
+
+    assert hung_nodes(nfs) == ["n1:7381"]
+    nfs.server.run("reconnect n1")
+    assert job.wait().returncode == 0, job.stderr
+    nfs.server.run("cmp out /local/n1/tmp/out")
+
+
+@on_3
+def test_a_pause_of_the_server_causes_no_fallback(nfs):
+    """It outlasts the stall timeouts of files and packs, and the client's 30 s for a daemon."""
+    nfs.server.run("""
+        head -c 6000000 /dev/urandom >large
+        mkdir data; head -c 2000000 /dev/urandom | split -b 100000 - data/
+    """)
+    both = """
+        swarmcache get --strict large >/var/tmp/large.$$ & file=$!
+        diff -r data "$(swarmcache get --strict data)"
+        wait $file; cmp large "$(</var/tmp/large.$$)"
+    """
+    nfs.server.run("throttle n2 8mbit")
+    jobs = [nfs.n2.start(both), once_reading(nfs, both)]
+
+    nfs.server.run("server_stop; reconnect n1; reconnect n2; sleep 35; server_start")
+
+    assert [(job.wait().returncode, job.stderr) for job in jobs] == [(0, "")] * 2
+
+
+@on_4_2
+def test_doctor_finds_a_hung_mount_without_transfers(nfs):
+    nfs.n1.run("echo a >file; swarmcache get --strict file")
+    nfs.server.run("cut_off n1")
+
+    report = nfs.n1.start("swarmcache doctor", user="root").wait()
+
+    assert report.returncode == 1
+    assert "did not respond within 5 s\n   in: /nfs, /nfs3" in report.stdout
