@@ -20,6 +20,7 @@ from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
 from swarmcache.clock import now_s
 from swarmcache.core.node import events
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.predecessors import Predecessors
 from swarmcache.daemon.source_reader import RangeSink, SourceReader
 from swarmcache.daemon.transfers import Transfers
@@ -29,7 +30,6 @@ from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, threads_per_s
 from swarmcache.net.link import address_of
 from swarmcache.protocol.data import ChunkRequest
 from swarmcache.runtime.executor import ThreadPool
-from swarmcache.storage.disk_calls import SharedFile
 
 log = logging.getLogger(__name__)
 
@@ -161,7 +161,7 @@ class ChunkIO:
             self._submit(events.RangeReadFailed(effect.version_id, effect.lease_id, str(error)))
 
     def _read(
-        self, effect: events.ReadRange, source: SharedFile, version: FileVersion, file_server: str
+        self, effect: events.ReadRange, source: ClientFile, version: FileVersion, file_server: str
     ) -> tuple[int, float]:
         """Runs in a thread and releases ``source``. Returns the bytes read and the time taken."""
         time.sleep(version.settled_in_s(time.time_ns()))
@@ -183,13 +183,15 @@ class ChunkIO:
                 lambda: context.state.read_progressed(lease_id, now_s()),
             )
             extent = (partial.version, partial.layout, effect.first, effect.count)
-            read_bytes = self._reader.read_range(file_server, source.fd, *extent, sink)
+            read_bytes = self._reader.read_range(
+                file_server, source.fd, *extent, sink, source.client
+            )
             return read_bytes, time.monotonic() - began_s
         finally:
             source.release()
 
     def _range_ended(
-        self, effect: events.ReadRange, source: SharedFile, future: Future[tuple[int, float]]
+        self, effect: events.ReadRange, source: ClientFile, future: Future[tuple[int, float]]
     ) -> None:
         """May run in any thread."""
         if future.cancelled():

@@ -7,9 +7,12 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+
+from swarmcache.storage.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
 _GROUPS_USUAL_MAX = 64
@@ -35,21 +38,50 @@ class Credentials:
         _, uid, gid = struct.unpack("iII", peer)
         return cls(uid, gid, _peer_groups(sock))
 
-    @contextmanager
-    def applied(self) -> Iterator[None]:
-        """Make file systems see the calling thread as this user, as an NFS server thread does.
 
-        Has no effect in a process that is not root's.
-        """
-        own_groups = os.getgroups()
-        try:
-            _switch(self.uid, self.gid, self.groups)
-            yield
-        finally:
-            _switch(os.geteuid(), os.getegid(), own_groups)
+class ClientFile(SharedFile):
+    """A descriptor from a client, with that client's credentials."""
+
+    def __init__(self, fd: int, close: Callable[[int], object], client: Credentials) -> None:
+        super().__init__(fd, close)
+        self.client = client
 
 
-def _switch(uid: int, gid: int, groups: Sequence[int]) -> None:
+class _Acting(threading.local):
+    client: Credentials | None = None
+    own: Credentials
+
+
+_acting = _Acting()
+
+
+@contextmanager
+def acting_as(client: Credentials | None) -> Iterator[None]:
+    """Make file systems see the calling thread as this user, as an NFS server thread does; None is
+    the daemon itself. It may be nested, and has no effect in a process that is not root's.
+
+    A passed descriptor carries its opener's credentials only for reads. An NFS server with
+    ``subtree_check`` answers squashed root's ``fstat`` with ESTALE, and the client's kernel then
+    takes the file for deleted, also for its owner.
+    """
+    former, client = _acting.client, client if client and client.uid else None
+    if client == former or os.geteuid() != 0:
+        yield
+        return
+    if former is None:
+        _acting.own = Credentials(0, os.getegid(), tuple(os.getgroups()))
+    own = _acting.own
+    try:
+        _acting.client = client
+        _switch(client or own)
+        yield
+    finally:
+        _acting.client = former
+        _switch(former or own)
+
+
+def _switch(to: Credentials) -> None:
+    uid, gid, groups = to.uid, to.gid, to.groups
     if _SYS_SETGROUPS is not None:
         array = (ctypes.c_uint32 * len(groups))(*groups)
         _libc.syscall(ctypes.c_long(_SYS_SETGROUPS), ctypes.c_long(len(groups)), array)

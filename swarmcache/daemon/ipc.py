@@ -27,7 +27,7 @@ from pathlib import Path
 
 from swarmcache.client.local_socket import process_behind
 from swarmcache.clock import now_s
-from swarmcache.daemon.credentials import Credentials
+from swarmcache.daemon.credentials import ClientFile, Credentials
 from swarmcache.daemon.socket_directory import check_socket_directory
 from swarmcache.daemon.user_names import UserNames
 from swarmcache.errors import BadMessage, LocalError, NoThread
@@ -42,7 +42,6 @@ from swarmcache.protocol.local import (
     encode_answer,
 )
 from swarmcache.runtime.executor import BulkheadPool
-from swarmcache.storage.disk_calls import SharedFile
 from swarmcache.storage.own_directory import checked_path
 from swarmcache.storage.user_tree import User
 
@@ -181,9 +180,9 @@ class LocalConnection:
                 log.info("closing a file of uid %d: %s", self.user.uid, error)
             self._server.count_descriptors(self.user.uid, -1)
 
-    def share(self, fd: int) -> SharedFile:
+    def share(self, fd: int) -> ClientFile:
         """Wrap a descriptor from this client in a reference count that ends in ``close_files``."""
-        return SharedFile(fd, lambda fd: self.close_files([fd]))
+        return ClientFile(fd, lambda fd: self.close_files([fd]), self.credentials)
 
     async def drained(self) -> None:
         """Wait until all answers are sent or the client has disconnected. One waiter at a time."""

@@ -7,9 +7,8 @@ kernel then reports the other user's path for their file, which must not be cach
 from __future__ import annotations
 
 import os
-from contextlib import nullcontext
 
-from swarmcache.daemon.credentials import Credentials
+from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.mounts import Mount, find_mount
 from swarmcache.errors import SourceFailed, SourceUnreadable
 from swarmcache.procfs import mount_id_of
@@ -29,18 +28,19 @@ def check_name(
 ) -> None:
     """Require that ``path`` leads to the open file in the daemon's mount namespace.
 
-    Under root squash the daemon may be denied the lookup. A file opened on the daemon's own mount
-    needs none. For a file from another mount namespace, the daemon repeats the lookup in its own
-    namespace with the credentials of ``client``. Raises SourceUnreadable, SourceFailed.
+    The lookup is made as ``client``, since root may be squashed. If it is denied, a file opened on
+    the daemon's own mount needs none. For a file from another mount namespace, the daemon repeats
+    it with its own rights. Raises SourceUnreadable, SourceFailed.
     """
     if not path.startswith(b"/"):
         raise SourceUnreadable(_NAME_FAULT)
-    seen = _look_up(path)
+    with acting_as(client):
+        seen = _look_up(path)
     if seen is None:
         same_mount = _mount_id(fd) == find_mount(mounts, path).mount_id
         if same_mount and not path.endswith(b" (deleted)"):
             return
-        with client.applied() if client else nullcontext():
+        with acting_as(None):
             seen = _look_up(path)
     if seen is None or not os.path.samestat(seen, status):
         raise SourceUnreadable(_NAME_FAULT)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.credentials import Credentials
+from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.ipc import LocalConnection
 
 DENIED = "you may no longer read its source"
@@ -55,7 +55,7 @@ class ReadAccess:
 def _refuses(path: bytes, credentials: Credentials) -> bool:
     """Runs in a thread. The type is checked first, because opening a device has side effects."""
     try:
-        with credentials.applied(), ExitStack() as stack:
+        with acting_as(credentials), ExitStack() as stack:
             fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
             stack.callback(os.close, fd)
             if stat.S_IFMT(os.fstat(fd).st_mode) in (stat.S_IFREG, stat.S_IFDIR):

@@ -18,6 +18,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
 from swarmcache.clock import now_s
+from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.source import same_version
 from swarmcache.disk import Cache, Partial, User
 from swarmcache.errors import LocalError, SourceChanged, SourceFailed
@@ -72,7 +73,7 @@ class ReplicaCopy:
         self._abandoned = False
         self._published = False
 
-    def make(self, file_fd: int, copy_fd: int) -> None:
+    def make(self, file_fd: int, copy_fd: int, client: Credentials | None = None) -> None:
         """Fill and publish the replica. Slow, so call it in a thread.
 
         Raises NoSpace or LocalError; there is no replica then.
@@ -87,7 +88,7 @@ class ReplicaCopy:
         try:
             self._fill(partial, copy_fd)
             with self._waits.waiting():
-                same = same_version(file_fd, self._version)
+                same = same_version(file_fd, self._version, client)
             if not same:
                 raise SourceChanged("the file was changed meanwhile")
             with self._lock:

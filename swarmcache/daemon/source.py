@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.clock import boot_uuid
 from swarmcache.config import Config
-from swarmcache.daemon.credentials import Credentials
+from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS, FileSystem, Identities
 from swarmcache.daemon.mounts import Mount, MountTable, find_mount
 from swarmcache.daemon.path_check import access_denied, check_name
@@ -93,7 +93,8 @@ class SourceExaminer:
 
     def _examine(self, fd: int, client: Credentials | None, view: _View) -> SourceFile:
         seen_s = time.monotonic()
-        path, status = _stat_source(fd, view.mounts, client)
+        with acting_as(client):
+            path, status = _stat_source(fd, view.mounts, client)
         file_server, file_system = self._place(path, view)
         origin = view.identities.origin(file_system, status)
         return SourceFile(_version(path, status, origin), file_server, seen_s)
@@ -132,7 +133,8 @@ class SourceExaminer:
     ) -> list[FileVersion | None]:
         """The file versions of many descriptors; None for what ``examine`` would refuse."""
         view = self._view()
-        return [self._version_or_none(fd, client, view) for fd in fds]
+        with acting_as(client):  # once for all of them
+            return [self._version_or_none(fd, client, view) for fd in fds]
 
     def _version_or_none(
         self, fd: int, client: Credentials | None, view: _View
@@ -148,7 +150,7 @@ class SourceExaminer:
 
         A directory that may be entered but not listed can be opened with O_PATH only.
         """
-        path, status = _named(fd, "the directory")
+        path, status = _named(fd, "the directory", client)
         if not stat.S_ISDIR(status.st_mode):
             raise SourceUnreadable("not a directory")
         view = self._view()
@@ -159,7 +161,7 @@ class SourceExaminer:
         self, fd: int, uid: int, client: Credentials | None = None
     ) -> SourceDirectory:
         """Identify a directory that a user has opened. Raises SourceUnreadable, SourceFailed."""
-        path, status = _named(fd, "the directory")
+        path, status = _named(fd, "the directory", client)
         if not stat.S_ISDIR(status.st_mode) or fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_PATH:
             raise SourceUnreadable("the descriptor is not a directory that is open for reading")
         view = self._view()
@@ -237,7 +239,7 @@ def _stat_source(
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     if flags & os.O_PATH or flags & os.O_ACCMODE == os.O_WRONLY:
         raise SourceUnreadable("the descriptor is not open for reading")
-    path, status = _named(fd, "the source")
+    path, status = _named(fd, "the source", client)
     if not stat.S_ISREG(status.st_mode):
         raise SourceUnreadable("not a regular file")
     if abs(status.st_mtime_ns) > TIME_NS_MAX:
@@ -246,10 +248,11 @@ def _stat_source(
     return path, status
 
 
-def _named(fd: int, what: str) -> tuple[bytes, os.stat_result]:
+def _named(fd: int, what: str, client: Credentials | None) -> tuple[bytes, os.stat_result]:
     """The kernel's path and the status of an open file. Raises SourceFailed."""
     try:
-        status = os.fstat(fd)
+        with acting_as(client):
+            status = os.fstat(fd)
         return os.readlink(b"/proc/self/fd/%d" % fd), status
     except PermissionError as error:
         raise access_denied(what) from error
@@ -257,30 +260,32 @@ def _named(fd: int, what: str) -> tuple[bytes, os.stat_result]:
         raise SourceFailed(f"cannot stat {what}: {error}") from error
 
 
-def is_current(fd: int, version: FileVersion) -> bool:
+def is_current(fd: int, version: FileVersion, client: Credentials | None = None) -> bool:
     """Whether the file server confirms the attributes of this version. Raises SourceFailed."""
     try:
-        return server_stat(fd) == (version.size_bytes, version.mtime_ns, version.ctime_ns)
+        with acting_as(client):
+            return server_stat(fd) == (version.size_bytes, version.mtime_ns, version.ctime_ns)
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ESTALE):
             raise SourceChanged("the source was removed or replaced") from error
         raise SourceFailed(f"cannot stat the source: {error}") from error
 
 
-def same_version(fd: int, version: FileVersion) -> bool:
+def same_version(fd: int, version: FileVersion, client: Credentials | None = None) -> bool:
     """Whether the open file is still this version, and its path still resolves to it.
 
-    If the daemon may not resolve the path, the kernel's name for the descriptor must be unchanged;
+    If ``client`` may not resolve the path, the kernel's name for the descriptor must be unchanged;
     a replaced file has another. Raises SourceFailed.
 
     The ctime is ignored. Each read checked it, so a complete copy has the content that the source
     had when it was examined, whatever changed the ctime afterwards.
     """
     try:
-        status = os.fstat(fd)
-        if (status.st_size, status.st_mtime_ns) != (version.size_bytes, version.mtime_ns):
-            return False
-        return os.path.samestat(os.stat(version.path, follow_symlinks=False), status)
+        with acting_as(client):
+            status = os.fstat(fd)
+            if (status.st_size, status.st_mtime_ns) != (version.size_bytes, version.mtime_ns):
+                return False
+            return os.path.samestat(os.stat(version.path, follow_symlinks=False), status)
     except (FileNotFoundError, NotADirectoryError):
         return False
     except PermissionError:

@@ -31,6 +31,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES, ChunkLayout, FileVersion
 from swarmcache.config import Config
+from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.mounts import MountTable, find_mount
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
 from swarmcache.runtime.executor import BulkheadPool
@@ -122,6 +123,7 @@ class SourceReader:
         first: int,
         count: int,
         sink: RangeSink,
+        client: Credentials | None = None,
     ) -> int:
         """See the function ``read_range``. Thread-safe."""
         try:
@@ -129,7 +131,9 @@ class SourceReader:
         except SourceUnreadable:  # unmounted since it was opened
             direct = False
         window = self._window_of(file_server, version.version_id)
-        return read_range(fd, version, layout, first, count, sink, window=window, direct=direct)
+        extent = (version, layout, first, count)
+        client = client if direct else None  # a local file system never asks again
+        return read_range(fd, *extent, sink, window=window, direct=direct, client=client)
 
 
 def read_range(
@@ -142,16 +146,18 @@ def read_range(
     *,
     window: ReadWindow | None = None,
     direct: bool = False,
+    client: Credentials | None = None,
 ) -> int:
     """Read ``count`` chunks from ``first`` on, and return the number of bytes read.
 
     Without a ``window`` there is one stream. ``direct``: use O_DIRECT if the file system accepts
-    it. Raises SourceChanged, SourceFailed, LeaseExpired, or what the sink raises. No thread uses
-    ``fd`` or the sink after the call has ended.
+    it. ``client``: as whom to ask the file server. Raises SourceChanged, SourceFailed,
+    LeaseExpired, or what the sink raises. No thread uses ``fd`` or the sink after the call has
+    ended.
     """
     last = first + count - 1
     begin, end = layout.offset_bytes(first), layout.offset_bytes(last) + layout.length_bytes(last)
-    reading = _RangeReading(fd, version, layout, sink, window or ReadWindow(1))
+    reading = _RangeReading(fd, version, layout, sink, window or ReadWindow(1), client)
     with _direct_io(fd) if direct else contextlib.nullcontext():
         reading.run(begin, end)
     return end - begin
@@ -178,8 +184,10 @@ class _RangeReading:
         layout: ChunkLayout,
         sink: RangeSink,
         window: ReadWindow,
+        client: Credentials | None,
     ) -> None:
         self._fd = fd
+        self._client = client
         self._version = version
         self._layout = layout
         self._sink = sink
@@ -193,7 +201,7 @@ class _RangeReading:
         self._uncommitted: dict[int, bytes] = {}
         self._committing: Future[None] | None = None
         self._committed_s = time.monotonic()
-        with _SOURCE_ERRORS:
+        with _SOURCE_ERRORS, acting_as(client):
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
             cached = os.fstat(fd)  # no round trip: this check only saves useless reads
         self._require_unchanged(cached.st_size, cached.st_mtime_ns, cached.st_ctime_ns)
@@ -240,7 +248,7 @@ class _RangeReading:
         while done_bytes < size_bytes:
             if not self._sink.lease_valid():
                 raise LeaseExpired("the lease ran out before the range was read")
-            with _SOURCE_ERRORS:
+            with _SOURCE_ERRORS, acting_as(self._client):  # a buffered read may ask for attributes
                 read_bytes = _pread(self._fd, aligned[done_bytes:], offset + done_bytes)
             self._note_progress()
             if read_bytes == 0:
@@ -294,7 +302,7 @@ class _RangeReading:
             self._committing.result()
 
     def _commit(self, digests: dict[int, bytes]) -> None:
-        with _SOURCE_ERRORS:
+        with _SOURCE_ERRORS, acting_as(self._client):
             found = server_stat(self._fd)
         self._note_progress()
         self._require_unchanged(*found)

@@ -22,12 +22,12 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.node import events
 from swarmcache.core.node.batches import SMALL_MAX_BYTES
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.predecessors import Predecessors
 from swarmcache.daemon.scrub import Stopped
 from swarmcache.daemon.source import SourceFile
 from swarmcache.disk import Partial, User
 from swarmcache.errors import DiskFailed, LocalError
-from swarmcache.storage.disk_calls import SharedFile
 from swarmcache.storage.replica_store import Damaged
 
 log = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ class Transfer:
 
     size_bytes: int = 0
     users: dict[int, User] = field(default_factory=dict)  # by uid; each gets a link to the copy
-    files: dict[int, SharedFile] = field(default_factory=dict)  # the source, opened by each uid
+    files: dict[int, ClientFile] = field(default_factory=dict)  # the source, opened by each uid
     failures: Counter[int] = field(default_factory=Counter)  # failed reads, by uid
     partial: Partial | None = None  # set once space is reserved
     predecessors: Predecessors | None = None
@@ -61,7 +61,7 @@ class Transfer:
     from_file_server_bytes: int = 0
     replies: list[Task] = field(default_factory=list)  # hand the finished copy to clients
 
-    def borrow_file(self) -> SharedFile:
+    def borrow_file(self) -> ClientFile:
         """The source, which the caller must release.
 
         The descriptor with the fewest failures is chosen, since one may be unusable (O_DIRECT).
@@ -121,7 +121,7 @@ class Transfers:
         source: SourceFile,
         user_name: str,
         chunk_size_bytes: int,
-        reader: tuple[User, SharedFile] | None,
+        reader: tuple[User, ClientFile] | None,
         *,
         link: bool = True,
     ) -> None:
@@ -169,7 +169,7 @@ class Transfers:
         self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
         self._release_if_unwanted(version.version_id)
 
-    def read_failed(self, version_id: bytes, file: SharedFile, reason: str) -> None:
+    def read_failed(self, version_id: bytes, file: ClientFile, reason: str) -> None:
         """Count a failed read against a borrowed file descriptor."""
         transfer = self._transfers.get(version_id)
         fetching = self._context.state.fetching(version_id)

@@ -125,7 +125,8 @@ class GetHandler:
             self._cache.stream(source.version.version_id)
         path = self._look_up(source, user)[1] if get.hold is None else None
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
-        if not stored and not is_current(fd, source.version):  # the attribute cache was stale
+        if not stored and not is_current(fd, source.version, connection.credentials):
+            # The attribute cache was stale.
             source = self._source(connection, fd)
             if get.stream is True:
                 self._cache.stream(source.version.version_id)
@@ -363,7 +364,7 @@ class WaitingGet:
     def _find_copy(self) -> str | None:
         """The user's copy, if the source is still the requested version. Runs in a thread."""
         seen_s, version = time.monotonic(), self._source.version
-        if not same_version(self._file.fd, version):
+        if not same_version(self._file.fd, version, self._file.client):
             return None
         return self._cache.lookup(
             version, self._connection.user, seen_s, streamed=self._get.stream is True
@@ -389,7 +390,7 @@ class WaitingGet:
         since_s = self._rereads[-1].began_s if self._rereads else self._source.seen_s
 
         def prepare() -> Reread:
-            if not same_version(fd, version):
+            if not same_version(fd, version, self._file.client):
                 raise SourceChanged("the source changed meanwhile")
             return Reread.prepare(self._cache, fd, version)
 

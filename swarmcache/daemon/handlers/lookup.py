@@ -166,7 +166,7 @@ class Lookup:
             unchanged = {
                 index: version
                 for index, version in self._missing.items()
-                if same_version(self._fds[index], version)
+                if same_version(self._fds[index], version, self._connection.credentials)
             }
             return self._find(unchanged, seen_s)
         except SwarmcacheError as error:

@@ -23,6 +23,7 @@ from swarmcache.core.node.events import AnswerOriginal
 from swarmcache.core.node.members import known_nodes
 from swarmcache.core.node.placement import KnownNode, Placement, nodes_of_status, rank
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.handlers.status import done_bytes
 from swarmcache.daemon.ipc import LocalConnection
@@ -52,7 +53,6 @@ from swarmcache.protocol.local import (
     PrefetchTo,
     Transferred,
 )
-from swarmcache.storage.disk_calls import SharedFile
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class WantedFile:
 
     number: int
     source: SourceFile
-    file: SharedFile
+    file: ClientFile
     chunk_size_bytes: int
     needs_read: bool = True
     done_bytes: Counter[str] = field(default_factory=Counter)
@@ -112,7 +112,7 @@ class PrefetchHandler:
                 file.release()
 
     async def _examine(
-        self, connection: LocalConnection, files: Sequence[SharedFile]
+        self, connection: LocalConnection, files: Sequence[ClientFile]
     ) -> list[WantedFile]:
         """The files that can be prefetched. The client gets the reason for each of the others."""
         wanted: dict[bytes, WantedFile] = {}
@@ -132,7 +132,7 @@ class PrefetchHandler:
         return list(wanted.values())
 
     async def _examine_trees(
-        self, connection: LocalConnection, files: Sequence[SharedFile]
+        self, connection: LocalConnection, files: Sequence[ClientFile]
     ) -> list[WantedFile]:
         """``_examine`` for directories. What this node cannot send whole goes file by file."""
         context, user = self._context, connection.user
@@ -161,7 +161,7 @@ class PrefetchHandler:
         source: SourceFile,
         user_name: str,
         chunk_size_bytes: int,
-        reader: tuple[User, SharedFile] | None = None,
+        reader: tuple[User, ClientFile] | None = None,
     ) -> bool:
         """Get a replica onto this node; True if it was already here. Raises LocalError."""
         context, version_id = self._context, source.version.version_id
@@ -396,7 +396,7 @@ class Prefetch:
     async def _obtain(self, file: WantedFile) -> bool:
         """Raises LocalError."""
         user = self._connection.user
-        reader: tuple[User, SharedFile] = (user, file.file)
+        reader: tuple[User, ClientFile] = (user, file.file)
         return await self._handler.obtain(file.source, user.name, file.chunk_size_bytes, reader)
 
     async def _read_for_others(self, file: WantedFile) -> None:

@@ -42,7 +42,7 @@ from swarmcache.core.node.events import (
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.core.node.writes import PIECE_S
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.credentials import Credentials
+from swarmcache.daemon.credentials import ClientFile, Credentials, acting_as
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.replica_copy import ReplicaCopy, Waits, is_replica
 from swarmcache.daemon.source_waits import no_response
@@ -80,8 +80,8 @@ class Offer:
 
     user: User
     version: FileVersion
-    file: SharedFile
-    copy: SharedFile
+    file: ClientFile
+    copy: ClientFile
     digest: bytes
 
 
@@ -183,10 +183,11 @@ class WriteHandler:
         # O_APPEND proves too little: the writer of an append-only file cannot change its content.
         if fcntl.fcntl(file.fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND) != os.O_RDWR:
             raise SourceUnreadable("the file is not open for reading and writing")
-        with suppress(OSError):  # which ``examine`` reports
+        with suppress(OSError), acting_as(client):  # which ``examine`` reports
             server_stat(file.fd)  # the rename has changed the ctime on the server
         version = self._context.examiner.examine(file.fd, client).version
-        found = os.fstat(copy.fd)
+        with acting_as(client):
+            found = os.fstat(copy.fd)
         if not stat.S_ISREG(found.st_mode) or found.st_size != version.size_bytes:
             raise SourceUnreadable("the copy is not a regular file of the same size")
         return version
@@ -237,7 +238,7 @@ class WriteHandler:
         copy = ReplicaCopy(self._cache, version, chunk_size_bytes, offer.digest, [user], waits)
 
         def make(file: SharedFile, copied: SharedFile) -> None:
-            copy.make(file.fd, copied.fd)
+            copy.make(file.fd, copied.fd, offer.file.client)
 
         submit = partial(self._context.threads.copy.submit, user.uid, None)
         making = _keeping_open(submit, make, offer.file, offer.copy)

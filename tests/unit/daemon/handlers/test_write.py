@@ -37,6 +37,7 @@ from swarmcache.core.node.events import (
     WriteWanted,
 )
 from swarmcache.core.node.writes import PIECE_S
+from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.ipc import LocalServer
@@ -52,7 +53,6 @@ from swarmcache.protocol.local import (
     Working,
     encode_request,
 )
-from swarmcache.storage.disk_calls import SharedFile
 from tests.support.box import wait_until
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, open_cache
@@ -380,8 +380,8 @@ class Offering:
     def finish(self, answer: Answer) -> None:
         self.send(answer)
 
-    def share(self, fd: int) -> SharedFile:
-        return SharedFile(fd, os.close)
+    def share(self, fd: int) -> ClientFile:
+        return ClientFile(fd, os.close, self.credentials)
 
     def send(self, answer: Answer) -> None:
         if not isinstance(answer, Working):
