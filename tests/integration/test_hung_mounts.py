@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -157,6 +158,8 @@ def test_a_signal_handler_ends_a_call_without_a_timeout(client, mount, hung, met
     finally:
         signal.signal(signal.SIGUSR1, former)
 
+    assert hung.stuck
+
 
 def test_retries_leave_few_threads_and_do_not_affect_other_mounts(client, mount, hung, monkeypatch):
     monkeypatch.setattr(calls, "STUCK_MAX", 2)
@@ -264,13 +267,16 @@ def test_a_timeout_ends_a_command_with_its_documented_result(node, mount):
         "cp --timeout 0 local @": (4, ""),
         "cp -r --timeout 0 @ copy": (4, ""),
     }
-    processes = {line: start(node, mount, line) for line in expected}
     found = {}
 
-    for line, process in processes.items():
-        stdout, stderr = process.communicate(timeout=PATIENCE_S)
-        assert BLAME in stderr, line
-        found[line] = (process.returncode, stdout.replace(str(mount), "@"))
+    with ExitStack() as stack:
+        processes = {line: stack.enter_context(start(node, mount, line)) for line in expected}
+        for process in processes.values():
+            stack.callback(process.kill)
+        for line, process in processes.items():
+            stdout, stderr = process.communicate(timeout=PATIENCE_S)
+            assert BLAME in stderr, line
+            found[line] = (process.returncode, stdout.replace(str(mount), "@"))
 
     assert found == expected
 
