@@ -7,8 +7,9 @@ import struct
 
 import pytest
 
-from tests.support.run_site import SCRATCH_MIB, copies_in, site_with, wait_for_text
-from tests.support.slurm import UID
+from tests.support.box import SFTP_PORT
+from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
+from tests.support.slurm import UID, USER
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
@@ -117,15 +118,28 @@ def test_each_component_of_a_heterogeneous_job_has_daemons(site):
     site.wait_until_clean()
 
 
-def test_tasks_that_each_call_run_are_told_once(site):
+def test_tasks_that_each_call_run_are_told_once_and_divide_the_memory(site):
     file = site.box.put("per_task", b"weights")
-    _, output = site.submit(f"srun -O -n2 swarmcache run swarmcache get {file}; echo over", "-N1")
+    task = f"env SLURM_MEM_PER_NODE=100 swarmcache run --cache-dir /var/tmp swarmcache get {file}"
+    _, output = site.submit(f"srun -O -n2 {task}; echo over", "-N1")
 
     text = wait_for_text(output, "over")
 
-    assert len(copies_in(text, file)) == 2, text
+    assert text.count(f".cache/files/{USER}{file}\n") == 2, text
     assert text.count("each task starts a swarm of its own") == 1
+    assert text.count("takes up to 25.0 MiB of the job's memory") == 2
     site.wait_until_clean()
+
+
+def test_a_kept_cache_avoids_a_directory_of_the_job_or_says_that_it_cannot(site):
+    own = f"{SCRATCH}/pbs.47.server"
+    run = f"mkdir {own}; swarmcache run --keep-cache"
+
+    lasting = site.shell(f"{run} true; rmdir {own} && rm -r $TMPDIR/*-kept", SLURM_TMPDIR=own)
+    named = site.shell(f"{run} --cache-dir {own} true; rm -r {own}", PBS_JOBID="47.server")
+
+    assert lasting.returncode == 0 and "not kept" not in lasting.stderr, lasting.stderr
+    assert f"the cache is not kept if the scheduler removes {own}" in named.stderr
 
 
 def test_a_job_with_one_node_gets_its_daemon_even_without_a_step(site):
@@ -258,6 +272,21 @@ def test_nodes_that_cannot_share_a_mount_say_so_once(site):
     assert all(copies_in(text, shard) for shard in shards)
     assert text.count("swarmcache: ") == 1, "only the summary"
     site.wait_until_clean()
+
+
+def test_a_mount_that_is_not_shared_is_reported_once_if_there_are_other_nodes(site):
+    site.box.put("on_daos", b"weights")
+    options = f"directport={SFTP_PORT},allow_other,subtype=daos,fsname=dfuse"
+    for node in site.box.nodes[:2]:
+        node.run(["mkdir", "/run/daos"])
+        node.run(["sshfs", f"fs:{site.box.export}", "/run/daos", "-o", options])
+    run = "swarmcache run --prefetch /run/daos/on_daos"
+
+    pair, alone = site.shell(f"{run} --hosts node1,node2 true"), site.shell(f"{run} true")
+
+    warning = "warning: files below /run/daos (dfuse, type fuse.daos) are not shared"
+    assert f"swarmcache: node1, node2: {warning}" in pair.stderr
+    assert (pair.stderr.count(warning), alone.stderr.count(warning)) == (1, 0)
 
 
 @pytest.mark.parametrize("command", ["run", "start"])

@@ -191,6 +191,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
             if variable.startswith(b"SWARMCACHE_") or variable in (b"TMPDIR", b"SLURM_TMPDIR")
         ],
         memory_bytes=slurm.memory_bytes(os.environ),
+        swarms_per_node=slurm.swarms_per_node(os.environ),
     )
     return plan, launchers if needed else []
 

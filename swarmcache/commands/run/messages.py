@@ -35,7 +35,8 @@ class Plan(Message):
 
     An empty ``name`` means that the nodes have daemons already, and the agents only prefetch.
     ``alone``: there are no other nodes. ``environ``: variables that ssh does not pass on.
-    ``memory_bytes``: what Slurm allows the job on a node, if it says so.
+    ``memory_bytes``: what Slurm allows the job on a node, if it says so. ``swarms_per_node``: how
+    many swarms share that memory.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Plan(Message):
     alone: bool
     environ: list[tuple[bytes, bytes]]
     memory_bytes: int | None
+    swarms_per_node: int
 
 
 class Join(Message):

@@ -42,7 +42,7 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool) -> list[Launch
     local, groups = local_launcher(environ), _suffixes(environ)
     counts = [_number(environ, f"SLURM_JOB_NUM_NODES{suffix}") or 1 for suffix in groups]
     only_here = counts == [1] and "SLURMD_NODENAME" in environ
-    if _number(environ, "SLURM_STEP_NUM_TASKS") > 1 and "SLURM_PTY_PORT" not in environ:
+    if _is_one_of_many_tasks(environ):
         if daemons and not (_number(environ, "SLURM_NODEID") or _number(environ, "SLURM_LOCALID")):
             report(
                 "each task starts a swarm of its own: use 'swarmcache run -- srun ...' to share one"
@@ -78,16 +78,30 @@ def memory_bytes(environ: Mapping[str, str]) -> int | None:
     """The least memory that the job has on any of its nodes, if its variables say so."""
     found_mib = []
     for suffix in _suffixes(environ):
-        # "72(x2),36" means 72 CPUs on two nodes and 36 on a third.
-        cpus = re.findall(r"(?:^|,)(\d+)", environ.get(f"SLURM_JOB_CPUS_PER_NODE{suffix}", ""))
+        cpus = _counts(environ, f"SLURM_JOB_CPUS_PER_NODE{suffix}")
         per_cpu_mib = _number(environ, f"SLURM_MEM_PER_CPU{suffix}")
         gpus = _number(environ, "SLURM_GPUS_ON_NODE")
         found_mib += [
             _number(environ, f"SLURM_MEM_PER_NODE{suffix}"),
-            per_cpu_mib * min(map(int, cpus), default=0),
+            per_cpu_mib * min(cpus, default=0),
             _number(environ, f"SLURM_MEM_PER_GPU{suffix}") * gpus,
         ]
     return min((mib << 20 for mib in found_mib if mib), default=None)
+
+
+def swarms_per_node(environ: Mapping[str, str]) -> int:
+    """The most swarms that share a node's memory, because each task starts one."""
+    tasks = _counts(environ, "SLURM_STEP_TASKS_PER_NODE") if _is_one_of_many_tasks(environ) else []
+    return max([1, *tasks])
+
+
+def _is_one_of_many_tasks(environ: Mapping[str, str]) -> bool:
+    return _number(environ, "SLURM_STEP_NUM_TASKS") > 1 and "SLURM_PTY_PORT" not in environ
+
+
+def _counts(environ: Mapping[str, str], name: str) -> list[int]:
+    """The numbers in a value such as "72(x2),36", which means 72 on two nodes and 36 on one."""
+    return [int(each) for each in re.findall(r"(?:^|,)(\d+)", environ.get(name, ""))]
 
 
 def _suffixes(environ: Mapping[str, str]) -> list[str]:
