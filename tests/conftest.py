@@ -36,6 +36,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)  # Before pytest chooses the directory for tmp_path.
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep a long user name out of ``tmp_path``: the path of a socket has at most 107 bytes."""
+    if config.option.basetemp is None and os.geteuid() != 0:
+        directory = tempfile.TemporaryDirectory(prefix="pytest-", ignore_cleanup_errors=True)
+        config.add_cleanup(directory.cleanup)
+        config.option.basetemp = directory.name
+
+
 @pytest.hookimpl(trylast=True)  # After -m and -k have deselected tests.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _order_modules(items)
