@@ -89,7 +89,7 @@ class WriterAnswered:
     """The client has acknowledged an ``AnswerSlot``, so it is not stopped.
 
     ``busy_s``: for how long it has completed no operation at the file server; None from a
-    client before 0.4.0.
+    client of 0.3.0 or earlier.
     """
 
     request: int

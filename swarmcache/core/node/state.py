@@ -80,13 +80,7 @@ from swarmcache.core.node.events import (
     WriterAnswered,
     WriteWanted,
 )
-from swarmcache.core.node.fetching import (
-    FILE_SERVER_WAIT_S,
-    Fetching,
-    Membership,
-    Phase,
-    progress_of,
-)
+from swarmcache.core.node.fetching import Fetching, Membership, Phase, progress_of
 from swarmcache.core.node.in_flight import BUFFERS_MAX_BYTES, STREAMS_MAX, InFlight
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.pending_io import PendingIO
@@ -97,6 +91,7 @@ from swarmcache.core.node.session import (
     HEARTBEAT_STALL_FRACTION,
     Session,
 )
+from swarmcache.core.node.stalls import why_stalled
 from swarmcache.core.node.swarms import Swarms
 from swarmcache.core.node.tracker_queries import TrackerQueries
 from swarmcache.core.node.writes import Writes
@@ -1039,36 +1034,10 @@ class NodeState:
             return
         for request in fetching.take_timed_out(now_s):
             del self._requests[request]
-            reason_code, cause = self._why_stalled(fetching, now_s)
-            hangs = reason_code == ReasonCode.FILE_SERVER_HANGS
-            reason = f"no progress for {FILE_SERVER_WAIT_S if hangs else fetching.timeout_s:g} s: "
-            reason += cause
+            reason, reason_code = why_stalled(fetching, self._session, self._swarms, now_s)
             effects.append(AnswerOriginal(request, version_id, reason, reason_code))
         if missing := fetching.take_missing_report(now_s):
             self._session.send(Missing(version_id, mask_to_bytes(missing)), effects)
         if fetching.take_reachability_check(now_s):
             self._swarms.report_unreachable(fetching, now_s, effects)
         self._advance(version_id, now_s, effects)
-
-    def _why_stalled(self, fetching: Fetching, now_s: float) -> tuple[str, str]:
-        """The reason code, and the cause in words."""
-        if fetching.waits_for_file_server(now_s):
-            cause = f"the file server {fetching.file_server} hangs or is too slow"
-            return ReasonCode.FILE_SERVER_HANGS, cause
-        if fetching.waits_for_disk:
-            return ReasonCode.DISK_FAILED, "the cache disk does not respond"
-        if not self._session.connected:
-            return ReasonCode.NO_TRACKER, self._session.reason
-        return ReasonCode.STALLED, self._why_no_chunks(fetching, now_s)
-
-    def _why_no_chunks(self, fetching: Fetching, now_s: float) -> str:
-        for node, outage in self._swarms.outages(fetching, now_s).items():
-            return (
-                f"peer {node} is unreachable ({outage.reason}), and the missing chunks could not be"
-                " read from the file server; check the firewall and daemon.advertise"
-            )
-        download = fetching.download
-        if download is not None and download.peers and not download.unreachable(math.inf):
-            return "the peers that have the missing chunks do not respond"
-        error = f" ({fetching.read_error})" if fetching.read_error else ""
-        return f"no peer has the missing chunks, and none could be read from the file server{error}"

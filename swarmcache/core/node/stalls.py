@@ -1,0 +1,40 @@
+"""Names the party that is to blame when a request times out."""
+
+from __future__ import annotations
+
+import math
+
+from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S, Fetching
+from swarmcache.core.node.session import Session
+from swarmcache.core.node.swarms import Swarms
+from swarmcache.errors import ReasonCode
+
+
+def why_stalled(
+    fetching: Fetching, session: Session, swarms: Swarms, now_s: float
+) -> tuple[str, str]:
+    """The reason in words, and its code."""
+    waited_s = fetching.timeout_s
+    if fetching.waits_for_file_server(now_s):
+        waited_s, code = FILE_SERVER_WAIT_S, ReasonCode.FILE_SERVER_HANGS
+        cause = f"the file server {fetching.file_server} hangs or is too slow"
+    elif fetching.waits_for_disk:
+        code, cause = ReasonCode.DISK_FAILED, "the cache disk does not respond"
+    elif not session.connected:
+        code, cause = ReasonCode.NO_TRACKER, session.reason
+    else:
+        code, cause = ReasonCode.STALLED, _why_no_chunks(fetching, swarms, now_s)
+    return f"no progress for {waited_s:g} s: {cause}", code
+
+
+def _why_no_chunks(fetching: Fetching, swarms: Swarms, now_s: float) -> str:
+    for node, outage in swarms.outages(fetching, now_s).items():
+        return (
+            f"peer {node} is unreachable ({outage.reason}), and the missing chunks could not be"
+            " read from the file server; check the firewall and daemon.advertise"
+        )
+    download = fetching.download
+    if download is not None and download.peers and not download.unreachable(math.inf):
+        return "the peers that have the missing chunks do not respond"
+    error = f" ({fetching.read_error})" if fetching.read_error else ""
+    return f"no peer has the missing chunks, and none could be read from the file server{error}"
