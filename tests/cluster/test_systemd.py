@@ -47,7 +47,8 @@ def test_setup_refuses_a_command_that_the_tracker_cannot_reach(guest):
     head = guest.start(f"{setup} --head").wait()
 
     assert head.returncode == 1
-    assert "could not run /home/ann/private/swarmcache (Permission denied)" in head.stderr
+    assert "could not run /home/ann/private/swarmcache" in head.stderr
+    assert "Permission denied" in head.stderr
     assert "would replace" in guest.run(f"{setup} --join head")  # the daemon has capabilities
 
 
