@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -49,6 +50,7 @@ def _remove_cgroups(root: Path) -> None:
         return not any(path.is_dir() for path in root.iterdir())
 
     wait_until(removed, TIMEOUT_S, "the removal of Slurm's cgroups")
+    time.sleep(0.5)  # the kernel frees them in the background, and has no event for that
 
 
 class Slurm:
