@@ -41,6 +41,7 @@ from swarmcache.client.local_socket import (
 )
 from swarmcache.client.source import (
     Source,
+    fallback_path,
     give_up_copies,
     is_denied,
     is_same,
@@ -791,6 +792,7 @@ def _original(exchange: Exchange, reason: str, reason_code: str) -> Answer:
     """Return the fallback: the path of the source, under the requested name."""
     source = exchange.source
     path = requested_path(exchange.asked) if source.is_link else source.real_path
+    path = fallback_path(exchange.asked, path, reason_code)
     return Answer(
         exchange.asked, path, reason=reason, reason_code=reason_code, size_bytes=source.size_bytes
     )

@@ -13,7 +13,7 @@ from swarmcache.client import open_files
 from swarmcache.client.calls import check_cancelled, current_names
 from swarmcache.client.local_socket import Connections, reason_of
 from swarmcache.client.names import Names
-from swarmcache.errors import DaemonUnavailable, SourceUnreadable
+from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
 from swarmcache.lazy_imports import IMPORTING
 
 _READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY
@@ -141,6 +141,22 @@ def real_path_of(asked: bytes) -> bytes:
         return os.path.realpath(asked) if asked else asked
     except (OSError, ValueError):  # no current directory; a NUL in the name
         return asked
+
+
+def fallback_path(asked: bytes, resolved: bytes, reason_code: str) -> bytes:
+    """Return ``resolved``, unless that absolute path leads to another file than ``asked`` does.
+
+    The kernel keeps the old name of a current directory that another NFS client has renamed.
+    """
+    if asked.startswith(b"/") or reason_code in (ReasonCode.TIMEOUT, ReasonCode.FILE_SERVER_HANGS):
+        return resolved
+    wanted = None
+    try:
+        wanted = os.stat(asked)
+        current_names().revalidate(resolved)
+        return resolved if os.path.samestat(wanted, os.stat(resolved)) else asked
+    except OSError:
+        return resolved if wanted is None else asked
 
 
 def requested_path(asked: bytes) -> bytes:

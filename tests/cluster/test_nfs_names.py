@@ -111,3 +111,20 @@ def test_a_deleted_file_that_is_still_open_is_not_copied(nfs):
     """)
 
     assert names == ".nfsrc kept .nfsrc kept"
+
+
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
+def test_a_relative_path_names_the_same_file_after_its_directory_was_renamed(nfs):
+    nfs.server.run("mkdir -p a/b; echo old >a/b/f; chown -R ann: a")
+    job = nfs.n1.start("""
+        cd a/b; touch /var/tmp/entered; until [ -e /var/tmp/renamed ]; do sleep 0.2; done
+        { read -r file; read -r directory; } < <(swarmcache get f .)
+        cat "$file" "$directory/f"
+    """)
+
+    nfs.server.run("""
+        wait_for 60 test -e /local/n1/tmp/entered
+        mv a a.old; mkdir -p a/b; echo new >a/b/f; touch /local/n1/tmp/renamed
+    """)
+
+    assert job.output().split() == ["old", "old"]

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer, Progress, reported
 from swarmcache.client.local_socket import Connections
-from swarmcache.client.source import give_up_copies, is_denied, real_path_of
+from swarmcache.client.source import fallback_path, give_up_copies, is_denied, real_path_of
 from swarmcache.client.trees.options import TreeOptions
 from swarmcache.client.trees.root import Root
 from swarmcache.client.trees.session import DaemonLost, Session
@@ -59,10 +59,12 @@ def get_tree(
     progress = None if on_progress is None else (index, asked, on_progress)
     failure: SwarmcacheError | None = None
 
+    def original(path: bytes, reason: object, reason_code: str) -> Answer:
+        path = fallback_path(asked, path, reason_code)
+        return Answer(asked, path, reason=str(reason), reason_code=reason_code)
+
     def fall_back(path: bytes, reason: object, reason_code: str) -> Answer:
-        return reported(
-            connections, Answer(asked, path, reason=str(reason), reason_code=reason_code)
-        )
+        return reported(connections, original(path, reason, reason_code))
 
     for _ in range(ATTEMPTS_MAX):
         try:
@@ -85,7 +87,7 @@ def get_tree(
         elif isinstance(result, Fallback):
             if result.per_file:
                 return None
-            return Answer(asked, root.path, reason=result.reason, reason_code=result.reason_code)
+            return original(root.path, result.reason, result.reason_code)
         elif os.access(result.path, os.R_OK | os.X_OK):
             return _answer(asked, result)
         else:  # as in a container without the cache
