@@ -38,18 +38,33 @@ def test_all_tasks_get_a_copy_that_left_the_file_server_once(site):
     assert site.leftovers() == []
 
 
-def test_the_swarm_survives_a_warning_signal_and_ends_with_scancel(site):
-    file = site.box.put("checkpoint", b"weights")
-    task = f'trap "swarmcache get {file}; echo saved" USR1; echo ready; while :; do sleep .1; done'
+@pytest.mark.parametrize("number", [int(signal.SIGUSR1), signal.SIGRTMIN + 1])
+def test_the_swarm_survives_a_warning_signal_and_ends_with_scancel(site, number):
+    file = site.box.put(f"checkpoint-{number}", b"weights")
+    task = f'trap "swarmcache get {file}; echo saved" {number}; echo ready'
+    task += "; while :; do sleep .1; done"
     job, output = site.submit(f"swarmcache run -- srun -N1 -n1 sh -c '{task}'")
     wait_for_text(output, "ready")
 
-    site.slurm.call("scancel", "--signal=USR1", job)
+    site.slurm.call("scancel", f"--signal={number}", job)
     assert copies_in(wait_for_text(output, "saved"), file)
     assert site.leftovers()
     site.slurm.call("scancel", job)
 
     site.wait_until_clean()
+
+
+def test_a_swarm_that_is_killed_just_before_the_command_ends_is_reported(site):
+    kill = "scancel --signal=KILL $SLURM_JOB_ID.0"
+    _, output = site.submit(f"swarmcache run -- {kill}; echo exit $?")
+
+    text = wait_for_text(output, "\nexit ")
+
+    assert "the daemon was killed" in text or "no daemon, so jobs there" in text, text
+    for path in site.leftovers():
+        os.utime(path, (0, 0))  # young directories are spared
+    wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "\nexit ")
+    assert site.leftovers() == []
 
 
 def test_ssh_with_an_unknown_host_and_kill_9(site):

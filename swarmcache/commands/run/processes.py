@@ -10,15 +10,12 @@ import sys
 
 from swarmcache.commands.run.messages import Exited, encode
 
-# Signals that users and schedulers send to all processes of a job. The swarm ignores them.
-JOB_SIGNALS = (
-    signal.SIGHUP,
-    signal.SIGINT,
-    signal.SIGQUIT,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-    signal.SIGALRM,
-    signal.SIGXCPU,
+# Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
+# with any number. The swarm ignores them.
+JOB_SIGNALS: tuple[int, ...] = (
+    *(signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGABRT, signal.SIGUSR1, signal.SIGUSR2),
+    *(signal.SIGALRM, signal.SIGXCPU, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPWR),
+    *range(signal.SIGRTMIN, signal.SIGRTMAX + 1),
 )
 # In the environment of a swarm's own processes, so that no agent waits for them.
 HELPER_VARIABLE = "_SWARMCACHE_HELPER"
@@ -48,7 +45,7 @@ def agent_command() -> list[str]:
 
     The wrapper forwards SIGTERM, which Slurm may send to nothing but the task itself.
     """
-    ignored = " ".join(number.name.removeprefix("SIG") for number in JOB_SIGNALS)
+    ignored = " ".join(str(int(number)) for number in JOB_SIGNALS)
     exited = shlex.quote(encode(Exited()).decode().strip())
     # ssh passes this through the login shell. For csh it has no newline, and a space after "!".
     script = (

@@ -26,6 +26,7 @@ _LAUNCHER_END_MAX_S = 5.0
 _GATHER_S = 2.0
 _LABEL = re.compile(rb" *(\d+): (.*)")
 _NO_DAEMON = "no daemon, so jobs there get the original paths"
+_VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
 _ISOLATED = (
     "got nothing from peers, and read from the file server what other nodes also read:"
     " check that the nodes reach each other (--interface) and mount the same file system"
@@ -163,6 +164,9 @@ class Swarm:
         self._exchange_while(lambda: any(map(_is_running, self._nodes)), STOP_MAX_S)
         # An agent that still waits for the job cleans up by itself.
         self._end([c for c in self._channels if at_once or not any(map(_is_running, c.nodes))])
+        for node in self._nodes if self._plan.name else ():
+            if node.ready and node.exited and not (node.totals or node.failure):
+                self._problems.add(node.name, _VANISHED)
         totals = {node.name: node.totals for node in self._nodes if node.totals}
         for name in isolated(totals):
             self._problems.add(name, _ISOLATED)
