@@ -29,7 +29,6 @@ from swarmcache.commands.output import (
     printing,
     readable_path,
     shown_path,
-    size_text,
 )
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
@@ -43,6 +42,7 @@ from swarmcache.protocol.local import (
     Unpin,
     Verify,
 )
+from swarmcache.units import rounded_size
 
 # The sort order "none" has no key: files are printed as they arrive.
 SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
@@ -290,7 +290,7 @@ def row(file: CachedFile) -> str:
 def _cells(file: CachedFile) -> dict[str, str]:
     elsewhere, users = file.replicas_elsewhere, file.cached_by
     return {
-        "size": size_text(file.size_bytes),
+        "size": rounded_size(file.size_bytes),
         "age": duration_text(file.age_s),
         "used": duration_text(file.idle_s),
         "replicas": "-" if elsewhere is None else str(elsewhere),

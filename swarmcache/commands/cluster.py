@@ -27,7 +27,6 @@ from swarmcache.commands.output import (
     path_fields,
     printing,
     shown_path,
-    size_text,
 )
 from swarmcache.errors import DaemonUnavailable, LocalError
 from swarmcache.protocol.local import (
@@ -43,6 +42,7 @@ from swarmcache.protocol.local import (
     encode_request,
 )
 from swarmcache.quantities import parse_duration
+from swarmcache.units import rounded_size
 
 # The largest reply: a page of 256 replicas with paths of maximum length.
 REPLY_MAX_BYTES = 4 << 20
@@ -244,7 +244,7 @@ def _print_files(files: dict[str, File], *, as_json: bool) -> None:
                 print(_row("size", "replicas", "used", "file"))
             shown = shown_path(file.path) if file.path else version_id
             used = duration_text(file.idle_s)
-            print(_row(size_text(file.size_bytes), str(len(file.nodes)), used, shown))
+            print(_row(rounded_size(file.size_bytes), str(len(file.nodes)), used, shown))
 
 
 def _row(size: str, replicas: str, used: str, name: str) -> str:
@@ -281,7 +281,7 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
                 counts = {"dropped": node.dropped, "dropped_bytes": node.dropped_bytes}
                 array.add({"node": name, **counts, "kept": node.kept})
             elif node.dropped or node.kept:
-                size = size_text(node.dropped_bytes)
+                size = rounded_size(node.dropped_bytes)
                 print(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
     return nodes.code
 

@@ -15,19 +15,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from rich.filesize import pick_unit_and_suffix
-
 from swarmcache.commands import EXIT_FAILED, abandon_stdout, report
 from swarmcache.errors import LocalError
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86400
-BINARY_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"]
-
-
-def size_text(size_bytes: int) -> str:
-    """Format a size, rounded: "1.5 GiB"."""
-    unit, suffix = pick_unit_and_suffix(size_bytes, BINARY_UNITS, 1024)
-    return f"{size_bytes} B" if unit == 1 else f"{size_bytes / unit:.1f} {suffix}"
 
 
 def shown_path(path: bytes) -> str:

@@ -28,7 +28,6 @@ from swarmcache.commands.output import (
     JsonArray,
     path_fields,
     printing,
-    size_text,
 )
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.local import (
@@ -44,6 +43,7 @@ from swarmcache.protocol.local import (
     encode_request,
 )
 from swarmcache.snapshots import Kind
+from swarmcache.units import rounded_size
 
 if TYPE_CHECKING:
     from swarmcache.commands.progress import TransferDisplay
@@ -348,7 +348,7 @@ class _Run:
         for node, result in sorted(self._results.items(), key=lambda item: (item[1].name, item[0])):
             name = result.name if names.count(result.name) == 1 else node
             before = f", {result.hits} already cached" if result.hits else ""
-            size = size_text(result.size_bytes)
+            size = rounded_size(result.size_bytes)
             print(f"{name}: {result.count} of {self._count} files, {size}{before}")
 
     def exit_code(self) -> int:

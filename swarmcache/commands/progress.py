@@ -23,7 +23,7 @@ from rich.table import Table
 from rich.text import Text
 
 from swarmcache.client.daemon_client import Progress
-from swarmcache.commands.output import size_text
+from swarmcache.units import rounded_size
 
 if TYPE_CHECKING:
     from swarmcache.client.cp.copy import CopyProgress
@@ -174,12 +174,12 @@ def _byte_counts(progress: Progress) -> _ByteCounts:
 
 def _sources_text(counts: _ByteCounts, latest: Progress) -> str:
     parts = [
-        f"{size_text(counts.from_peers_bytes)} from {latest.peers} peers",
-        f"{size_text(counts.from_file_server_bytes)} from the file server",
+        f"{rounded_size(counts.from_peers_bytes)} from {latest.peers} peers",
+        f"{rounded_size(counts.from_file_server_bytes)} from the file server",
     ]
     if counts.recovered_bytes:
         origin = "already cached" if hasattr(latest, "files") else "from an earlier attempt"
-        parts.append(f"{size_text(counts.recovered_bytes)} {origin}")
+        parts.append(f"{rounded_size(counts.recovered_bytes)} {origin}")
     if latest.waiting_for:
         parts.append(f"waiting for {latest.waiting_for}")
     return ", ".join(parts)

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from swarmcache.commands.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
-from swarmcache.commands.output import duration_text, size_text
+from swarmcache.commands.output import duration_text
+from swarmcache.units import rounded_size
 
 Fields: TypeAlias = Mapping[str, Any]
 
@@ -166,7 +167,7 @@ def _nodes_summary(nodes: Sequence[Fields]) -> str:
     states = Counter(each.get("state") for each in nodes)
     counts = ", ".join(f"{count} {state}" for state, count in states.most_common())
     running = [each for each in nodes if each.get("state") not in ("dead", "left")]
-    cached = size_text(sum(each.get("used_bytes") or 0 for each in running))
+    cached = rounded_size(sum(each.get("used_bytes") or 0 for each in running))
     return f"{_count(len(nodes), 'node')} ({counts}), {cached} cached"
 
 
@@ -179,7 +180,7 @@ def _node_row(node: Fields, names: Mapping[str, str]) -> Row:
         node.get("version"),
         None if age_s is None else duration_text(age_s),
         node.get("rack"),
-        size_text(node["pinned_bytes"]) if node.get("pinned_bytes") else None,
+        rounded_size(node["pinned_bytes"]) if node.get("pinned_bytes") else None,
         *map(node.get, ("uploads", "downloads", "file_count", "replicas", "leases")),
         None if connected_s is None else _clock_text(connected_s),
         None if names[address] == address else address,
@@ -297,7 +298,7 @@ def statistics_lines(statistics: Fields, limits: Limits) -> Iterator[Line]:
 
 
 def _sizes(fields: Fields, *keys: str) -> Iterator[str]:
-    return ("" if fields.get(key) is None else size_text(int(fields[key])) for key in keys)
+    return ("" if fields.get(key) is None else rounded_size(int(fields[key])) for key in keys)
 
 
 def _count(count: int, noun: str) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from swarmcache.commands.output import size_text
+from swarmcache.units import rounded_size
 
 PLAIN_LINE_S = 1.0
 
@@ -44,8 +44,8 @@ class Display:
                 f"  node {index + 1}",
                 ProgressBar(total=max(1, self._size_bytes), completed=done_bytes, width=30),
                 f"{self._percent(index):3} %",
-                f"{size_text(from_nodes)} from nodes",
-                f"{size_text(from_file_server)} from the file server",
+                f"{rounded_size(from_nodes)} from nodes",
+                f"{rounded_size(from_file_server)} from the file server",
             )
         return table
 

@@ -31,8 +31,8 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.commands.demo.display import Display, byte_sources
 from swarmcache.commands.demo.jobs import run_jobs, write_random
 from swarmcache.commands.demo.processes import DemoFailed, Interrupted, Program, Signals
-from swarmcache.commands.output import size_text
 from swarmcache.errors import RemoteError, SwarmcacheError
+from swarmcache.units import rounded_size
 
 NODES = 4
 SLOTS_MAX = 2  # fewer than nodes, so that some nodes never read from the file server
@@ -84,7 +84,7 @@ def _choose_directory(size_bytes: int) -> Path:
         if os.access(place, os.W_OK) and shutil.disk_usage(place).free >= needed_bytes:
             return Path(place).resolve() / f"swarmcache-demo-{secrets.token_hex(4)}"
     raise DemoFailed(
-        f"{size_text(needed_bytes)} are needed, but not free in"
+        f"{rounded_size(needed_bytes)} are needed, but not free in"
         f" {' or '.join(places)}; set TMPDIR, or choose a smaller --size"
     )
 
@@ -113,9 +113,8 @@ class Demo:
     def run(self) -> None:
         """Raises DemoFailed if a step or a check fails."""
         show_line = self._console.print
-        show_line(
-            f"Writing {size_text(self._size_bytes)} of random bytes, the file on the file server:"
-        )
+        size = rounded_size(self._size_bytes)
+        show_line(f"Writing {size} of random bytes, the file on the file server:")
         show_line(f"  {self._file}", markup=False, soft_wrap=True)
         digest = self._write_file()
         show_line(f"Starting a tracker and {NODES} daemons on the loopback")
@@ -262,11 +261,11 @@ class Demo:
             from_file_server, from_nodes = byte_sources(status)
             read_bytes += from_file_server
             cells = [from_file_server, *(from_nodes.get(node, 0) for node in self._node_names)]
-            table.add_row(name, *(size_text(cell) for cell in [*cells, sum(cells)]))
+            table.add_row(name, *(rounded_size(cell) for cell in [*cells, sum(cells)]))
         self._console.print(table)
         times = read_bytes / self._size_bytes if self._size_bytes else 1.0
         self._console.print(
-            f"Read from the file server: {size_text(read_bytes)}, {times:.2f} x the file,"
+            f"Read from the file server: {rounded_size(read_bytes)}, {times:.2f} x the file,"
             f" through at most {SLOTS_MAX} nodes at a time.",
             soft_wrap=True,
         )

@@ -25,7 +25,6 @@ from swarmcache.commands.doctor.findings import (
     name_list,
 )
 from swarmcache.commands.doctor.tree_walk import walk
-from swarmcache.commands.output import size_text
 from swarmcache.config import Config
 from swarmcache.daemon.mounts import misplaced_cache
 from swarmcache.disk import check_places
@@ -43,6 +42,7 @@ from swarmcache.storage.own_directory import check_ours
 from swarmcache.storage.partial_files import PARTIAL_AGE_MAX_S
 from swarmcache.storage.units.record_files import read_records
 from swarmcache.storage.user_tree import ACL_NAME, acl_for
+from swarmcache.units import rounded_size
 
 _VERSION_ID = re.compile("[0-9a-f]{64}")
 
@@ -187,9 +187,9 @@ class _Directory:
         min_free_bytes = self._config.cache.min_free.resolve_bytes(capacity_bytes)
         max_usage_bytes = self._config.cache.max_usage.resolve_bytes(capacity_bytes)
         shown = (
-            f"{size_text(free_bytes)} free of {size_text(capacity_bytes)}, the cache takes"
-            f" {size_text(self._used_bytes)}, cache.min_free is {size_text(min_free_bytes)},"
-            f" cache.max_usage {size_text(max_usage_bytes)}"
+            f"{rounded_size(free_bytes)} free of {rounded_size(capacity_bytes)}, the cache takes"
+            f" {rounded_size(self._used_bytes)}, cache.min_free is {rounded_size(min_free_bytes)},"
+            f" cache.max_usage {rounded_size(max_usage_bytes)}"
         )
         if free_bytes + self._used_bytes < min_free_bytes:
             yield Finding(
@@ -221,7 +221,7 @@ class _Directory:
         if stale:
             taken_bytes = sum(512 * names[name].st_blocks for name in stale)
             yield Finding(
-                f"{len(stale)} partial files ({size_text(taken_bytes)}) that cannot be resumed",
+                f"{len(stale)} partial files ({rounded_size(taken_bytes)}) that cannot be resumed",
                 name_list(f"{self._own}/partial/{name}" for name in stale),
                 "restart the daemon: it removes them",
             )
@@ -325,7 +325,7 @@ class _Directory:
         if unseen:
             yield Note("directories that could not be scanned", name_list(unseen))
         if foreign:
-            what = f"{len(foreign)} files that users put there ({size_text(foreign_bytes)})"
+            what = f"{len(foreign)} files that users put there ({rounded_size(foreign_bytes)})"
             yield Note(f"{what}; they are left alone, and are not counted", name_list(foreign))
         if gone:
             yield Finding(

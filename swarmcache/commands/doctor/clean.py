@@ -14,7 +14,8 @@ from pathlib import Path
 from swarmcache.client.cp.temp_files import LeftOver, remove_left_over
 from swarmcache.commands import report
 from swarmcache.commands.doctor.tree_walk import walk
-from swarmcache.commands.output import printing, shown_path, size_text
+from swarmcache.commands.output import printing, shown_path
+from swarmcache.units import rounded_size
 
 
 def clean(directories: Sequence[Path]) -> int:
@@ -37,7 +38,7 @@ def clean(directories: Sequence[Path]) -> int:
         for directory in directories:
             for path, each in _removed(directory, note, note_file):
                 shown = shown_path(os.fsencode(os.path.join(path, each.name)))
-                print(f"removed: {shown} ({size_text(each.size_bytes)})")
+                print(f"removed: {shown} ({rounded_size(each.size_bytes)})")
     return failed
 
 
