@@ -313,7 +313,7 @@ class Daemon:
             case events.CheckCopy():
                 self._context.spawn(self._maintenance.check_reported(effect.version_id))
             case events.WarnHung():
-                log.warning("transfers with the file server %s hang", effect.file_server)
+                log.warning("the file server %s has stopped responding", effect.file_server)
             case _:
                 self._context.pending.deliver(effect)
 

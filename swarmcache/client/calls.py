@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 GRACE_S = 2.0  # how long after ``timeout_s`` the daemon's reply may arrive
 CLEANUP_S = 0.5
+SLOW_S = 2.0  # see ``Call``; at most ``GRACE_S``, so that it precedes every timeout
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
@@ -72,10 +73,19 @@ class Call:
 
     ``paths``: those that it works on. ``supervises``: its thread is a caller like the main thread,
     so the calls that it makes get threads too. Otherwise they run as part of this call.
+    ``on_slow``: run once, in a thread, when the call has shown no sign of life for ``SLOW_S``.
     """
 
-    def __init__(self, paths: Sequence[bytes] = (), *, supervises: bool = False) -> None:
+    def __init__(
+        self,
+        paths: Sequence[bytes] = (),
+        *,
+        supervises: bool = False,
+        on_slow: Callable[[], None] | None = None,
+    ) -> None:
         self.supervises = supervises
+        self._on_slow = on_slow
+        self._alive_s = time.monotonic()
         self.awaiting_daemon: set[int] = set()  # threads
         self._paths = paths
         self._mount_points: frozenset[bytes] | None = None
@@ -121,7 +131,7 @@ class Call:
         self._await_admission(end_s)
         relay = on_progress and (lambda progress: self._relay(on_progress, progress))
         try:
-            if not self._start(lambda: produce(relay)):
+            if not _start_thread(self._work, lambda: produce(relay)):
                 self._work(lambda: produce(on_progress))
             yield from self._receive(end_s + GRACE_S)
             # Counted from now, because this process may have been suspended.
@@ -155,15 +165,6 @@ class Call:
             self._mount_points = mount_points_of(self._paths)
         return self._mount_points
 
-    def _start(self, produce: Callable[[], Iterable[Any]]) -> bool:
-        if sys.is_finalizing():  # a new thread would never run
-            return False
-        try:
-            _thread.start_new_thread(self._work, (produce,))
-        except RuntimeError:  # the job's process limit
-            return False
-        return True
-
     def _receive(self, end_s: float) -> Generator[Any, None, None]:
         """Yield results and pass on reports, until the call has ended or ``end_s`` has passed."""
         while True:
@@ -179,6 +180,12 @@ class Call:
             if ended or late:
                 return
             check_cancelled()
+            if events or self.awaiting_daemon:
+                self._alive_s = time.monotonic()
+            elif self._on_slow and time.monotonic() >= self._alive_s + SLOW_S:
+                # In a thread, because the settings that name the socket may be on that mount too.
+                on_slow, self._on_slow = self._on_slow, None
+                _start_thread(on_slow)
             self._posted.wait(end_s)
 
     def _abandon(self, cleanup_s: float) -> None:
@@ -243,6 +250,16 @@ class _Wakeup:
         return self._lock.acquire(True, max(0.0, min(POLL_S, end_s - time.monotonic())))
 
 
+def _start_thread(function: Callable[..., object], *args: object) -> bool:
+    if sys.is_finalizing():  # a new thread would never run
+        return False
+    try:
+        _thread.start_new_thread(function, args)
+    except RuntimeError:  # the job's process limit
+        return False
+    return True
+
+
 def stream(
     produce: Callable[[Report | None], Iterable[Result]],
     paths: Sequence[bytes],
@@ -250,6 +267,7 @@ def stream(
     on_progress: Report | None = None,
     *,
     cleanup_s: float = CLEANUP_S,
+    on_slow: Callable[[], None] | None = None,
 ) -> Generator[Result, None, None]:
     """Yield the results of ``produce``, which runs ahead in another thread. Raises TimedOut.
 
@@ -259,7 +277,7 @@ def stream(
     if _is_nested():
         yield from produce(on_progress)
     else:
-        yield from Call(paths).results(produce, timeout_s, on_progress, cleanup_s)
+        yield from Call(paths, on_slow=on_slow).results(produce, timeout_s, on_progress, cleanup_s)
 
 
 def call(

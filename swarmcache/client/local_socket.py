@@ -334,13 +334,19 @@ class Connections:
 
         This never waits and never fails. A daemon that hangs reads the report when it recovers.
         """
-        if not reason_codes:
-            return
+        if reason_codes:
+            self._notify(fell_back_line(reason_codes))
+
+    def report_slow_file_server(self) -> None:
+        """Have the daemon check whether a mount hangs. This never waits for it and never fails."""
+        self._notify(b'{"op":"check_mounts"}\n')
+
+    def _notify(self, line: bytes) -> None:
         try:
-            # Not from the pool, because version 0.2.0 closes the connection.
+            # Not from the pool, because an older daemon closes the connection.
             connection = connect(self._socket_path, self._config_file, wait=False)
             try:
-                connection.send(fell_back_line(reason_codes))
+                connection.send(line)
             finally:
                 connection.close()
         except (DaemonUnavailable, OSError):

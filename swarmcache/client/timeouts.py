@@ -22,7 +22,8 @@ def answers_in_time(
     on_progress: Report | None,
 ) -> Generator[Answer, None, None]:
     """``stream`` for one answer per path. Those that are late are the original paths."""
-    answers, done = stream(produce, paths, timeout_s, on_progress), 0
+    on_slow = connections.report_slow_file_server
+    answers, done = stream(produce, paths, timeout_s, on_progress, on_slow=on_slow), 0
     try:
         for answer in answers:
             done += 1

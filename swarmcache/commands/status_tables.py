@@ -65,7 +65,7 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
     servers = sorted(cluster.get("file_servers", []), key=lambda it: not it.get("slots_used"))
     for server in servers:
         if hung := [names.get(it["node"], it["node"]) for it in server.get("hung", [])]:
-            text = f"Transfers with {server.get('name')} hang on: {', '.join(hung)}"
+            text = f"The mount of {server.get('name')} hangs on: {', '.join(hung)}"
             yield from limits.text(text, ERROR)
     yield from limits.table(CORRUPT_COLUMNS, corrupt)
     yield from limits.table(FILE_SERVER_COLUMNS, [_file_server_row(it, names) for it in servers])

@@ -17,6 +17,7 @@ from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol.local import (
     Answer,
     AnyRequest,
+    CheckMounts,
     End,
     Failed,
     FellBack,
@@ -27,7 +28,8 @@ from swarmcache.protocol.local import (
 from swarmcache.runtime.background import Spawn
 
 KEEP_ALIVE_S = 5.0  # a client gives up after 30 s of silence
-NOTIFICATIONS = (FellBack, Release, SlotHeard)  # have no answer, so they may be sent at any time
+# These have no answer, so they may be sent at any time.
+NOTIFICATIONS = (CheckMounts, FellBack, Release, SlotHeard)
 
 # A handler gets the connection, the request and its file descriptors, which it must close.
 Handler = Callable[[LocalConnection, Any, list[int]], None]

@@ -177,6 +177,17 @@ class SourceExaminer:
             file_system.stable_inodes,
         )
 
+    def kernel_network_mounts(self) -> list[tuple[bytes, str]]:
+        """The mount point and the file server of each. Never blocks.
+
+        FUSE is left out, because a thread that waits for it keeps the daemon from exiting.
+        """
+        return [
+            (point, self._file_server(point, mount))
+            for point, mount in self._mounts.current().items()
+            if mount.networked and not mount.fs_type.startswith("fuse")
+        ]
+
     def file_server(self, version: FileVersion) -> str | None:
         """The file server of an earlier source, or None if it is unmounted. Does not access the
         source."""

@@ -186,7 +186,7 @@ def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     }.items():
         yield _of_servers(GaugeMetricFamily, field, text, status["file_servers"], field)
     hung = [{"name": it["name"], "nodes": len(it["hung"])} for it in status["file_servers"]]
-    text = "Nodes whose transfers with the file server hang."
+    text = "Nodes whose mount of the file server hangs."
     yield _of_servers(GaugeMetricFamily, "hung_nodes", text, hung, "nodes")
     for field, (name, text) in {
         "reads": ("read_leases", "Read leases granted."),

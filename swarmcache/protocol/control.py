@@ -192,10 +192,10 @@ class HeldWrite(Struct, frozen=True):
 
 class HungMount(Struct, frozen=True):
     """A node's hung reads, scans and writes at one file server. The oldest of them has completed
-    nothing for ``hung_s``."""
+    nothing for ``hung_s``. Without ``transfers``, only a probe of the mount hangs."""
 
     file_server: Name
-    transfers: Positive
+    transfers: Count
     hung_s: Annotated[float, Meta(ge=0)]
 
 

@@ -121,6 +121,13 @@ class FellBack(Request, tag="fell_back"):
     ]
 
 
+class CheckMounts(Request, tag="check_mounts"):
+    """The client has been waiting for a file server, whose mount may hang.
+
+    It has no reply. Versions up to 0.3.0 close the connection.
+    """
+
+
 class StatusOf(Request, tag="status"):
     """The state of this node and, through the tracker, of the cluster."""
 
@@ -616,7 +623,7 @@ class Failed(Struct, tag_field="answer", tag="failed", omit_defaults=True):
 
 
 AboutCache = Ls | Rm | Pin | Unpin | Verify
-AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | StatusOf
+AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | CheckMounts | StatusOf
 AboutPlaces = LocationsOf | PackLocationsOf | CopyPathOf | DirectoryPathOf | RoomFor
 AboutWriting = WriteSlot | SlotHeard | OfferReplica
 AboutNodes = ReplicasOn | ForgetOn

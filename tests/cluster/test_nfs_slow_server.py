@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.support.box import wait_until
 from tests.support.nfs import MARKS
 
 pytestmark = MARKS
@@ -100,7 +101,7 @@ def test_a_pause_of_the_server_causes_no_fallback(nfs):
 
 
 @on_4_2
-def test_doctor_finds_a_hung_mount_without_transfers(nfs):
+def test_a_hung_mount_without_transfers_is_found(nfs):
     nfs.n1.run("echo a >file; swarmcache get --strict file")
     nfs.server.run("cut_off n1")
 
@@ -108,3 +109,8 @@ def test_doctor_finds_a_hung_mount_without_transfers(nfs):
 
     assert report.returncode == 1
     assert "did not respond within 5 s\n   in: /nfs, /nfs3" in report.stdout
+    assert hung_nodes(nfs) == []
+    nfs.n1.run(f"swarmcache get --timeout 1 {nfs.directory}/file", user="root")
+    wait_until(lambda: hung_nodes(nfs) == ["n1:7381"], 120, "the daemon's report")
+    nfs.server.run("reconnect n1")
+    wait_until(lambda: hung_nodes(nfs) == [], 240, "the mount's recovery")

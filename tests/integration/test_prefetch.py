@@ -301,11 +301,11 @@ def test_a_truncated_array_is_not_valid_json(
         former = signal.signal(signal.SIGINT, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGINT, former)
         paths = [bytes(file)]
-        code = run_prefetch(
-            client, paths, nodes=[], copies=None, bundle=None, progress=False, as_json=True
-        )
+        with pytest.raises(KeyboardInterrupt):
+            run_prefetch(
+                client, paths, nodes=[], copies=None, bundle=None, progress=False, as_json=True
+            )
 
-    assert code == 130
     with pytest.raises(json.JSONDecodeError):
         json.loads(capsys.readouterr().out)
 

@@ -17,6 +17,7 @@ from swarmcache.protocol.local import (
     Answer,
     AnyRequest,
     Cached,
+    CheckMounts,
     Failed,
     FellBack,
     Found,
@@ -131,6 +132,8 @@ class ScriptedDaemon:
         self, connection: socket.socket, number: int, line: bytes, descriptors: list[int]
     ) -> bool:
         request = decode_request(line)
+        if isinstance(request, CheckMounts):
+            return True
         if isinstance(request, FellBack):
             self.fallbacks.update(request.counts)
             return True

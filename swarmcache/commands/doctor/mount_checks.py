@@ -20,10 +20,10 @@ REMEDY = "if other nodes can read it, check the network and the kernel log there
 
 
 def check_mounts(config: Config, status: Document) -> Found:
-    """Report this node's hung transfers, or else its silent mounts; then the other nodes'."""
+    """Report the hung mounts that this node's daemon or a probe finds; then the other nodes'."""
     node, cluster = status["node"], status.get("cluster")
     for each in node.get("hung", []):
-        what = f"transfers of this node with a file server have hung for {each['hung_s']:.0f} s"
+        what = f"this node's mount of a file server has hung for {each['hung_s']:.0f} s"
         yield Finding(what, name_list([each["file_server"]]), REMEDY)
     if cluster is None:
         return
@@ -38,10 +38,10 @@ def check_mounts(config: Config, status: Document) -> Found:
 
 
 def check_hung_nodes(cluster: Cluster, own: str = "") -> Found:
-    """Report the nodes other than ``own`` that have hung transfers."""
+    """Report the nodes other than ``own`` that have a hung mount."""
     for server in cluster.get("file_servers", []):
         if nodes := [each["node"] for each in server.get("hung", []) if each["node"] != own]:
-            what = f"transfers of these nodes with {name_list([server['name']])} hang"
+            what = f"the mount of {name_list([server['name']])} hangs on these nodes"
             yield Finding(what, name_list(nodes), REMEDY)
 
 

@@ -51,7 +51,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Transfers with {{ $labels.file_server }} hang on {{ $value }} nodes.
+          summary: The mount of {{ $labels.file_server }} hangs on {{ $value }} nodes.
           description: Run "swarmcache doctor" for their names. If many hang, the server is down.
 
       - alert: SwarmcacheCorruptChunks

@@ -467,6 +467,13 @@ class DiskMeasured:
 
 
 @dataclass(slots=True)
+class MountsProbed:
+    """The file server and the start of the probe, for all mounts whose probe hangs."""
+
+    silent: list[tuple[str, float]]
+
+
+@dataclass(slots=True)
 class KeysChanged:
     """The keyring has changed; the tracker is notified immediately."""
 
@@ -518,6 +525,7 @@ NodeEvent: TypeAlias = (
     | RangeReadFailed
     | TimePassed
     | KeysChanged
+    | MountsProbed
     | DiskMeasured
 )
 
@@ -777,7 +785,7 @@ class WarnUnreachable:
 
 @dataclass(slots=True)
 class WarnHung:
-    """Log that transfers with a file server have begun to hang."""
+    """Log that a file server has stopped responding on this node."""
 
     file_server: str
 

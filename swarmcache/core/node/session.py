@@ -57,7 +57,8 @@ class Session:
         self.disk = DiskStatus()
         self.disks_lost = 0
         self.asked_period_s = 0.0
-        self.hung: dict[str, list[float]] = {}  # each transfer's last progress, by file server
+        self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
+        self.hung: dict[str, tuple[int, float]] = {}  # by file server: transfers, and since when
         self._address = address
         self._incarnation = life
         self._period_s = period_s
@@ -156,9 +157,12 @@ class Session:
     ) -> None:
         """Set the file server and the time of the last progress of all hung transfers. The tracker
         learns of a change at once."""
-        hung: dict[str, list[float]] = {}
+        hung: dict[str, tuple[int, float]] = {}
         for file_server, since_s in sorted(transfers):
-            hung.setdefault(file_server, []).append(since_s)
+            count, oldest_s = hung.get(file_server, (0, since_s))
+            hung[file_server] = (count + 1, oldest_s)
+        for file_server, since_s in sorted(self.silent_mounts):
+            hung.setdefault(file_server, (0, since_s))
         if hung != self.hung:
             effects.extend(WarnHung(name) for name in hung if name not in self.hung)
             self.hung = hung
@@ -166,10 +170,10 @@ class Session:
             self.tick(now_s, effects)
 
     def hung_mounts(self, now_s: float) -> list[HungMount]:
-        """The file servers with hung transfers, as many as fit into a message."""
+        """The file servers with hung transfers or mounts, as many as fit into a message."""
         return [
-            HungMount(file_server, len(since_s), max(now_s - since_s[0], 0.0))
-            for file_server, since_s in self.hung.items()
+            HungMount(file_server, transfers, max(now_s - since_s, 0.0))
+            for file_server, (transfers, since_s) in self.hung.items()
         ][:LOADS_MAX]
 
     # --- counters ---------------------------------------------------------------------------------

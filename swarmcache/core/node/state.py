@@ -45,6 +45,7 @@ from swarmcache.core.node.events import (
     HoldersWanted,
     KeysChanged,
     ManifestLoaded,
+    MountsProbed,
     NodeEffect,
     NodeEvent,
     NodesChanged,
@@ -223,6 +224,9 @@ class NodeState:
                 self._session.schedule_heartbeat(now_s)
             case ScanEnded():
                 self._scans.end(event.request, event.snapshot, effects)
+            case MountsProbed():
+                self._session.silent_mounts = event.silent
+                self._report_hung(now_s, effects)
             case FallbacksCounted():
                 self._session.count_fallbacks(event.counts, now_s)
             case _:

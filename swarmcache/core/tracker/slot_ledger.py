@@ -167,4 +167,4 @@ class SlotLedger:
 
 
 def _counts(mount: HungMount | None) -> bool:
-    return mount is not None and mount.hung_s < HUNG_COUNTED_S
+    return mount is not None and mount.transfers > 0 and mount.hung_s < HUNG_COUNTED_S

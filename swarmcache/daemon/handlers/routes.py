@@ -16,6 +16,7 @@ from swarmcache.daemon.handlers.tree import TreeHandler
 from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.ipc import LocalServer
 from swarmcache.daemon.maintenance import Maintenance
+from swarmcache.daemon.mount_probes import MountProbes
 from swarmcache.daemon.transfers import Transfers
 from swarmcache.daemon.trees.transfers import TreeTransfers
 from swarmcache.errors import ReasonCode
@@ -37,6 +38,7 @@ def build_dispatcher(
     dispatcher.route(local.HoldDirectory, get.hold_directory)
     dispatcher.route(local.Release, get.release)
     dispatcher.route(local.FellBack, context.outcomes.reported)
+    dispatcher.route(local.CheckMounts, MountProbes(context).handle)
     dispatcher.route(local.LookUp, lambda *request: Lookup(context, *request).start())
     dispatcher.route(local.StatusOf, status.handle)
     dispatcher.route(local.WriteSlot, write.request_slot)

@@ -116,3 +116,15 @@ def test_members_are_told_of_a_slow_read_but_not_of_a_fast_one():
     assert slow(bench, "b") == [FILE]
     bench.finish(bench.out()[0])
     assert slow(bench, "b") == []
+
+
+def test_mounts_that_hang_without_a_transfer_take_no_slots():
+    bench = Bench(slots_max=1)
+    bench.connect(*"abcd")
+    for name in "abc":
+        report(bench, name, transfers=0)
+
+    bench.join("d")
+
+    assert bench.leases("d")
+    assert len(bench.state.status(bench.now_s)["file_servers"][0]["hung"]) == 3
