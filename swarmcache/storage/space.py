@@ -228,30 +228,41 @@ class SpaceAccount:
             raise self.user_limit_error(demand, over_bytes)
         allowed, free = self._rooms_bytes(demand.version)
         if demand.size_bytes > max(0, min(allowed, free)):
+            limit, remedy = self._tighter(allowed, free, demand.size_bytes)
             raise NoSpace(
                 f"not enough free space: {shown} needs {rounded_size(demand.size_bytes)}, but"
-                f" {_tighter(allowed, free)} leaves {rounded_size(max(0, min(allowed, free)))} on"
-                " this node",
-                remedy=self._remedy(allowed, free),
+                f" {limit} leaves {rounded_size(max(0, min(allowed, free)))} on this node",
+                remedy=remedy,
             )
         allowed, free = self._rooms_inodes(demand) if demand.files else (0, 0)
         if min(allowed, free) < 0:
+            limit, remedy = self._tighter(allowed, free, demand.size_bytes)
             raise NoSpace(
                 f"not enough free inodes: {shown} needs {-min(allowed, free)} more than"
-                f" {_tighter(allowed, free)} leaves on this node",
-                remedy=self._remedy(allowed, free),
+                f" {limit} leaves on this node",
+                remedy=remedy,
             )
 
-    def _remedy(self, allowed: int, free: int) -> str:
-        """What helps against the tighter limit."""
+    def _tighter(self, allowed: int, free: int, size_bytes: int) -> tuple[str, str]:
+        """The name of the tighter limit, and what helps a file of this size against it."""
         disk = os.fstatvfs(self._fd)
         capacity_bytes = disk.f_blocks * disk.f_frsize
-        remedy = "remove copies with 'swarmcache rm', "
+        remove = "remove copies with 'swarmcache rm', or "
+        larger_disk = "put the cache on a larger disk (--cache-dir)"
         if allowed < free and self.limits.max_usage(capacity_bytes) < capacity_bytes:
-            return remedy + "or raise cache.max_usage ($SWARMCACHE_CACHE__MAX_USAGE)"
-        if allowed >= free and self.limits.min_free(capacity_bytes):
-            return remedy + "free disk space, or lower cache.min_free ($SWARMCACHE_CACHE__MIN_FREE)"
-        return remedy + "or put the cache on a larger disk (--cache-dir)"
+            limit, remedy = (
+                "cache.max_usage",
+                "raise cache.max_usage ($SWARMCACHE_CACHE__MAX_USAGE)",
+            )
+        elif allowed >= free and self.limits.min_free(capacity_bytes):
+            limit = "cache.min_free"
+            remedy = "free disk space, or lower cache.min_free ($SWARMCACHE_CACHE__MIN_FREE)"
+        else:
+            limit, remedy = (
+                f"the disk, less {rounded_size(UNCOUNTED_MAX_BYTES)} of headroom,",
+                larger_disk,
+            )
+        return limit, larger_disk if size_bytes > capacity_bytes else remove + remedy
 
     def missing_bytes(self, demand: Demand) -> tuple[int, int]:
         """The shortfall under the tighter limit, and the overhead that each eviction frees
@@ -331,10 +342,6 @@ class SpaceAccount:
             )
         except FileNotFoundError:
             return 0  # just committed, so fully written
-
-
-def _tighter(allowed: int, free: int) -> str:
-    return "cache.max_usage" if allowed < free else "cache.min_free"
 
 
 def allocated_bytes(status: os.stat_result) -> int:

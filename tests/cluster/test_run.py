@@ -219,6 +219,7 @@ def test_the_cache_can_fill_its_disk_and_evicts_nothing_that_the_job_was_given(s
     assert [len(copies_in(done.stdout, file)) for file in files] == [1, 1, 1, 0], done.stderr
     assert f"{files[3]} needs 32.0 MiB" in done.stderr
     assert "96.0 MiB were given to this job: remove copies with 'swarmcache rm'" in done.stderr
+    assert "min_free" not in done.stderr and "min_age" not in done.stderr
     limited = site.shell(
         f"swarmcache run swarmcache get {files[0]}", SWARMCACHE_CACHE__MAX_USAGE="20%"
     )

@@ -9,7 +9,7 @@ import traceback
 from pathlib import Path
 
 from swarmcache.commands.run.messages import send_problem
-from swarmcache.daemon import identity
+from swarmcache.daemon import identity, shortages
 from swarmcache.errors import PeerUnavailable
 from swarmcache.net import link
 from swarmcache.runtime.logs import ServerLog, formatter_for, one_line
@@ -21,6 +21,8 @@ def start_logging(file: Path, *, alone: bool) -> None:
     handler, forwarder = ServerLog(sys.stderr), Forwarder()
     handler.setFormatter(formatter_for(sys.stderr))
     forwarder.addFilter(lambda record: not _is_about_a_node_that_left(record))
+    # That advice is for the admin of a shared cache. The job is told of each fallback by ``get``.
+    forwarder.addFilter(lambda record: record.name != shortages.__name__)
     if alone:
         forwarder.addFilter(lambda record: record.name != identity.__name__)
     logging.basicConfig(handlers=[forwarder, handler], level=logging.WARNING)

@@ -998,7 +998,7 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
             try:
                 cache.begin(files[2][0], 1 << 20)
             except NoSpace as error:
-                assert "min_free" in str(error)
+                assert "the disk, less 8.0 MiB of headroom, leaves" in str(error)
             else:
                 raise AssertionError("overbooked")
             if attempt == 0:
