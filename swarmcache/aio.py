@@ -22,7 +22,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
@@ -36,12 +36,13 @@ from swarmcache.client.exchanges import (
     time_left_s,
 )
 from swarmcache.client.holds import Hold, HoldRequest
+from swarmcache.client.names import absolute, mount_points_of
 from swarmcache.client.timeouts import originals
 
 if TYPE_CHECKING:
     from swarmcache.client.locate import FileLocations
 
-THREADS_MAX = 4  # for open and stat; more would not make a file server faster
+THREADS_MAX = 4  # per mount, for open and stat; more would not make a file server faster
 Result = TypeVar("Result")
 GoOn = Callable[[object], None]  # unused, but a public name of earlier releases
 
@@ -58,13 +59,13 @@ class Client:
     ) -> None:
         self._blocking = api.Client(socket_path, config_file)
         self._pid = os.getpid()
-        self._threads: ThreadPoolExecutor | None = None
+        self._threads: dict[frozenset[bytes], ThreadPoolExecutor] = {}  # by mount
 
     async def close(self) -> None:
         """Close all connections, which releases all holds. A later call reconnects."""
         self._blocking.close()
-        threads, self._threads = self._threads, None
-        if threads is not None and self._pid == os.getpid():
+        pools, self._threads = self._threads, {}
+        for threads in pools.values() if self._pid == os.getpid() else ():
             threads.shutdown(wait=False)
 
     async def __aenter__(self) -> Self:
@@ -148,7 +149,7 @@ class Client:
         """See ``swarmcache.Client.hold``. This version supports only ``async with``."""
         request = HoldRequest(self._blocking.holder(), os.fsencode(path), timeout_s)
         answer = None
-        while (hold := await self._take(request, answer)) is None:
+        while (hold := await self._take(request, os.fsencode(path), answer)) is None:
             answer = await self.get(path, request.left_s(), on_progress)
         try:
             yield (hold.check() if strict else hold).answer
@@ -221,11 +222,14 @@ class Client:
 
     # --- threads --------------------------------------------------------------------------------
 
-    def _pool(self) -> Executor:
-        if self._threads is None or self._pid != os.getpid():  # threads do not survive a fork
-            self._pid = os.getpid()
-            self._threads = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="swarmcache")
-        return self._threads
+    def _pool(self, name: bytes | None = None) -> Executor:
+        """The threads for the mount of a path, so that a hung mount holds up no other."""
+        if self._pid != os.getpid():  # threads do not survive a fork
+            self._pid, self._threads = os.getpid(), {}
+        mount = frozenset() if name is None else _mount_of(os.path.dirname(absolute(name)))
+        if mount not in self._threads:
+            self._threads[mount] = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="swarmcache")
+        return self._threads[mount]
 
     async def _get_files(
         self,
@@ -235,7 +239,7 @@ class Client:
     ) -> list[Answer]:
         connections = self._blocking.connections
         exchanges = Exchanges(connections, names, time_left_s(end_s, time.monotonic()), on_progress)
-        steps = _Steps(exchanges)
+        steps, first = _Steps(exchanges), names[0] if names else None
 
         def advance(left_s: float | None) -> list[Answer] | None:
             try:
@@ -246,16 +250,16 @@ class Client:
             return steps.answers if done else None
 
         try:
-            while (answers := await _in_thread(advance, end_s, self._pool())) is None:
+            while (answers := await _in_thread(advance, end_s, self._pool(first))) is None:
                 await _one_readable(exchanges.awaited(), exchanges.poll_timeout_s())
             return answers
         finally:
             steps.close()
 
-    async def _take(self, request: HoldRequest, answer: Answer | None) -> Hold | None:
+    async def _take(self, request: HoldRequest, name: bytes, answer: Answer | None) -> Hold | None:
         try:
             end_s = _end_s(request.left_s())
-            return await _in_thread(lambda _: request.advance(answer), end_s, self._pool())
+            return await _in_thread(lambda _: request.advance(answer), end_s, self._pool(name))
         except asyncio.CancelledError:
             request.abandon()
             raise
@@ -300,6 +304,11 @@ class _Steps:
     def _close_if_idle(self) -> None:
         if self._in_use.acquire(blocking=False):
             self._exchanges.close()
+
+
+@lru_cache(1024)  # an outdated entry only puts a path into another pool
+def _mount_of(directory: bytes) -> frozenset[bytes]:
+    return mount_points_of([os.path.join(directory, b"")])
 
 
 def _end_s(timeout_s: float | None) -> float | None:

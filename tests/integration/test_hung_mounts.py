@@ -132,6 +132,19 @@ async def test_a_timeout_ends_a_coroutine_even_behind_calls_without_one(node, mo
 
 
 @pytest.mark.usefixtures("hung")
+async def test_coroutines_on_a_hung_mount_hold_up_none_on_another(node, mount):
+    async with aio.Client(node.socket) as client:
+        endless = [asyncio.create_task(client.get(mount / "file")) for _ in range(aio.THREADS_MAX)]
+        await asyncio.sleep(0)
+        try:
+            assert (await asyncio.wait_for(client.get("/etc/passwd"), 30)).cached
+        finally:
+            for task in endless:
+                task.cancel()
+            await asyncio.wait(endless)
+
+
+@pytest.mark.usefixtures("hung")
 async def test_cancelled_coroutines_leave_the_client_usable(node, mount, hung):
     async with aio.Client(node.socket) as client:
         tasks = [asyncio.create_task(client.get(mount / "file")) for _ in range(aio.THREADS_MAX)]
