@@ -12,7 +12,7 @@ import stat
 from swarmcache.client import open_files
 from swarmcache.client.calls import check_cancelled, current_names
 from swarmcache.client.local_socket import Connections, reason_of
-from swarmcache.client.names import Names
+from swarmcache.client.names import LINKS_MAX, Names
 from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
 from swarmcache.lazy_imports import IMPORTING
 
@@ -143,20 +143,40 @@ def real_path_of(asked: bytes) -> bytes:
         return asked
 
 
-def fallback_path(asked: bytes, resolved: bytes, reason_code: str) -> bytes:
-    """Return ``resolved``, unless that absolute path leads to another file than ``asked`` does.
+def is_below_renamed_directory(asked: bytes) -> bool:
+    """Whether a path is relative, and the current directory is no longer at its absolute path.
 
     The kernel keeps the old name of a current directory that another NFS client has renamed.
     """
-    if asked.startswith(b"/") or reason_code in (ReasonCode.TIMEOUT, ReasonCode.FILE_SERVER_HANGS):
-        return resolved
-    wanted = None
+    if asked.startswith(b"/"):
+        return False
+    current = None
     try:
-        wanted = os.stat(asked)
-        current_names().revalidate(resolved)
-        return resolved if os.path.samestat(wanted, os.stat(resolved)) else asked
-    except OSError:
-        return resolved if wanted is None else asked
+        current, name = os.stat(b"."), os.getcwdb()
+        current_names().revalidate(name)
+        return not os.path.samestat(current, os.stat(name))
+    except OSError as error:
+        return current is not None and isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def fallback_path(asked: bytes, resolved: bytes, reason_code: str) -> bytes:
+    """Return the absolute path ``resolved``, unless it may lead to another file than ``asked``."""
+    hangs = reason_code in (ReasonCode.TIMEOUT, ReasonCode.FILE_SERVER_HANGS)
+    return asked if not hangs and is_below_renamed_directory(asked) else resolved
+
+
+def link_target_of(asked: bytes) -> bytes:
+    """``os.path.realpath``, but relative where an absolute path would lead elsewhere.
+
+    Raises OSError.
+    """
+    if not is_below_renamed_directory(asked):
+        return os.path.realpath(asked)
+    for _ in range(LINKS_MAX):
+        if not os.path.islink(asked):
+            break
+        asked = os.path.join(os.path.dirname(asked), os.readlink(asked))
+    return asked
 
 
 def requested_path(asked: bytes) -> bytes:

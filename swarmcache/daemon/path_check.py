@@ -15,7 +15,7 @@ from swarmcache.procfs import mount_id_of
 
 _NAME_FAULT = (
     "the daemon cannot resolve this path to the open file"
-    " (it was deleted, or is mounted only in this job or container)"
+    " (it was deleted or renamed, or is mounted only in this job or container)"
 )
 
 

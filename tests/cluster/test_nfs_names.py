@@ -120,6 +120,7 @@ def test_a_relative_path_names_the_same_file_after_its_directory_was_renamed(nfs
         cd a/b; touch /var/tmp/entered; until [ -e /var/tmp/renamed ]; do sleep 0.2; done
         { read -r file; read -r directory; } < <(swarmcache get f .)
         cat "$file" "$directory/f"
+        echo result >/var/tmp/result; swarmcache cp /var/tmp/result .
     """)
 
     nfs.server.run("""
@@ -128,3 +129,4 @@ def test_a_relative_path_names_the_same_file_after_its_directory_was_renamed(nfs
     """)
 
     assert job.output().split() == ["old", "old"]
+    assert nfs.server.run("echo a*/b/result") == "a.old/b/result"

@@ -44,7 +44,7 @@ from swarmcache.client.daemon_client import Client, Source, open_source
 from swarmcache.client.exchanges import SMALL_MAX_BYTES
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.slot import WriteSlot
-from swarmcache.client.source import is_directory
+from swarmcache.client.source import is_directory, link_target_of
 from swarmcache.clock import now_s
 from swarmcache.errors import (
     BadMessage,
@@ -651,9 +651,9 @@ class _Target:
                     raise CopyFailed("the destination directory does not exist") from None
             else:
                 self._look_at(there, os.fstat(source.fd))
-            self.path = os.path.realpath(destination) if follow else destination
+            self.path = link_target_of(destination) if follow else destination
             directory, name = os.path.split(self.path)
-            self.name = os.fsdecode(name)
+            directory, self.name = directory or b".", os.fsdecode(name)
             self.listable = True
             try:
                 self.directory_fd = os.open(directory, _DIRECTORY)
