@@ -188,9 +188,8 @@ class WriteSlot:
         until_s = message["until_s"]
         self._received_at_s = now_s()
         with self._lock:
-            self.file_server = str(message["file_server"])
-            # Without a name, the daemon is still waiting for the file server, not for a slot.
-            self._queued = until_s is None and bool(self.file_server)
+            self.file_server = str(message["file_server"]) or self.file_server
+            self._queued = until_s is None and bool(message["file_server"])  # or a keepalive
             if until_s is not None:
                 over = float(until_s) < now_s() - DEADLINE_SKEW_MAX_S
                 self._expired = self._expired + 1 if over else 0

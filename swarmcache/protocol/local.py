@@ -590,7 +590,8 @@ class Room(Struct, tag_field="answer", tag="room"):
 class Slot(Struct, tag_field="answer", tag="slot"):
     """Not final: the client may write until ``until_s`` (CLOCK_BOOTTIME). None: still queued.
 
-    ``asks_busy``: the daemon accepts ``SlotHeard.busy_s``.
+    Without a ``file_server`` it is only a keepalive. ``asks_busy``: the daemon accepts
+    ``SlotHeard.busy_s``.
     """
 
     until_s: float | None

@@ -710,10 +710,12 @@ class AnswerSlot:
     """Allow a client to write until ``until_s`` on this node's clock; None if it is still queued.
 
     The client acknowledges each one with ``WriterAnswered``. Earlier deadlines stay valid.
+    Without a deadline and not ``queued``, it only asks whether the client has made progress.
     """
 
     request: int
     until_s: float | None
+    queued: bool = True
 
 
 @dataclass(slots=True)

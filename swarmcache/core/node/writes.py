@@ -283,4 +283,5 @@ class Writes:
             # Never earlier: to the tracker, a delayed heartbeat looks like a slow clock.
             until_s = write.promised_until_s = max(write.promised_until_s, until_s)
         write.unanswered += 1
-        effects.append(AnswerSlot(write.wanted.request, until_s))
+        probes = until_s is None and (write.hung_since_s is not None or write.lease_id is not None)
+        effects.append(AnswerSlot(write.wanted.request, until_s, queued=not probes))

@@ -143,7 +143,9 @@ class WriteHandler:
                 return
             if reply.until_s is not None:
                 granted_until_s = reply.until_s
-            connection.send(Slot(reply.until_s, file_server, asks_busy=True))
+            connection.send(
+                Slot(reply.until_s, file_server if reply.queued else "", asks_busy=True)
+            )
 
         def on_closed() -> None:
             end()

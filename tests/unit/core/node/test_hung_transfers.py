@@ -206,6 +206,7 @@ def test_a_hung_writer_loses_its_slot_and_asks_again_when_it_makes_progress():
 
     assert [(each.file_server, each.transfers) for each in beat.hung] == [(SERVER, 1)]
     assert ended == EndWrite(write_id)
+    assert not any(each.queued for each in of(AnswerSlot, write(bench, 2, since_s)))
     resumed = write(bench, 1, None)
     assert of(WantWrite, resumed) and of(Heartbeat, resumed)[0].hung is UNSET
 
