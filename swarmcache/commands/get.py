@@ -121,18 +121,20 @@ def run_get(
     bundle: bool | None = None,
     all_or_nothing: bool = False,
     options: TreeOptions | None = None,
+    on_progress: Callable[[Progress], None] | None = None,
 ) -> int:
     """Print one path per FILE, and nothing else, to stdout. Return the exit code.
 
-    ``bundle`` says whether the files are bundles; None decides by their names.
+    ``bundle`` says whether the files are bundles; None decides by their names. ``on_progress``
+    takes the place of the progress bar.
     """
     paths = [os.fsencode(name) for name in names]
 
     def produce(on_progress: Callable[[Progress], None] | None) -> Iterator[Answer]:
         return _answers(client, paths, timeout_s, on_progress, bundle, all_or_nothing, options)
 
-    def answers(on_progress: Callable[[Progress], None] | None) -> Iterator[Answer]:
-        return answers_in_time(client.connections, produce, paths, timeout_s, on_progress)
+    def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
+        return answers_in_time(client.connections, produce, paths, timeout_s, on_progress or show)
 
     return print_answers(answers, strict=strict, progress=progress, end=end)
 

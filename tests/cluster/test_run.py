@@ -7,7 +7,7 @@ import struct
 
 import pytest
 
-from tests.support.box import SFTP_PORT
+from tests.support.box import SFTP_PORT, wait_until
 from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
 from tests.support.slurm import UID, USER
 
@@ -318,6 +318,19 @@ def test_what_a_daemon_logs_reaches_the_jobs_output(site, command):
     done = site.shell(script)
 
     assert done.stderr.count(f"swarmcache: node1: warning: the copy of {file} was modified") == 1
+
+
+def test_the_command_starts_although_the_mount_of_one_node_hangs(site):
+    file, wedged = site.box.put("wedged", os.urandom(MIB)), site.box.nodes[2]
+    hosts = ",".join(node.name for node in site.box.nodes[1:3])
+    options = f"--hosts {hosts} --start-timeout 10 --prefetch {file}"
+
+    with site.hung_mount(wedged):
+        done = site.shell(f"swarmcache run {options} echo ran")
+        wait_until(lambda: site.leftovers() == [], 30, "the end of all its processes")
+
+    assert done.stdout == "ran\n"
+    assert f"{wedged.name}: not waiting for its --prefetch" in done.stderr
 
 
 def test_a_daemon_that_dies_is_reported_while_the_job_runs_and_its_copies_stay(site):

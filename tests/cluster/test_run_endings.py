@@ -88,6 +88,17 @@ def test_a_cancelled_job_with_one_node_saves_its_checkpoint(site):
     site.wait_until_clean()
 
 
+def test_a_cancelled_command_that_leaves_a_child_does_not_hold_the_node(site):
+    """With cgroups the child gets no SIGTERM. Slurm kills it once the batch script has ended."""
+    script = "exec swarmcache run -- sh -c 'echo working; sleep 1000; true'"
+    job, output = site.submit(script, "-N1", "--nodelist=node1")
+    wait_for_text(output, "working")
+
+    site.slurm.call("scancel", job)
+
+    site.wait_until_clean()
+
+
 def test_a_script_that_handles_sigterm_keeps_the_swarm_of_start(site):
     file = site.box.put(f"model-{os.urandom(4).hex()}", b"weights")
     handler = f"sleep {SILENCE_MAX_S + 1}; swarmcache get {file}; swarmcache stop; echo over; exit"

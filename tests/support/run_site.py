@@ -75,6 +75,17 @@ class Site:
         job = self.first.run([*words, *options, file], env=self.env | env, uid=UID).stdout.strip()
         return job, file.with_suffix(".out")
 
+    @contextmanager
+    def hung_mount(self, node):
+        """Stop the sshfs process of a node."""
+        processes = Path(f"/proc/{node.keeper.pid}/root/proc").glob("[0-9]*/comm")
+        (pid,) = (path.parent.name for path in processes if text_of(path) == "sshfs\n")
+        node.run(["sh", "-c", f"kill -STOP {pid}"])
+        try:
+            yield
+        finally:
+            node.run(["sh", "-c", f"kill -CONT {pid}"])
+
     def files_on(self, node):
         """What swarms have stored on a node."""
         parents = (f"/proc/{node.keeper.pid}/root{each}" for each in ("/var/tmp", SCRATCH))
@@ -86,7 +97,7 @@ class Site:
         for node in self.box.nodes:
             commands = Path(f"/proc/{node.keeper.pid}/root/proc").glob("[0-9]*/cmdline")
             found += self.files_on(node)
-            found += [path for path in commands if "run.agent" in text_of(path)]
+            found += [path for path in commands if "swarmcache.commands.run." in text_of(path)]
         return found
 
     def wait_until_clean(self):

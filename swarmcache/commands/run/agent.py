@@ -43,7 +43,7 @@ def main() -> None:
         os.environb.setdefault(name, value)
     send(Hello(socket.gethostname(), ""))
     if not plan.name:
-        prefetch(plan.options.prefetch)
+        prefetch(plan.options.prefetch, _stdin_is_open)
         send(Ready())
         return
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -71,6 +71,10 @@ def _first_line() -> tuple[bytes, bytes]:
         received += data
     line, _, rest = received.partition(b"\n")
     return line, rest
+
+
+def _stdin_is_open() -> bool:
+    return not select.select([0], [], [], 0)[0] or bool(os.read(0, 1 << 16))
 
 
 def _supervise(plan: Plan, server: _Server, unread: bytes) -> Lifetime:

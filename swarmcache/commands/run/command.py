@@ -13,6 +13,7 @@ from swarmcache.client.local_socket import Connection, standing_sockets
 from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.options import timeout_option
 from swarmcache.commands.run import background, job, slurm
+from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.launchers import find_launchers
 from swarmcache.commands.run.messages import Options, Plan
@@ -100,7 +101,11 @@ def run(
             command, environ, descriptors_max, lambda: swarm.served_in_thread(report)
         )
     finally:
-        for line in swarm.stop(at_once=not ending.terminated):
+        # The scheduler ends what the command has left behind only once this process has exited.
+        left_behind = (
+            ending.terminated and bool(plan.name) and users_of_swarm(plan.name, plan.job).exist()
+        )
+        for line in swarm.stop(at_once=not ending.terminated, wait=not left_behind):
             report(line)
     if ending.status < 0:
         job.die_of(-ending.status)

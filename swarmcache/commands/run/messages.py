@@ -71,7 +71,12 @@ class Hello(Message):
 
 
 class Serving(Message):
-    """The daemon accepts clients. Repeated as a heartbeat while the node prefetches."""
+    """The daemon accepts clients. Repeated as a heartbeat while the node prefetches.
+
+    ``advanced``: the prefetch has got bytes or has waited for a slot since the last heartbeat.
+    """
+
+    advanced: bool = True
 
 
 class Ready(Message):

@@ -19,6 +19,7 @@ from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.problems import Problems, isolated, summary
 from swarmcache.commands.run.processes import ignore_job_signals
+from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 
 STOP_MAX_S = 120.0  # includes deleting the cache
 _LAUNCHER_END_MAX_S = 5.0
@@ -26,6 +27,7 @@ _LAUNCHER_END_MAX_S = 5.0
 _GATHER_S = 2.0
 _LABEL = re.compile(rb" *(\d+): (.*)")
 _NO_DAEMON = "no daemon, so jobs there get the original paths"
+_STUCK = "not waiting for its --prefetch, which makes no progress: the file server may hang there"
 _VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
 _ISOLATED = (
     "got nothing from peers, and read from the file server what other nodes also read:"
@@ -39,6 +41,7 @@ class _Node:
 
     name: str
     heard_s: float = field(default_factory=time.monotonic)
+    advanced_s: float = field(default_factory=time.monotonic)
     launched: bool = False
     ready: bool = False
     exited: bool = False
@@ -77,7 +80,7 @@ class Swarm:
         self._selector = selectors.PollSelector()
         self._has_tracker = self._started = self._stopping = False
         self._problems = Problems()
-        self._heartbeat_s, self._tell_s = 0.0, math.inf
+        self._heartbeat_s, self._tell_s, self._first_ready_s = 0.0, math.inf, math.inf
         self.terminated = False
 
     def start(
@@ -85,23 +88,33 @@ class Swarm:
     ) -> bool:
         """Wait until each node is ready, has failed or is silent; return whether any is ready.
 
-        ``tell`` gets the problems. A node that is merely slow still joins later.
+        ``tell`` gets the problems. A node that is merely slow still joins later. A prefetch without
+        progress counts as silence once another node has finished, since the file server works then.
         """
         for launcher in launchers:
             nodes = [_Node(name) for name in launcher.nodes]
             self._nodes += nodes
             self._launch(launcher, nodes)
 
+        def patience_ends_s(node: _Node) -> float:
+            stuck_s = max(node.advanced_s, self._first_ready_s) + silence_max_s
+            hung_s = node.advanced_s + max(FILE_SERVER_WAIT_S, silence_max_s)
+            return min(node.heard_s + silence_max_s, stuck_s, hung_s)
+
         def deadline_s() -> float:
+            self._tell_gathered(tell)
             waiting = (n for n in self._nodes if not (n.ready or n.failure or n.exited))
-            return max((node.heard_s + silence_max_s for node in waiting), default=0.0)
+            return max(map(patience_ends_s, waiting), default=0.0)
 
         self._exchange(deadline_s)
         for node in self._nodes:
-            if node.failure or not node.ready:
+            responds = time.monotonic() < node.heard_s + silence_max_s
+            if responds and not (node.ready or node.failure or node.exited):
+                self._problems.add(node.name, _STUCK)
+            elif node.failure or not node.ready:
                 reason = node.failure or f"no response in {silence_max_s:g} s (--start-timeout)"
                 self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
-        self._started = True
+        self._started, self._tell_s = True, math.inf
         for line in self._problems.take():
             tell(line)
         return any(node.ready for node in self._nodes)
@@ -120,13 +133,17 @@ class Swarm:
             readable = self._poll(HEARTBEAT_S)
         finally:
             self._selector.unregister(fd)
-        if tell is not None and self._problems.pending:
+        if tell is not None:
+            self._tell_gathered(tell)
+        return readable
+
+    def _tell_gathered(self, tell: Callable[[str], None]) -> None:
+        if self._problems.pending:
             self._tell_s = min(self._tell_s, time.monotonic() + _GATHER_S)
             if time.monotonic() >= self._tell_s:
                 self._tell_s = math.inf
                 for line in self._problems.take():
                     tell(line)
-        return readable
 
     @contextmanager
     def served_in_thread(self, tell: Callable[[str], None]) -> Iterator[None]:
@@ -147,10 +164,11 @@ class Swarm:
             thread.join()
             os.close(done)
 
-    def stop(self, *, at_once: bool = True) -> list[str]:
+    def stop(self, *, at_once: bool = True, wait: bool = True) -> list[str]:
         """Stop the agents and wait for their cleanup. Returns the last problems and a summary.
 
-        Unless ``at_once``, each agent first waits for the job's processes on its node.
+        Unless ``at_once``, each agent first waits for the job's processes on its node. Without
+        ``wait``, the agents are left to finish alone.
         """
         self._stopping = True
         if at_once:
@@ -161,7 +179,7 @@ class Swarm:
             assert channel.process.stdin is not None
             self._sent(channel, len(channel.unsent))
             channel.process.stdin.close()
-        self._exchange_while(lambda: any(map(_is_running, self._nodes)), STOP_MAX_S)
+        self._exchange_while(lambda: wait and any(map(_is_running, self._nodes)), STOP_MAX_S)
         # An agent that still waits for the job cleans up by itself.
         self._end([c for c in self._channels if at_once or not any(map(_is_running, c.nodes))])
         for node in self._nodes if self._plan.name else ():
@@ -289,12 +307,16 @@ class Swarm:
                 node.output = line.decode(errors="replace").strip() or node.output
             case messages.Hello():
                 node.name, node.launched, node.output = message.host, True, ""
+                node.advanced_s = node.heard_s
                 if message.tracker and not self._has_tracker:
                     self._has_tracker = True
                     for channel in self._channels:
                         self._queue(channel, messages.Join(message.tracker))
+            case messages.Serving(advanced=True):
+                node.advanced_s = node.heard_s
             case messages.Ready():
                 node.ready = True
+                self._first_ready_s = min(self._first_ready_s, node.heard_s)
             case messages.Terminated():
                 self.terminated = True
             case messages.Problem(fatal=True):
