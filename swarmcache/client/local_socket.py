@@ -95,7 +95,7 @@ class _Socket(socket):
 class Connection:
     """A connection to the daemon, with its receive buffer. It carries one request at a time.
 
-    ``daemon_uid``: the user that the daemon runs as.
+    ``daemon_uid``: the user that the daemon runs as. ``path``: its socket.
     """
 
     daemon_uid: int
@@ -105,6 +105,7 @@ class Connection:
 
         Without ``wait`` no call blocks, and connecting fails if the daemon's backlog is full.
         """
+        self.path = path
         self._received = b""
         try:
             self._socket = _Socket(AF_UNIX, SOCK_STREAM)

@@ -34,7 +34,9 @@ def file_server(name: str = "") -> str:
 def late(wait_s: float, cause: str) -> NotCached:
     """The error at the caller's timeout. ``cause``: what the request waited for, if known."""
     waiting = f": waiting for {cause}" if cause else ""
-    reason = f"not cached within {round(wait_s, 1):g} s{waiting}"
+    # A retry carries only the rest of the caller's timeout, which may be nothing.
+    when = f"within {round(wait_s, 1):g} s" if round(wait_s, 1) else "in time"
+    reason = f"not cached {when}{waiting}"
     return NotCached(reason, reason_code=ReasonCode.TIMEOUT)
 
 

@@ -333,6 +333,13 @@ def test_the_command_starts_although_the_mount_of_one_node_hangs(site):
     assert f"{wedged.name}: not waiting for its --prefetch" in done.stderr
 
 
+def test_doctor_does_not_judge_a_jobs_swarm_by_the_settings_file(site):
+    done = site.shell("swarmcache run swarmcache doctor")
+
+    assert "this is the swarm of a job" in done.stdout and "nothing is wrong" in done.stdout
+    assert "without a secret" not in done.stdout and "cache.min_free" not in done.stdout
+
+
 def test_a_daemon_that_dies_is_reported_while_the_job_runs_and_its_copies_stay(site):
     file = site.box.put("crash", b"weights")
     task = f"swarmcache get {file}; echo started; exec sleep 1000"

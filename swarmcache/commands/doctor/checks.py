@@ -42,6 +42,7 @@ from swarmcache.errors import (
     DaemonUnavailable,
     DirectoryUnusable,
 )
+from swarmcache.locations import swarm_prefix
 from swarmcache.protocol.status import Document
 
 
@@ -62,7 +63,8 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     listener_uid: int | None = None
     daemon_uid: int | None = None
     try:
-        listener_uid = _daemon_uid(client)
+        with closing(client.connections.connect()) as connection:
+            listener_uid, listens_at = connection.daemon_uid, Path(os.fsdecode(connection.path))
         status, daemon_uid = cast(Document, client.status()), listener_uid
     except (DaemonUnavailable, BadMessage, DaemonRefused) as error:
         owner_uid = socket_owner(config.daemon.socket)
@@ -84,6 +86,10 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         report.add(check_mounts(config, status))
         report.add(check_members(status))
         report.add(check_ports(status))
+        if listens_at.parent.name.startswith(swarm_prefix(listener_uid)):
+            what = "this is the swarm of a job, which sets its own secret, addresses and cache"
+            report.add([Note(what, str(listens_at))])
+            return report
         if os.geteuid() in (0, daemon_uid):
             report.add(check_running_settings(config, status["node"], listener_uid))
     report.add(check_advertised(config, status["node"] if status else None))
@@ -106,9 +112,3 @@ def _start_remedy(config: Config, may_be_head: bool) -> str:
     if may_be_head:
         remedy += f"; if only the tracker is to run here, remove {name_list(daemon_traces(config))}"
     return remedy
-
-
-def _daemon_uid(client: Client) -> int:
-    """Return the uid of the process that listens on the socket. Raises DaemonUnavailable."""
-    with closing(client.connections.connect()) as connection:
-        return connection.daemon_uid

@@ -15,7 +15,7 @@ from swarmcache.protocol.status import Node
 def check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found:
     """Compare with the file of this command or, if it has none, with the daemon's own."""
     running = node.get("settings")
-    if running is None:  # a daemon of 0.2.0, or of ``run``
+    if running is None:  # a daemon of 0.2.0
         what = "this daemon does not report its settings, so they were not compared"
         yield Note(what, str(config.daemon.socket))
         return
