@@ -246,7 +246,7 @@ class _Wakeup:
             return
 
     def wait(self, end_s: float) -> bool:
-        """Wait for ``POLL_S`` at most: a signal that another thread receives wakes nobody."""
+        """Wait for ``POLL_S`` at most: a signal to another thread does not end the wait."""
         return self._lock.acquire(True, max(0.0, min(POLL_S, end_s - time.monotonic())))
 
 
