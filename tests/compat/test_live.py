@@ -21,11 +21,14 @@ def test_metrics_keep_their_names_types_and_labels(release, running):
     assert differences(load(release, "metrics"), live.metrics(*running[:2])) == []
 
 
-def test_json_outputs_keep_their_keys(release):
+@pytest.mark.parametrize("as_root", [False, pytest.param(True, marks=pytest.mark.as_root)])
+def test_json_outputs_keep_their_keys(release, as_root):
+    """The fixtures were made by root, and ``cached_by`` is sent to no other user."""
     with processes.cluster() as cluster:
         keys = live.json_keys(cluster, *live.start(cluster))
 
-    assert differences(load(release, "json_keys"), keys) == []
+    found = differences(load(release, "json_keys"), keys)
+    assert [each for each in found if as_root or not each.endswith(".cached_by is missing")] == []
 
 
 def test_http_routes_still_accept_connections(release, running):
