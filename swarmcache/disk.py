@@ -35,14 +35,17 @@ from typing import TypeVar
 
 from swarmcache.chunks import FileVersion, Manifest, SmallFile
 from swarmcache.clock import now_s
+from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.errors import CacheDirUnusable, DiskFailed, DiskHangs, LocalError, NoSpace
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
 from swarmcache.runtime.executor import BulkheadPool
-from swarmcache.snapshots import is_synthetic
+from swarmcache.storage import directory_catalog as catalog
 from swarmcache.storage.cache_dir import CacheDir, Removal
 from swarmcache.storage.cache_index import USERS_MAX, Entry, Surveyed
 from swarmcache.storage.cache_listing import Forgotten
 from swarmcache.storage.chunk_sources import ChunkSource
+from swarmcache.storage.directories import single_files
+from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.evictor import EvictionHooks
 from swarmcache.storage.file_batch import FileBatch
@@ -51,8 +54,6 @@ from swarmcache.storage.partial import Partial
 from swarmcache.storage.replica_checks import no_pause
 from swarmcache.storage.replica_store import Damaged
 from swarmcache.storage.space import UserLimits
-from swarmcache.storage.trees import catalog, single_files
-from swarmcache.storage.trees.store import TreeStore
 from swarmcache.storage.user_tree import User
 
 __all__ = [
@@ -125,7 +126,7 @@ class Cache:
         disk has not responded yet; see ``add``. ``open_directory``: used by ``reopen``.
         """
         self._hooks = EvictionHooks()
-        self.trees = TreeStore(lambda: self._directories)
+        self.trees = DirectoryStore(lambda: self._directories)
         self._take_over(directories)
         self._use(directories)
         self._lost = dict(lost or {})
@@ -232,7 +233,9 @@ class Cache:
         """The source version of a cached copy. Raises CacheDirUnusable for any other file."""
         for directory in self._directories:
             with directory.gate.visit():
-                source = directory.source_of(copy) or single_files.source_of(directory.units, copy)
+                source = directory.source_of(copy) or single_files.source_of(
+                    directory.registry, copy
+                )
             if source is not None:
                 return source
         raise CacheDirUnusable("it is inside the cache directory but is not a cached copy")
@@ -266,7 +269,7 @@ class Cache:
         for directory in self._likely(version.version_id):
             try:
                 with directory.gate.visit():
-                    path = single_files.lookup_file(directory.units, version, user)
+                    path = single_files.lookup_file(directory.registry, version, user)
                     path = path or directory.lookup(version, user, seen_s)
             except DiskFailed as error:
                 self._suspect(directory, error)
@@ -291,7 +294,7 @@ class Cache:
                 with directory.gate.visit():
                     some = [versions[place] for place in missing]
                     paths = [
-                        path or single_files.lookup_file(directory.units, version, user)
+                        path or single_files.lookup_file(directory.registry, version, user)
                         for version, path in zip(
                             some, directory.lookup_many(some, user, seen_s), strict=True
                         )
@@ -933,7 +936,7 @@ class Cache:
         self.all_directories = tuple(directories)
         for directory in self.all_directories:
             directory.evictor.hooks = self._hooks
-        self.trees.holds.set_disks([each.units for each in self.all_directories])
+        self.trees.holds.set_disks([each.registry for each in self.all_directories])
         self._roots = tuple(os.fsencode(each.path) + b"/" for each in self.all_directories)
 
     def _stop_using(self, directory: CacheDir, why: str, *, emptied: bool = False) -> bool:

@@ -30,6 +30,7 @@ from swarmcache.daemon.context import (
     Threads,
     Traffic,
 )
+from swarmcache.daemon.directories.transfers import PackTransfers
 from swarmcache.daemon.gossip import GossipServer
 from swarmcache.daemon.handlers.prefetch import SETTLED_S
 from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting_clients
@@ -47,7 +48,6 @@ from swarmcache.daemon.source_reader import SourceReader
 from swarmcache.daemon.status_meter import StatusMeter
 from swarmcache.daemon.tracker_session import TrackerClient
 from swarmcache.daemon.transfers import DiskEffect, Transfers
-from swarmcache.daemon.trees.transfers import TreeTransfers
 from swarmcache.disk import Cache, UserLimits, together
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.http import serving_on
@@ -193,7 +193,7 @@ class Daemon:
     def _build_parts(self, reader: SourceReader, stack: AsyncExitStack) -> None:
         context = self._context
         self._transfers = Transfers(context)
-        self._tree_transfers = TreeTransfers(context, self._transfers)
+        self._pack_transfers = PackTransfers(context, self._transfers)
         self._maintenance = Maintenance(context, self._transfers)
         self._io = ChunkIO(context, self._transfers, reader)
         stack.push_async_callback(asyncio.to_thread, self._io.close)
@@ -225,7 +225,7 @@ class Daemon:
     ) -> None:
         context = self._context
         dispatcher = build_dispatcher(
-            context, self._transfers, self._maintenance, self._status, self._tree_transfers
+            context, self._transfers, self._maintenance, self._status, self._pack_transfers
         )
         await stack.enter_async_context(serving_on(listener, context.rpc.application, 1024))
         stack.push_async_callback(self._peers.close)
@@ -300,8 +300,8 @@ class Daemon:
                 self._tracker.send(effect.message)
             case events.FetchChunk():
                 self._io.fetch_chunk(effect)
-            case events.ReadRange() if self._tree_transfers.is_pack(effect.version_id):
-                self._tree_transfers.read(effect)
+            case events.ReadRange() if self._pack_transfers.is_pack(effect.version_id):
+                self._pack_transfers.read(effect)
             case events.ReadRange():
                 self._io.read_range(effect)
             case events.FetchFiles():

@@ -18,7 +18,7 @@ from simulations.model.scanners import ScanJob
 from simulations.model.settings import USER, ClusterSettings
 from simulations.model.writers import Writer
 from swarmcache.chunks import FileVersion
-from swarmcache.snapshots import PACKS_IN_FLIGHT
+from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT
 
 # Requests start late enough for every daemon to have registered.
 CROWD_AT_S = 1.0

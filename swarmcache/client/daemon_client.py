@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from typing import Any, Self
 
+    from swarmcache.client.directories.options import DirectoryOptions
     from swarmcache.client.holds import Hold, Holder
-    from swarmcache.client.trees.options import TreeOptions
 
 AnyPath = str | bytes | os.PathLike[str]
 
@@ -135,9 +135,9 @@ class Client:
         options = None
         if max_stale_s is not None or writable:
             with IMPORTING:
-                from swarmcache.client.trees.options import TreeOptions
+                from swarmcache.client.directories.options import DirectoryOptions
 
-            options = TreeOptions(max_stale_s, writable)
+            options = DirectoryOptions(max_stale_s, writable)
         ready: dict[int, Answer] = {}
 
         def fill(report: Callable[[Progress], None] | None) -> None:
@@ -160,7 +160,7 @@ class Client:
         names: list[bytes],
         timeout_s: float | None,
         on_progress: Callable[[Progress], None] | None,
-        options: TreeOptions | None,
+        options: DirectoryOptions | None,
     ) -> None:
         """Add each final answer to ``ready``, under its index."""
         end_s = None if timeout_s is None else time.monotonic() + timeout_s
@@ -171,7 +171,7 @@ class Client:
                     ready[index] = answer
         if rest := [index for index in range(len(names)) if index not in ready]:
             with IMPORTING:
-                from swarmcache.client.dispatch import get_paths
+                from swarmcache.client.route import get_paths
 
             left_s = time_left_s(end_s, time.monotonic())
             answers = get_paths(self, [names[each] for each in rest], left_s, on_progress, options)

@@ -77,7 +77,7 @@ SMALL_MAX_BYTES = 256 << 10  # the largest file fetched in a batch: see ``lookup
 # Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
 # daemon's threads would only contend.
 LOOK_UPS_MAX = 2
-# From this length on, a list of small files is cached as one unit: see ``trees/selections.py``.
+# From this length on, a list of small files is cached as a whole, as a selection.
 SELECTION_FILES_MIN = 1000
 SPARE_FDS = 3  # left free when file descriptors run out: for a connection, and to create an alias
 CLOCK_TICK_MAX_NS = 10_000_000  # file timestamps lag the clock by up to one tick
@@ -756,8 +756,8 @@ class Exchanges:
         end_s = float("inf") if self._deadline_s is None else self._deadline_s + GRACE_S
         try:
             with IMPORTING:
-                from swarmcache.client.neighbours import Neighbours
-            neighbours = Neighbours(printed, requested, user_dir, end_s)
+                from swarmcache.client.siblings import Siblings
+            neighbours = Siblings(printed, requested, user_dir, end_s)
             kept = neighbours.remove_outdated(self._connections, replaced=answer.replaced)
         except OSError as error:
             if answer.replaced:

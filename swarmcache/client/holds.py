@@ -18,7 +18,6 @@ from contextlib import ExitStack
 from itertools import chain, count
 
 from swarmcache.client.calls import GRACE_S, TimedOut, call
-from swarmcache.client.directories import DirectoryAnswer
 from swarmcache.client.exchanges import (
     Answer,
     check_copy,
@@ -35,6 +34,7 @@ from swarmcache.client.local_socket import (
     path_of,
     release_line,
 )
+from swarmcache.client.mirror import DirectoryAnswer
 from swarmcache.client.source import Source, open_source
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
@@ -197,7 +197,7 @@ class Holder:
             return Hold(answer, stack.pop_all().close)
 
     def _take_unit(self, answer: Answer, timeout_s: float | None) -> Hold | None:
-        """Hold a directory that is cached as one unit."""
+        """Hold a directory that is cached as a whole."""
         number = next(self._numbers)
         path = b2a_base64(os.fsencode(answer), newline=False)
         line = b'{"op":"hold_directory","path":"%s","hold":%d}\n' % (path, number)

@@ -21,11 +21,12 @@ from pathlib import Path
 
 from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.daemon_client import Client, Source, open_source, real_path_of
-from swarmcache.client.directories import list_directory
+from swarmcache.client.directories.get import snapshot_of
+from swarmcache.client.directories.root import Root
 from swarmcache.client.local_socket import Connection
+from swarmcache.client.mirror import list_directory
 from swarmcache.client.source import is_directory
-from swarmcache.client.trees.get import snapshot_of
-from swarmcache.client.trees.root import Root
+from swarmcache.core.directories.snapshot import Kind, Segment, Snapshot
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,
@@ -53,7 +54,6 @@ from swarmcache.protocol.local import (
     decode_place_answer,
     encode_request,
 )
-from swarmcache.snapshots import Kind, Segment, Snapshot
 
 # Limit of one reply line: one file's locations on as many nodes as the tracker returns.
 REPLY_MAX_BYTES = 4 << 20
@@ -219,7 +219,7 @@ def _owner_of(directory: bytes) -> int | None:
 
 @dataclass(frozen=True)
 class Tree:
-    """A directory that the daemon handles as one unit."""
+    """A directory that the daemon handles as a whole."""
 
     root: Root
     snapshot: Snapshot

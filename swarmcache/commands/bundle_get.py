@@ -16,12 +16,12 @@ from itertools import islice
 
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
 from swarmcache.client.daemon_client import Answer, open_source, real_path_of
-from swarmcache.client.directories import DirectoryAnswer, get_everything
-from swarmcache.client.dispatch import get_paths
+from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.exchanges import reported
 from swarmcache.client.local_socket import reason_of
+from swarmcache.client.mirror import DirectoryAnswer, get_everything
+from swarmcache.client.route import get_paths
 from swarmcache.client.source import lexists, requested_path
-from swarmcache.client.trees.options import TreeOptions
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -81,7 +81,7 @@ def get_with_bundles(
     bundle: bool | None = None,
     all_or_nothing: bool = False,
     real_paths: bool = False,
-    options: TreeOptions | None = None,
+    options: DirectoryOptions | None = None,
 ) -> Iterator[Answer]:
     """Like ``Client.get_all``, but also for directories and for bundles (``BundleAnswer``).
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from swarmcache.api import Client
-from swarmcache.commands.get import print_answers, tree_options
+from swarmcache.commands.get import directory_options, print_answers
 from swarmcache.commands.options import (
     ConfigOption,
     MaxStaleOption,
@@ -45,7 +45,7 @@ def env(
     with --strict, DIR was not cached.
     """
     with usage_errors():
-        options = tree_options(max_stale, None)
+        options = directory_options(max_stale, None)
     max_stale_s = options.max_stale_s if options else None
     client = Client(socket, config_file)
     raise typer.Exit(

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from swarmcache.client.daemon_client import AnyPath, Progress
-    from swarmcache.client.trees.options import TreeOptions
+    from swarmcache.client.directories.options import DirectoryOptions
     from swarmcache.commands.progress import ProgressDisplay
 
 
@@ -68,7 +68,7 @@ def prepare_get(
             progress=progress,
             end=end,
         )
-    options = tree_options(max_stale, writable)
+    options = directory_options(max_stale, writable)
     return lambda: run_get(
         files,
         client=client,
@@ -82,11 +82,11 @@ def prepare_get(
     )
 
 
-def tree_options(max_stale: str | None, writable: list[str] | None) -> TreeOptions | None:
+def directory_options(max_stale: str | None, writable: list[str] | None) -> DirectoryOptions | None:
     """Validate the options for directories. Raises BadOption."""
     if max_stale is None and not writable:
         return None
-    from swarmcache.client.trees.options import TreeOptions
+    from swarmcache.client.directories.options import DirectoryOptions
     from swarmcache.quantities import parse_duration
 
     try:
@@ -94,7 +94,7 @@ def tree_options(max_stale: str | None, writable: list[str] | None) -> TreeOptio
     except ValueError as error:
         raise BadOption("--max-stale", f"expected {error}") from error
     try:
-        return TreeOptions(max_stale_s, writable or ())
+        return DirectoryOptions(max_stale_s, writable or ())
     except ValueError as error:
         raise BadOption("--writable", error) from error
 
@@ -120,7 +120,7 @@ def run_get(
     end: bytes = b"\n",
     bundle: bool | None = None,
     all_or_nothing: bool = False,
-    options: TreeOptions | None = None,
+    options: DirectoryOptions | None = None,
     on_progress: Callable[[Progress], None] | None = None,
 ) -> int:
     """Print one path per FILE, and nothing else, to stdout. Return the exit code.
@@ -176,7 +176,7 @@ def _answers(
     on_progress: Callable[[Progress], None] | None,
     bundle: bool | None,
     all_or_nothing: bool,
-    options: TreeOptions | None,
+    options: DirectoryOptions | None,
 ) -> Iterator[Answer]:
     named = any(path.lower().endswith(b".bundle") for path in paths)
     if bundle or (named and bundle is None):
@@ -193,7 +193,7 @@ def _answers(
         )
     if len(paths) < SELECTION_FILES_MIN and not any(map(is_directory, paths)):
         return client.get_all(paths, timeout_s, on_progress)
-    from swarmcache.client.dispatch import get_paths
+    from swarmcache.client.route import get_paths
 
     return get_paths(client, paths, timeout_s, on_progress, options)
 

@@ -29,6 +29,7 @@ from swarmcache.commands.output import (
     path_fields,
     printing,
 )
+from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
@@ -42,7 +43,6 @@ from swarmcache.protocol.local import (
     decode_prefetch_answer,
     encode_request,
 )
-from swarmcache.snapshots import Kind
 from swarmcache.units import rounded_size
 
 if TYPE_CHECKING:

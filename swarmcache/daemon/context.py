@@ -56,11 +56,11 @@ class Threads:
         self.read = BulkheadPool("read", *limits)  # leased ranges of source files
         self.examine = BulkheadPool("examine", *limits)  # file descriptors of clients
         self.copy = BulkheadPool("copy", 1, 1)  # replicas for ``cp``, one per user at a time
-        self.trees = BulkheadPool("trees", 8, 2)  # copies of directories; per user and directory
+        self.directories = BulkheadPool("directories", 8, 2)  # per user and directory
 
     def close(self) -> None:
         """Cancel queued calls and wait briefly for running ones."""
-        for bulkhead in (self.trees, self.copy, self.examine, self.read):
+        for bulkhead in (self.directories, self.copy, self.examine, self.read):
             bulkhead.close()
         for pool in (self.query, self.digest, self.disk):
             pool.shutdown()

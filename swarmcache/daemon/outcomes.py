@@ -16,9 +16,9 @@ from itertools import accumulate
 
 from swarmcache.core.node.events import FallbacksCounted, NodeEvent
 from swarmcache.daemon.ipc import LocalConnection
+from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import Answer, AnyRequest, Cached, FellBack, Found, Get, Original
 from swarmcache.protocol.status import Histogram
-from swarmcache.protocol.trees import Done, Fallback, Open
 
 # From a hit to a terabyte. Every bound adds three time series per node.
 BOUNDS_S = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0)

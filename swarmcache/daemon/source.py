@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.clock import boot_uuid
 from swarmcache.config import Config
+from swarmcache.core.directories.snapshot import DirectorySource
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS, FileSystem, Identities
 from swarmcache.daemon.mounts import Mount, MountTable, find_mount
@@ -26,7 +27,6 @@ from swarmcache.daemon.path_check import access_denied, check_name
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from swarmcache.file_servers import user_mount_name
 from swarmcache.runtime.server_stat import server_stat
-from swarmcache.snapshots import TreeSource
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class SourceDirectory:
     ``immutable``: the settings say that it never changes. ``stable_inodes``: see ``FileSystem``.
     """
 
-    source: TreeSource
+    source: DirectorySource
     file_server: str
     local: bool
     immutable: bool
@@ -170,7 +170,9 @@ class SourceExaminer:
         identity = view.identities.of_directory(file_system, status)
         prefixes = tuple(os.path.join(bytes(each), b"") for each in self._config.get.immutable)
         return SourceDirectory(
-            TreeSource(path, uid, file_system.home, identity, aliased=file_system.named_by_mount),
+            DirectorySource(
+                path, uid, file_system.home, identity, aliased=file_system.named_by_mount
+            ),
             file_server,
             self.is_local(path),
             (path + b"/").startswith(prefixes),

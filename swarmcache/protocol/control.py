@@ -373,7 +373,7 @@ class WhoHas(Message, tag="who_has"):
 class WantScan(Message, tag="want_scan"):
     """Asks for a snapshot whose scan began at most ``max_age_s`` ago, or for the turn to scan.
 
-    ``key``: see ``TreeSource``. Sent only to a tracker that has announced ``coordinates_scans``.
+    ``key``: see ``DirectorySource``. Only for a tracker that has announced ``coordinates_scans``.
     """
 
     request_id: Count
@@ -654,7 +654,7 @@ class SurveyFailed(Message, tag="survey_failed"):
 
 
 class PlacedTree(Struct, frozen=True):
-    """A directory as in ``TreeSource``, the digest of a snapshot of it, and the age of its scan."""
+    """A ``DirectorySource``, the digest of a snapshot of it, and the age of its scan."""
 
     root: Annotated[bytes, Meta(min_length=2, max_length=PATH_MAX_BYTES)]
     uid: Annotated[int, Meta(ge=0, lt=2**32 - 1)]

@@ -44,6 +44,8 @@ from swarmcache.storage.cache_index import CacheIndex, Replica
 from swarmcache.storage.cache_listing import CacheListing
 from swarmcache.storage.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.chunk_sources import ChunkSource
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.single_files import make_way
 from swarmcache.storage.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.disk_gate import DiskGate
 from swarmcache.storage.evictor import Evictor
@@ -56,7 +58,6 @@ from swarmcache.storage.replica_checks import ReplicaChecks
 from swarmcache.storage.replica_store import Damaged, ReplicaStore
 from swarmcache.storage.retention import Retention
 from swarmcache.storage.space import Demand, SpaceAccount, SpaceLimits, UserLimits
-from swarmcache.storage.units.unit_disk import UnitDisk
 from swarmcache.storage.user_links import UserLinks
 from swarmcache.storage.user_tree import User, UserTree
 from swarmcache.storage.uses import PathUses
@@ -115,10 +116,10 @@ class CacheDir:
             self._objects, self._uses = self.store.objects, self.store.uses
             self.links = UserLinks(self.store)
             self.checks = ReplicaChecks(self.store)
-            self.units = UnitDisk(self.store, self.links)
-            self.account.unit_usage = self.units.usage
-            self.links.displace_units = self.units.make_way
-            self.evictor = Evictor(self.store, self.links, self.units, min_age_s)
+            self.registry = Registry(self.store, self.links)
+            self.account.directory_usage = self.registry.usage
+            self.links.displace = lambda *args: make_way(self.registry, *args)
+            self.evictor = Evictor(self.store, self.links, self.registry, min_age_s)
             self.listing = CacheListing(self.store, self.evictor, min_age_s)
             self.downloads = PartialStore(self.store, self.links, self.evictor)
             kept_s = math.inf if max_age_s is None else max(max_age_s, min_age_s)
@@ -141,7 +142,7 @@ class CacheDir:
     def close(self) -> None:
         """Close the directory, keeping its content. Open chunk sources stay valid."""
         self.partials.close()
-        self.units.packs.free_memory()
+        self.registry.packs.free_memory()
         self.store.sources.uncache_all()
         with self._resources:
             if not self._abandoned:
@@ -171,7 +172,7 @@ class CacheDir:
                 for entry in page:
                     if self._objects.status(entry.replica.version_id) is None:
                         self.store.unlink_all(entry.replica)
-            self.units.remove_orphans()
+            self.registry.remove_orphans()
         finally:
             self.close()
 
@@ -270,7 +271,7 @@ class CacheDir:
         """
         directory = self._tree.directory(User(-1, user))
         self.root.check_mounted()
-        if (found := self.units.packs.find(version_id)) is not None:
+        if (found := self.registry.packs.find(version_id)) is not None:
             return ReplicaPlace(directory, found[0].ready and found[0].record.user.name == user)
         with self.store.lock:
             if self._uses.leaving(version_id) or self.store.checked(version_id) is None:
@@ -283,12 +284,12 @@ class CacheDir:
         self.root.check_mounted()
         with self.store.lock:
             if self.store.checked(version_id) is None:
-                return self.units.packs.find(version_id) is not None
+                return self.registry.packs.find(version_id) is not None
             return self._uses.note_used(version_id, time.time())
 
     def replicas(self) -> Iterator[bytes]:
         """Version ids of all verified replicas."""
-        assembled = (each for each in self.units.packs.ids() if not self._is_trusted(each))
+        assembled = (each for each in self.registry.packs.ids() if not self._is_trusted(each))
         return chain(self.index.trusted_ids(), assembled)
 
     def _is_trusted(self, version_id: bytes) -> bool:
@@ -298,7 +299,7 @@ class CacheDir:
     def manifest(self, version_id: bytes) -> Manifest | None:
         """The chunk digests of a replica; None if it is absent or its manifest is corrupt."""
         decoded = self._objects.manifest(version_id)
-        return decoded[1] if decoded else self.units.packs.manifest(version_id)
+        return decoded[1] if decoded else self.registry.packs.manifest(version_id)
 
     def drop(self, version_id: bytes) -> None:
         """Remove a replica and all links to it, if it exists."""
@@ -371,7 +372,7 @@ class CacheDir:
         finally:
             self._uses.flush(self.index.touch)
             self.index.shorten_log()
-        self.units.flush()
+        self.registry.flush()
 
     def list_objects(self) -> Iterator[None]:
         """Reconcile the index with the disk, right after start-up. Slow. Raises LocalError.
@@ -384,7 +385,7 @@ class CacheDir:
 
     def take_damaged(self) -> dict[bytes, Damaged | None]:
         """See ``ReplicaStore.take_damaged``."""
-        return dict.fromkeys(self.units.packs.take_withdrawn()) | self.store.take_damaged()
+        return dict.fromkeys(self.registry.packs.take_withdrawn()) | self.store.take_damaged()
 
     def open_source(self, version_id: bytes) -> ChunkSource | None:
         """Open a replica or partial file to serve its chunks; the caller closes it.
@@ -397,7 +398,7 @@ class CacheDir:
             return ChunkSource(file, partial.layout, partial.has)
         replica = self.index.find(version_id)
         if replica is None:
-            return self.units.open_pack(version_id)
+            return self.registry.open_pack(version_id)
         source = self._open_replica(replica)
         if source is not None and replica.trusted:
             with disk_errors("stat a replica"):
@@ -409,7 +410,7 @@ class CacheDir:
         with self.store.lock:
             checked = self.store.checked(version_id)
             source = self._open_replica(checked) if checked else None
-        return source or self.units.open_pack(version_id)
+        return source or self.registry.open_pack(version_id)
 
     # --- downloads and space ----------------------------------------------------------------------
 
@@ -541,8 +542,8 @@ class CacheDir:
     def status(self) -> DiskStatus:
         """The disk's space; reservations count as used. Raises LocalError."""
         file_count, stored_bytes = self.index.totals()
-        for record in (unit.record for unit in self.units.all()):
-            file_count += record.files - len(record.members)
+        for record in (cached.record for cached in self.registry.all()):
+            file_count += record.files - len(record.large_files)
             stored_bytes += record.stored_bytes
         with disk_errors("query free space"):
             disk = os.fstatvfs(self.root.fd)

@@ -25,9 +25,9 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
 from swarmcache.storage.cache_index import Replica
+from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import ONE_FILE, Demand
-from swarmcache.storage.units.unit_disk import UnitDisk
 from swarmcache.storage.user_links import UserLinks
 from swarmcache.storage.victims import CountElsewhere, Kept, Search, in_slices
 
@@ -66,13 +66,13 @@ class Evictor:
     """Evicts the replicas of one cache directory. Thread-safe; passes are serialised."""
 
     def __init__(
-        self, store: ReplicaStore, links: UserLinks, units: UnitDisk, min_age_s: float
+        self, store: ReplicaStore, links: UserLinks, registry: Registry, min_age_s: float
     ) -> None:
         """``min_age_s``: a replica used within this time is evicted only for fair shares."""
         self._store = store
         self._links = links
         self._account = store.partials.account
-        self._units = units
+        self._registry = registry
         self._index = store.index
         self._uses = store.uses
         self._min_age_s = min_age_s
@@ -110,7 +110,7 @@ class Evictor:
             newest_s = self._newest_s()
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
         count = self.hooks.count_elsewhere
-        return Search(self._store, self._units, newest_s, idle_s, overhead_bytes, count)
+        return Search(self._store, self._registry, newest_s, idle_s, overhead_bytes, count)
 
     def yielded_bytes(self, demand: Demand) -> int:
         """What other users would give up for ``demand``, beyond ``spare_bytes``: an upper bound.
@@ -127,7 +127,7 @@ class Evictor:
         newest_s = self._newest_s()
         if version_id is None:
             held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
-            packs = self._units.packs.evictable()
+            packs = self._registry.packs.evictable()
             pack_bytes = sum(size - self._old_bytes(each, newest_s) for each, size in packs)
             return self.kept().others_bytes - held_bytes + pack_bytes
         return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
@@ -140,16 +140,18 @@ class Evictor:
         return replica.stored_bytes
 
     def kept(self) -> Kept:
-        """What protects the copies. The members of a unit may count twice. Slow."""
+        """What protects the copies. The large files of a directory may count twice. Slow."""
         search = self._search()
         kept = Kept(*self._index.kept(search.newest_s))
-        search.units(kept)
+        search.directories(kept)
         return kept
 
     def pinned_bytes(self) -> int:
         """The size of all that is pinned. Slow. Raises LocalError."""
-        units_bytes = sum(each.stored_bytes for each in self._units.summaries() if each.pinned)
-        return Kept(*self._index.kept(self._newest_s())).pinned_bytes + units_bytes
+        directories_bytes = sum(
+            each.stored_bytes for each in self._registry.summaries() if each.pinned
+        )
+        return Kept(*self._index.kept(self._newest_s())).pinned_bytes + directories_bytes
 
     def make_room(
         self,
@@ -169,7 +171,7 @@ class Evictor:
         goal = _Goal(overhead_bytes, demand)
         with self._pass_lock:
             packs, pack_bytes = [], 0
-            for version_id, stored_bytes in self._units.packs.evictable():
+            for version_id, stored_bytes in self._registry.packs.evictable():
                 if pack_bytes >= wanted_bytes:
                     break
                 packs.append(version_id)
@@ -276,8 +278,8 @@ class Evictor:
             since_s = min(since_s, self.hooks.job_start_s)
         search = self._search(since_s)
         dropped = examined = 0
-        old = [each.version_id for each in search.units(Kept())]
-        dropped += len(self.take_units_away(old, since_s))
+        old = [each.version_id for each in search.directories(Kept())]
+        dropped += len(self.take_directories_away(old, since_s))
         candidates = (each.version_id for each in search.replicas(Kept()))
         for some in in_slices(islice(candidates, files_max)):
             examined += len(some)
@@ -306,23 +308,23 @@ class Evictor:
                 removed += self._evict(going, newest_s, even_pinned=even_pinned)
         return removed
 
-    def take_units_away(
-        self, unit_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False
+    def take_directories_away(
+        self, directory_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False
     ) -> list[bytes]:
         """``take_away`` for cached directories; returns the ids of those that went."""
-        in_use = self._units.in_use(unit_ids)
-        self._units.touch(in_use)
+        in_use = self._registry.in_use(directory_ids)
+        self._registry.touch(in_use)
         with self._pass_lock:
-            idle = [each for each in unit_ids if each not in in_use]
+            idle = [each for each in directory_ids if each not in in_use]
             return [
                 each
                 for each in idle
-                if self._evict_unit(each, newest_s, _Goal(), even_pinned=even_pinned)
+                if self._evict_directory(each, newest_s, _Goal(), even_pinned=even_pinned)
             ]
 
-    def _evict_unit(
+    def _evict_directory(
         self,
-        unit_id: bytes,
+        directory_id: bytes,
         newest_s: float,
         goal: _Goal,
         *,
@@ -333,15 +335,15 @@ class Evictor:
 
         ``own_only``: members that other users have too only lose their link.
         """
-        evicted = self._units.evict(unit_id, newest_s, even_pinned=even_pinned)
+        evicted = self._registry.evict(directory_id, newest_s, even_pinned=even_pinned)
         if evicted is None:
             return 0
-        unit, members = evicted
-        newest_s = max(newest_s, unit.used_s)
-        taken = self._take_from(unit.user if own_only else "", members, newest_s)
+        cached, members = evicted
+        newest_s = max(newest_s, cached.used_s)
+        taken = self._take_from(cached.user if own_only else "", members, newest_s)
         if not goal.limited:  # a link frees no space
             taken = [each for each in taken if self._index.find(each.version_id) is None]
-        return unit.stored_bytes + unit.copies * goal.overhead_bytes + _size_bytes(taken, goal)
+        return cached.stored_bytes + cached.copies * goal.overhead_bytes + _size_bytes(taken, goal)
 
     def _make_room(self, wanted_bytes: int, goal: _Goal) -> None:
         spared: set[bytes] = set()  # not chosen twice, so that the loop ends
@@ -353,11 +355,13 @@ class Evictor:
             freed_bytes = 0
             for young, newest_s in ((False, search.newest_s), (True, search.idle_s)):
                 ids = [each.version_id for each in victims if each.young == young]
-                units = {each for each in ids if self._units.get(each) is not None}
+                cached_dirs = {each for each in ids if self._registry.get(each) is not None}
                 own_only = young or bool(goal.limited)
-                for unit_id in units:
-                    freed_bytes += self._evict_unit(unit_id, newest_s, goal, own_only=own_only)
-                replicas = [each for each in ids if each not in units]
+                for directory_id in cached_dirs:
+                    freed_bytes += self._evict_directory(
+                        directory_id, newest_s, goal, own_only=own_only
+                    )
+                replicas = [each for each in ids if each not in cached_dirs]
                 freed_bytes += _size_bytes(self._take_from(goal.limited, replicas, newest_s), goal)
             wanted_bytes -= freed_bytes
             log.debug(  # a full cache does it for every new file
@@ -398,7 +402,7 @@ class Evictor:
             if replica is None or not users or self._index.wanted([version_id], newest_s):
                 return None
             used_s = self._uses.used_s(version_id)
-            if used_s > newest_s or self._units.is_held_for(name, version_id):
+            if used_s > newest_s or self._registry.is_held_for(name, version_id):
                 return None
             for user in users:
                 self._links.unlink(replica, user)
@@ -422,7 +426,7 @@ class Evictor:
                 ]
                 wanted = self._index.wanted(leaving, newest_s, pins=not even_pinned)
                 going = [version_id for version_id in leaving if version_id not in wanted]
-                lost = [each for each in going if self._units.packs.find(each) is None]
+                lost = [each for each in going if self._registry.packs.find(each) is None]
                 if lost and self.hooks.notify:
                     wait([self.hooks.notify(lost)], NOTIFY_MAX_S)
                 for version_id in going:

@@ -19,8 +19,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from swarmcache.chunks import ChunkLayout, FileVersion
+from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import LocalError, NoSpace, ReasonCode
-from swarmcache.snapshots import is_of_a_tree
 from swarmcache.storage.cache_index import Replica, Trust
 from swarmcache.storage.commit import commit
 from swarmcache.storage.disk_calls import (
@@ -96,7 +96,7 @@ class PartialStore:
             inodes = inodes_needed([version.path])
             present_bytes = self.account.partials.get(version.version_id)
             # Packs and snapshots are part of a directory, which is charged as a whole.
-            exempt_bytes = wanted_bytes if is_of_a_tree(version) else 0
+            exempt_bytes = wanted_bytes if is_of_a_directory(version) else 0
             if present_bytes is None:
                 return Demand(version, wanted_bytes, inodes, 1, user, exempt_bytes)
             size_bytes = max(0, wanted_bytes - present_bytes)
@@ -222,7 +222,7 @@ class PartialStore:
             os.ftruncate(journal_fd, journal_end)
             partial = Partial(self, version, layout, file, journal_fd, journal_end, claims, sparse)
             self.account.open[version_id] = partial
-            if (user := demand().user) and not is_of_a_tree(version):
+            if (user := demand().user) and not is_of_a_directory(version):
                 self.account.requesters[version_id] = user
             self._files.half_removed.discard(version_id)
             stack.pop_all()

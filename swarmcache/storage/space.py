@@ -133,7 +133,7 @@ class SpaceAccount:
         self.batches: dict[Reservation, tuple[int, int]] = {}  # bytes and files still to come
         self.claim: Demand | None = None  # the demand that the current eviction is for
         # What each cached directory takes besides its replicas: user, number of copies, bytes.
-        self.unit_usage: Callable[[], list[tuple[str, int, int]]] = list
+        self.directory_usage: Callable[[], list[tuple[str, int, int]]] = list
 
     def reserved_bytes(self) -> int:
         """The total of all reservations, used or not."""
@@ -177,8 +177,8 @@ class SpaceAccount:
         """Number and size of the replicas. Until the index is complete, all used space counts."""
         if self._index.complete:
             count, stored_bytes = self._index.totals()
-            for _, copies, unit_bytes in self.unit_usage():
-                count, stored_bytes = count + copies, stored_bytes + unit_bytes
+            for _, copies, directory_bytes in self.directory_usage():
+                count, stored_bytes = count + copies, stored_bytes + directory_bytes
             return count, stored_bytes
         disk = os.fstatvfs(self._fd)
         return 0, (disk.f_blocks - disk.f_bfree) * disk.f_frsize
@@ -281,7 +281,7 @@ class SpaceAccount:
 
     def charges(self, overhead_bytes: int = OVERHEAD_BYTES) -> Counter[str]:
         """The bytes of each user's copies and reservations, plus an overhead for each file."""
-        rows = [*self._index.usage(), *self.unit_usage()]
+        rows = [*self._index.usage(), *self.directory_usage()]
         rows += [(user, 1, self.partials.get(v, 0)) for v, user in list(self.requesters.items())]
         rows += [(each.user, count, size) for each, (size, count) in list(self.batches.items())]
         charges: Counter[str] = Counter()

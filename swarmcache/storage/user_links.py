@@ -33,8 +33,8 @@ class UserLinks:
         self._scratch_fd = store.partials.fd  # on the same file system, and private to the daemon
         self.newest_evictable_s: Callable[[], float] = time.time  # ``Evictor`` sets it
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
-        # See ``UnitDisk.make_way``.
-        self.displace_units: Callable[[User, bytes], list[int]] = lambda user, path: []
+        # See ``Registry.make_way``.
+        self.displace: Callable[[User, bytes], list[int]] = lambda user, path: []
 
     def make_directories(self, path: bytes, user: User) -> None:
         """See ``UserTree.make_directories``."""
@@ -123,7 +123,7 @@ class UserLinks:
         path = self._tree.path(user, replica.path)
         scratch = replica.version_id.hex() + ".link"
         self.clear_scratch()
-        displaced = self.displace_units(user, replica.path)
+        displaced = self.displace(user, replica.path)
         self._half_linked.add(scratch)
         self._put(
             replica.path,

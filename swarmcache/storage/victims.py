@@ -20,10 +20,10 @@ from typing import TypeVar
 from swarmcache.core.eviction import Candidate, choose_victims
 from swarmcache.core.shares import Shares, choose_fairly
 from swarmcache.errors import NoSpace
+from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import ONE_FILE
-from swarmcache.storage.units.unit_disk import UnitDisk
 from swarmcache.units import rounded_size
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,7 @@ class Search:
     def __init__(
         self,
         store: ReplicaStore,
-        units: UnitDisk,
+        registry: Registry,
         newest_s: float,
         idle_s: float,
         overhead_bytes: int = 0,
@@ -95,7 +95,7 @@ class Search:
     ) -> None:
         self._store = store
         self._index = store.index
-        self._units = units
+        self._registry = registry
         self.newest_s = newest_s
         self.idle_s = idle_s
         self._overhead_bytes = overhead_bytes
@@ -106,12 +106,12 @@ class Search:
     ) -> list[Candidate]:
         """Victims that free ``wanted_bytes``. Raises NoSpace, which says what protects the rest."""
         kept = Kept(*self._index.kept(self.newest_s))
-        units = self.units(kept)
+        cached_dirs = self.directories(kept)
         old_bytes = kept.others_bytes + kept.others_count * self._overhead_bytes
         victims: list[Candidate] = []
         # If all of them together are not enough, skip the scan.
         if self._may_yield(wanted_bytes - old_bytes, shares):
-            oldest_first = _by_use(self.replicas(kept, with_users=bool(shares.above)), units)
+            oldest_first = _by_use(self.replicas(kept, with_users=bool(shares.above)), cached_dirs)
             queues = [_Queue(oldest_first, wanted_bytes, CHOICE_MIN)]
             for user in shares.above:
                 most_bytes = min(wanted_bytes, shares.excess_bytes(user))
@@ -155,9 +155,9 @@ class Search:
         count, total_bytes, largest_bytes = self._index.used_between(
             user, self.newest_s, self.idle_s
         )
-        units = [each.freed_bytes for each in self.units(Kept(), user) if each.young]
-        total_bytes += count * self._overhead_bytes + sum(units)
-        return total_bytes, max([largest_bytes + self._overhead_bytes, *units])
+        cached_dirs = [each.freed_bytes for each in self.directories(Kept(), user) if each.young]
+        total_bytes += count * self._overhead_bytes + sum(cached_dirs)
+        return total_bytes, max([largest_bytes + self._overhead_bytes, *cached_dirs])
 
     def _may_yield(self, wanted_bytes: int, shares: Shares) -> bool:
         """Whether young copies may free this much. Sums their sizes only if it is in doubt."""
@@ -192,7 +192,7 @@ class Search:
             for some in in_slices(asked):
                 with self._store.unused(some) as found:
                     unused |= found
-            unused -= self._units.in_use(asked)
+            unused -= self._registry.in_use(asked)
             in_use = [version_id for version_id in asked if version_id not in unused]
             if not in_use:
                 return victims
@@ -204,27 +204,29 @@ class Search:
                     queue.offered.pop(version_id, None)
             # Marking them as used keeps them out of the next searches.
             self.note_use(dict.fromkeys(in_use, time.time()))
-            self._units.touch(in_use)
+            self._registry.touch(in_use)
 
     # --- candidates, least recently used first ------------------------------------------------
 
-    def units(self, kept: Kept, user: str | None = None) -> list[Candidate]:
+    def directories(self, kept: Kept, user: str | None = None) -> list[Candidate]:
         """The old cached directories, or a user's idle ones. Adds what it examines to ``kept``."""
         found = []
-        for unit in sorted(self._units.summaries(), key=lambda each: each.used_s):
-            if user not in (None, unit.user):
+        for cached in sorted(self._registry.summaries(), key=lambda each: each.used_s):
+            if user not in (None, cached.user):
                 continue
-            if unit.pinned:
-                kept.pinned_bytes += unit.stored_bytes
-            elif unit.held:
-                kept.in_use_bytes += unit.stored_bytes
-            elif unit.used_s > (self.newest_s if user is None else self.idle_s):
-                kept.young_bytes += unit.stored_bytes
+            if cached.pinned:
+                kept.pinned_bytes += cached.stored_bytes
+            elif cached.held:
+                kept.in_use_bytes += cached.stored_bytes
+            elif cached.used_s > (self.newest_s if user is None else self.idle_s):
+                kept.young_bytes += cached.stored_bytes
             else:
-                kept.others_bytes += unit.stored_bytes
-                kept.others_count += unit.copies
-                size_bytes = unit.stored_bytes + (unit.copies - 1) * self._overhead_bytes
-                found.append(self._candidate(unit.unit_id, size_bytes, unit.used_s, (unit.user,)))
+                kept.others_bytes += cached.stored_bytes
+                kept.others_count += cached.copies
+                size_bytes = cached.stored_bytes + (cached.copies - 1) * self._overhead_bytes
+                found.append(
+                    self._candidate(cached.directory_id, size_bytes, cached.used_s, (cached.user,))
+                )
         return found
 
     def replicas(self, kept: Kept, *, with_users: bool = False) -> Iterator[Candidate]:
@@ -242,7 +244,7 @@ class Search:
                 rows = [row for row in page if wanted(users.get(row[1], ()))]
                 yield from self._examine(rows, page[-1][0], users, self.idle_s, Kept())
 
-        return _by_use(replicas(), self.units(Kept(), user))
+        return _by_use(replicas(), self.directories(Kept(), user))
 
     def _examine(
         self,

@@ -3,6 +3,13 @@
 import msgspec
 
 from swarmcache.commands.app import build_app
+from swarmcache.core.directories.snapshot import (
+    DirectorySource,
+    Entry,
+    Kind,
+    Snapshot,
+    encode_snapshot,
+)
 from swarmcache.core.gossip.datagram_auth import DatagramAuth
 from swarmcache.core.gossip.payloads import (
     decode_payload,
@@ -36,7 +43,7 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.protocol import trees
+from swarmcache.protocol import directories as trees
 from swarmcache.protocol.auth import Acceptor, ClusterKey, Initiator, Keyring
 from swarmcache.protocol.control import (
     AboutReplicas,
@@ -72,7 +79,6 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.local import Answer, AnyRequest, decode_request, encode_answer
 from swarmcache.protocol.local import encode_request as encode_local_request
 from swarmcache.protocol.path_digests import path_digest
-from swarmcache.snapshots import Entry, Kind, Snapshot, TreeSource, encode_snapshot
 from swarmcache.storage.lease_journal import LeaseJournal
 from swarmcache.storage.user_tree import User
 
@@ -161,7 +167,7 @@ def open_snapshot(data):
 
 
 def tree_source(root, uid, home, identity, selection):
-    return TreeSource(root, uid, home, identity, selection)
+    return DirectorySource(root, uid, home, identity, selection)
 
 
 def seal_datagram(payload, time_us):

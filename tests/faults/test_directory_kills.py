@@ -18,7 +18,13 @@ from random import Random
 import pytest
 
 from swarmcache import Client
-from swarmcache.snapshots import PACKED_FILE_MAX_BYTES, SEGMENT_ENTRIES_MEAN, Entry, Kind, _rank
+from swarmcache.core.directories.snapshot import (
+    PACKED_FILE_MAX_BYTES,
+    SEGMENT_ENTRIES_MEAN,
+    Entry,
+    Kind,
+    _rank,
+)
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -46,7 +52,7 @@ import os, sys
 parent, socket, tree, point = sys.argv[1:]
 sys.path.insert(0, parent)
 import swarmcache
-from swarmcache.client.trees import agent
+from swarmcache.client.directories import agent
 
 def stop_at(*points):
     if point in points:
@@ -62,7 +68,7 @@ def wrap(owner, name, before, after):
         return result
     setattr(owner, name, wrapped)
 
-wrap(agent, "scan_tree", (), "scan")
+wrap(agent, "scan_directory", (), "scan")
 wrap(agent, "read_pack", (), "pack")
 wrap(agent.Agent, "_get_files", ("unpack", "large"), "commit")
 answer = swarmcache.Client(socket).get(tree)

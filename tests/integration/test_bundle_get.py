@@ -12,7 +12,7 @@ import pytest
 
 from swarmcache.client.cache_client import ask
 from swarmcache.client.daemon_client import Answer, Client
-from swarmcache.client.dispatch import get_paths
+from swarmcache.client.route import get_paths
 from swarmcache.commands import bundle_get
 from swarmcache.commands.bundle_get import REPORTED_MAX, BundleAnswer, get_with_bundles
 from swarmcache.commands.get import run_get

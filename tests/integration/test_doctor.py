@@ -33,7 +33,7 @@ from tests.support.disk_helpers import (
 from tests.support.local_daemons import COMMAND_AS, LocalDaemons
 from tests.support.loop_disks import missing
 from tests.support.scripted_daemon import HANG_UP, EndingDaemons, ScriptedDaemon
-from tests.unit.storage.test_trees import Tree
+from tests.unit.storage.test_directories import Tree
 
 needs_disk = pytest.mark.skipif(bool(missing()), reason="mounting is not possible here")
 

@@ -133,7 +133,7 @@ def test_the_daemon_counts_a_timeout(node, client, tmp_path):
 
 def test_a_suspended_daemon_learns_of_the_timeouts_later(node, client, tmp_path, monkeypatch):
     monkeypatch.setattr(exchanges, "GRACE_S", 0.0)
-    monkeypatch.setattr("swarmcache.client.trees.session.GRACE_S", 0.0)
+    monkeypatch.setattr("swarmcache.client.directories.session.GRACE_S", 0.0)
     sources = [file_of(tmp_path / "directory" / str(number)) for number in range(100)]
     with counting(node, timeout=101):
         os.kill(node.process.pid, signal.SIGSTOP)

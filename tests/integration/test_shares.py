@@ -15,12 +15,12 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.cache_client import ask
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.daemon.read_access import DENIED
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.local import Pin
-from swarmcache.snapshots import PACKED_FILE_MAX_BYTES
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.integration.test_trees import put
+from tests.integration.test_directories import put
 from tests.support.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode

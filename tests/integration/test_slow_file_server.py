@@ -16,7 +16,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client import exchanges
-from swarmcache.client.trees import packs, scan
+from swarmcache.client.directories import packs, scan
 from swarmcache.errors import ReasonCode
 from tests.support.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons

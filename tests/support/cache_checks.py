@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from swarmcache.snapshots import decode_segment
+from swarmcache.core.directories.snapshot import decode_segment
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.directories.record_files import DIRECTORY, read_records
 from swarmcache.storage.manifest_files import is_pack
-from swarmcache.storage.units.record_files import DIRECTORY, read_records
 
 _JOURNAL, _MANIFEST = ".chunks", ".manifest"
 

@@ -15,12 +15,12 @@ from contextlib import suppress
 
 import msgspec
 
+from swarmcache.client.directories.scan import SYSTEM_PREFIXES
 from swarmcache.client.environments.layer import LAYER_NAME, Derived, Layer, Link, Text, read
 from swarmcache.client.environments.prefixes import Relocation
 from swarmcache.client.exchanges import Answer
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.source import lexists, real_path_of
-from swarmcache.client.trees.scan import SYSTEM_PREFIXES
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 
 HEAD_BYTES = 4096  # a file is binary if these contain a NUL

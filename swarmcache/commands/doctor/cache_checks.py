@@ -36,11 +36,11 @@ from swarmcache.locations import RESULTS_DIRECTORY
 from swarmcache.protocol.status import Document
 from swarmcache.storage.cache_index import Trust
 from swarmcache.storage.cache_root import open_cache_root
+from swarmcache.storage.directories.record_files import read_records
 from swarmcache.storage.disk_calls import OPEN_DIRECTORY, reserve, status_within
 from swarmcache.storage.in_use import UseCheck
 from swarmcache.storage.own_directory import check_ours
 from swarmcache.storage.partial_files import PARTIAL_AGE_MAX_S
-from swarmcache.storage.units.record_files import read_records
 from swarmcache.storage.user_tree import ACL_NAME, acl_for
 from swarmcache.units import rounded_size
 
@@ -291,7 +291,7 @@ class _Directory:
         foreign_bytes = 0
         records = list(read_records(self._root))
         self._used_bytes += sum(record.stored_bytes for record in records)
-        units = {record.user.name + os.fsdecode(record.root) for record in records}
+        cached_dirs = {record.user.name + os.fsdecode(record.root) for record in records}
 
         def note(error: OSError) -> None:
             if error.errno != errno.ENOENT:  # deleted during the scan
@@ -300,7 +300,7 @@ class _Directory:
         for path, directories, names, fd in walk(".", note, root_fd):
             below = path[2:]
             above, *within = below.split("/")
-            if above == ".swarmcache" or within[:1] == [RESULTS_DIRECTORY] or below in units:
+            if above == ".swarmcache" or within[:1] == [RESULTS_DIRECTORY] or below in cached_dirs:
                 directories.clear()
                 continue
             for name in names:

@@ -43,7 +43,7 @@ class Scan:
 
 
 class TrackerScans:
-    """The running scans and the latest snapshot of each directory, by ``TreeSource.key``."""
+    """The running scans and the latest snapshot of each directory, by ``DirectorySource.key``."""
 
     def __init__(
         self,

@@ -22,12 +22,12 @@ import msgspec
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.directories.commands import DirectoryCommand
 from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.ipc import LocalConnection, is_admin
 from swarmcache.daemon.maintenance import Maintenance
 from swarmcache.daemon.read_access import DENIED, ReadAccess
 from swarmcache.daemon.transfers import Transfers
-from swarmcache.daemon.trees.commands import TreeCommand
 from swarmcache.daemon.user_names import user_name
 from swarmcache.disk import USERS_MAX, Entry, Removal, User
 from swarmcache.errors import LocalError
@@ -90,7 +90,7 @@ class CacheHandler:
     ) -> bool:
         """Apply the request to every copy at or below a path; True if there was any."""
         user = connection.user
-        trees = TreeCommand(self._context, connection, request, path, access)
+        trees = DirectoryCommand(self._context, connection, request, path, access)
         found = await trees.run()
         pages = trees.replicas()
         while (selected := await self._context.on_disk(next, pages, None)) is not None:

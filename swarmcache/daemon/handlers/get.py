@@ -94,10 +94,10 @@ class GetHandler:
         self, connection: LocalConnection, request: HoldDirectory, _: list[int]
     ) -> None:
         answer: Answer = Original("it is not cached")
-        if (found := self._cache.trees.unit_at(request.path, connection.user)) is not None:
-            disk, unit = found
-            held = self.holds.add(connection, request.hold, unit.record.unit_id)
-            if disk.note_used(unit):  # after the hold, or it may be evicted in between
+        if (found := self._cache.trees.cached_at(request.path, connection.user)) is not None:
+            disk, cached = found
+            held = self.holds.add(connection, request.hold, cached.record.directory_id)
+            if disk.note_used(cached):  # after the hold, or it may be evicted in between
                 answer = Cached(request.path, hit=True, held=held)
             else:
                 self.holds.release(connection, request.hold)

@@ -19,6 +19,7 @@ from functools import partial
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.node.events import TimePassed
 from swarmcache.core.node.holder_survey import (
     AskHolder,
@@ -69,7 +70,6 @@ from swarmcache.protocol.local import (
 )
 from swarmcache.runtime.background import Spawn
 from swarmcache.runtime.driver import Driver
-from swarmcache.snapshots import Segment
 
 log = logging.getLogger(__name__)
 

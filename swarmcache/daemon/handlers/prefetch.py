@@ -24,13 +24,13 @@ from swarmcache.core.node.members import known_nodes
 from swarmcache.core.node.placement import KnownNode, Placement, nodes_of_status, rank
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.directories.prefetch import DirectoryPlacer
+from swarmcache.daemon.directories.transfers import PackTransfers
 from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.handlers.status import done_bytes
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.source import SourceFile
 from swarmcache.daemon.transfers import Transfers
-from swarmcache.daemon.trees.prefetch import TreePlacer
-from swarmcache.daemon.trees.transfers import TreeTransfers
 from swarmcache.disk import User
 from swarmcache.errors import BadMessage, LocalError, NoSpace, NotCached, SwarmcacheError
 from swarmcache.net.rpc import Channel
@@ -90,8 +90,8 @@ class WantedFile:
 class PrefetchHandler:
     """Handles the local request and serves the ``prefetch`` RPC."""
 
-    def __init__(self, context: Context, transfers: Transfers, trees: TreeTransfers) -> None:
-        self._placer = TreePlacer(context, trees)
+    def __init__(self, context: Context, transfers: Transfers, trees: PackTransfers) -> None:
+        self._placer = DirectoryPlacer(context, trees)
         self._context = context
         self._cache = context.cache
         self._transfers = transfers
@@ -142,7 +142,7 @@ class PrefetchHandler:
             directory = await context.on_source(user.uid, file.fd, examine, connection.credentials)
             offer = None
             if not directory.source.home:
-                offer = await context.threads.trees.run(
+                offer = await context.threads.directories.run(
                     user.uid, None, self._placer.offer, directory.source, user
                 )
             if offer is None:

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.directories.transfers import PackTransfers
 from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers.admin import AdminHandler
 from swarmcache.daemon.handlers.cache import CacheHandler
+from swarmcache.daemon.handlers.directory import DirectoryHandler
+from swarmcache.daemon.handlers.extraction import ExtractionHandler
 from swarmcache.daemon.handlers.get import GetHandler
 from swarmcache.daemon.handlers.locate import LocateHandler
 from swarmcache.daemon.handlers.lookup import Lookup
 from swarmcache.daemon.handlers.prefetch import PrefetchHandler
-from swarmcache.daemon.handlers.private import PrivateHandler
 from swarmcache.daemon.handlers.status import StatusHandler
-from swarmcache.daemon.handlers.tree import TreeHandler
 from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.ipc import LocalServer
 from swarmcache.daemon.maintenance import Maintenance
 from swarmcache.daemon.mount_probes import MountProbes
 from swarmcache.daemon.transfers import Transfers
-from swarmcache.daemon.trees.transfers import TreeTransfers
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol import local
 
@@ -28,13 +28,13 @@ def build_dispatcher(
     transfers: Transfers,
     maintenance: Maintenance,
     status: StatusHandler,
-    trees: TreeTransfers,
+    trees: PackTransfers,
 ) -> Dispatcher:
     """Create the handlers. Those that serve other nodes also register with ``context.rpc``."""
     get, write = GetHandler(context, transfers), WriteHandler(context, transfers)
     dispatcher = Dispatcher(context.spawn)
     dispatcher.route(local.Get, get.handle)
-    dispatcher.route(local.GetTree, TreeHandler(context, trees).handle)
+    dispatcher.route(local.GetTree, DirectoryHandler(context, trees).handle)
     dispatcher.route(local.HoldDirectory, get.hold_directory)
     dispatcher.route(local.Release, get.release)
     dispatcher.route(local.FellBack, context.outcomes.reported)
@@ -48,7 +48,7 @@ def build_dispatcher(
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.AboutNodes, AdminHandler(context).handle)
     dispatcher.route_async(local.PrefetchTo, PrefetchHandler(context, transfers, trees).handle)
-    private = PrivateHandler(context)
+    private = ExtractionHandler(context)
     dispatcher.route_async(local.OpenPrivate, private.open)
     dispatcher.route_async(local.GrowPrivate, private.grow)
     dispatcher.route_async(local.CommitPrivate, private.commit)

@@ -10,12 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.client.archives.get import open_private_line, parse_complete
+from swarmcache.client.directories import options
 from swarmcache.client.local_socket import plain_socket_setting
-from swarmcache.client.trees import options
 from swarmcache.commands import get_command
 from swarmcache.commands.get import prepare_get
 from swarmcache.commands.get_parser import OPTIONS, parse_get
-from swarmcache.protocol import trees
+from swarmcache.protocol import directories as trees
 from swarmcache.protocol.local import OpenPrivate, PrivateDirectory, decode_request, encode_answer
 
 COMMAND = typer.main.get_command(get_command.app)

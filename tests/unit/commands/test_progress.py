@@ -4,15 +4,15 @@ import io
 
 from rich.console import Console
 
-from swarmcache.client.trees.session import TreeProgress
+from swarmcache.client.directories.session import DirectoryProgress
 from swarmcache.commands.progress import ProgressDisplay
-from swarmcache.protocol.trees import Tick
+from swarmcache.protocol.directories import Tick
 
 MIB = 1 << 20
 
 
 def directory(index=0, waiting_for="", **figures):
-    return TreeProgress(index, b"/nfs/imagenet/", Tick({}, waiting_for, **figures))
+    return DirectoryProgress(index, b"/nfs/imagenet/", Tick({}, waiting_for, **figures))
 
 
 def last_frame(*updates):

@@ -10,10 +10,16 @@ from blake3 import blake3
 
 from swarmcache.chunks import FileVersion, origin_of
 from swarmcache.config import load
+from swarmcache.core.directories.snapshot import (
+    DirectorySource,
+    Entry,
+    Kind,
+    Snapshot,
+    encode_snapshot,
+)
 from swarmcache.daemon.identity import Identities
 from swarmcache.daemon.mounts import Mount
 from swarmcache.runtime.server_stat import server_stat
-from swarmcache.snapshots import Entry, Kind, Snapshot, TreeSource, encode_snapshot
 
 PATH = b"/scratch/file"
 SECOND_NS = 1_700_000_000 * 10**9
@@ -109,7 +115,7 @@ def pack_alias(identity, *, uid=1000, inode=7, ctime_ns=PRECISE_NS):
         Entry(b"b", Kind.FILE, 1, 0, ctime_ns, inode),
     ]
     [segment] = Snapshot(encode_snapshot(entries)).segments
-    return TreeSource(b"/scratch", uid, "", identity, aliased=True).pack_alias(segment)
+    return DirectorySource(b"/scratch", uid, "", identity, aliased=True).pack_alias(segment)
 
 
 def test_a_pack_has_an_alias_only_if_inode_and_ctime_identify_all_of_its_files():

@@ -18,10 +18,11 @@ from swarmcache.disk import Cache, User, UserLimits
 from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import CacheIndex, Replica, Trust
+from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.disk_calls import Stamp
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill, make_old
-from tests.unit.storage.test_trees import MIB, Tree
+from tests.unit.storage.test_directories import MIB, Tree
 
 ANN, BEN, CY = (User(os.geteuid(), name) for name in ("ann", "ben", "cy"))
 SIZE_BYTES = 4 * CHUNK_BYTES
@@ -151,7 +152,7 @@ def test_the_estimate_of_room_includes_what_others_give_up(node: Node) -> None:
 
 def test_directories_and_private_directories_make_room_and_get_it(node: Node) -> None:
     node.open(8 * MIB // FILE_BYTES)
-    build = node.cache.trees.begin_private(ANN, b"unpacked", 3 * MIB, 2)
+    build = Extractions(node.cache.trees).begin(ANN, b"unpacked", 3 * MIB, 2)
     Path(os.fsdecode(build.path), "data").write_bytes(bytes(3 * MIB))
     private = Path(os.fsdecode(build.commit()))
     large = Tree("/nfs/large", {"large": bytes(4 * MIB), "small": b"x"}, user=ANN).get(node.cache)
@@ -159,7 +160,7 @@ def test_directories_and_private_directories_make_room_and_get_it(node: Node) ->
     bens = Tree("/nfs/ben", {"large": b"b" * 2 * MIB, "small": b"y"}, user=BEN).get(node.cache)
     assert (private.exists(), large.exists(), bens.exists()) == (False, True, True)
 
-    node.cache.trees.begin_private(CY, b"unpacked", 3 * MIB, 2).abort()
+    Extractions(node.cache.trees).begin(CY, b"unpacked", 3 * MIB, 2).abort()
     assert (large.exists(), bens.exists()) == (False, True)
 
 
@@ -171,7 +172,7 @@ def test_a_young_directory_does_not_take_the_files_of_others_with_it(node: Node)
     version = node.cache.source_of(FileVersion(entry.copies[0], 0, 0))
     cys = Path(node.cache.lookup(version, CY))
 
-    node.cache.trees.begin_private(BEN, b"unpacked", 2 * MIB, 2).abort()
+    Extractions(node.cache.trees).begin(BEN, b"unpacked", 2 * MIB, 2).abort()
 
     assert cys.read_bytes() == shared
     assert not (anns / "shared").exists()
@@ -210,7 +211,7 @@ def test_the_limit_counts_pins_and_downloads_and_names_its_setting(node: Node) -
         lambda: node.get(ANN, 2),
         lambda: node.cache.begin_batch(small, CHUNK_SIZE_MIN_BYTES, "ann"),
         lambda: Tree("/nfs/d", {"a": b"a"}, user=ANN).get(node.cache),
-        lambda: node.cache.trees.begin_private(ANN, b"unpacked", 1, 1),
+        lambda: Extractions(node.cache.trees).begin(ANN, b"unpacked", 1, 1),
     ):
         with pytest.raises(NoSpace, match=r"cache\.max_usage_per_user") as raised:
             refused()

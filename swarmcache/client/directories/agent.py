@@ -1,0 +1,180 @@
+"""Carries out the daemon's tasks for one directory, each in a thread.
+
+Not imported for a hit with ``--max-stale``, which has no tasks.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+
+from swarmcache.client.directories.packs import Pack, read_pack
+from swarmcache.client.directories.root import FILE, Root, matches
+from swarmcache.client.directories.scan import scan_directory, scan_selection
+from swarmcache.client.directories.workers import Workers
+from swarmcache.client.exchanges import Exchanges, Progress
+from swarmcache.client.local_socket import Connections, reason_of
+from swarmcache.client.slot import WriteSlot
+from swarmcache.clock import now_s
+from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT, Entry, decode_segment
+from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed, SwarmcacheError
+from swarmcache.protocol.directories import GetFiles, Message, ReadPack, Reply, Scan
+
+POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
+
+Send = Callable[[Message, bytes | bytearray], None]
+
+
+class Agent:
+    """``steps``: see ``Alive``."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        root: Root,
+        selection: Sequence[bytes],
+        send: Send,
+        threads: int,
+    ) -> None:
+        self.steps = 0
+        self._connections = connections
+        self._root = root
+        self._selection = selection
+        self._send = send
+        self._workers = Workers(threads)
+        self._changed = threading.Condition()
+        self._leases: dict[int, float] = {}  # the deadline of each ``ReadPack``
+        # By segment: the packs whose lease ended early. The next lease continues them.
+        self._unfinished: dict[bytes, Pack] = {}
+        self._large: dict[bytes, Progress] = {}
+        self._large_done: set[bytes] = set()
+        self._closed = False
+
+    def begin(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
+        """Raises RuntimeError if no thread can be started."""
+        if isinstance(task, ReadPack):
+            with self._changed:
+                self._leases[task.task] = task.until_s
+        threading.Thread(target=self._run, args=(task, payload), daemon=True).start()
+
+    def renew(self, leases: dict[int, float | None]) -> None:
+        with self._changed:
+            for task, until_s in leases.items():
+                if until_s is None:
+                    self._leases.pop(task, None)
+                elif task in self._leases:
+                    self._leases[task] = until_s
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Make all tasks end before their next operation."""
+        with self._changed:
+            self._closed = True
+            self._leases.clear()
+            self._changed.notify_all()
+        self._workers.close()
+
+    def add_progress(self, total: Progress) -> int:
+        """Add the bytes of the large files, and return how many of them are complete."""
+        for each in list(self._large.values()):
+            total.from_peers_bytes += each.from_peers_bytes
+            total.from_file_server_bytes += each.from_file_server_bytes
+            total.recovered_bytes += each.recovered_bytes
+            total.peers = max(total.peers, each.peers)
+        return len(self._large_done)
+
+    def _run(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
+        reply = Reply(task.task)
+        result: bytes | bytearray = b""
+        try:
+            if isinstance(task, Scan):
+                result = self._scan(task)
+            elif isinstance(task, ReadPack):
+                result = self._read_pack(task.task, payload)
+            else:
+                self._get_files(decode_segment(payload), reply)
+        except Exception as error:
+            known = isinstance(error, SwarmcacheError | RuntimeError)
+            text = str(error) if known else f"internal error: {error!r}"
+            reply.error = reason_of(error) if isinstance(error, OSError) else text
+            if isinstance(error, SwarmcacheError):
+                reply.reason_code = error.reason_code
+            reply.changed = isinstance(error, SourceChanged)
+        with suppress(OSError):  # the session has ended
+            self._send(reply, result)
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise LeaseExpired("the request has ended")
+
+    def _step(self) -> None:
+        self._require_open()
+        self.steps += 1
+
+    def _scan(self, task: Scan) -> bytes:
+        no_slot = "" if task.use_slot else "no tracker"
+        with closing(WriteSlot(self._connections, self._root.fd, no_slot, scan=True)) as slot:
+            slot.begin()
+
+            def gate() -> None:
+                self._step()
+                while not (slot.is_valid() or slot.wait(self._step, now_s() + POLL_S)):
+                    self._require_open()
+
+            if self._selection:
+                return scan_selection(self._root, self._selection, task, self._workers, gate)
+            return scan_directory(self._root, task, self._workers, gate)
+
+    def _read_pack(self, task: int, segment: bytes) -> bytearray:
+        def gate() -> None:
+            while now_s() >= self._leases.get(task, 0.0):
+                with self._changed:
+                    if task not in self._leases:
+                        raise LeaseExpired("the lease ended before the pack was read")
+                    if now_s() >= self._leases[task]:
+                        self._changed.wait()
+
+        with self._changed:
+            pack = self._unfinished.pop(segment, None)
+        pack = pack or Pack(decode_segment(segment))
+        try:
+            return read_pack(self._root, pack, self._workers, gate, self._step)
+        except LeaseExpired:
+            with self._changed:
+                self._unfinished[segment] = pack
+                if len(self._unfinished) > PACKS_IN_FLIGHT:  # the oldest has come from a peer
+                    del self._unfinished[next(iter(self._unfinished))]
+            raise
+        finally:
+            self.renew({task: None})
+
+    def _get_files(self, entries: list[Entry], reply: Reply) -> None:
+        """Raises SourceChanged, SourceFailed."""
+        paths = [entry.real_path(self._root.path) for entry in entries]
+
+        def on_progress(progress: Progress) -> None:
+            self._require_open()
+            self._large[entries[progress.index].name] = progress
+
+        trees = dict.fromkeys(paths, self._root.path)
+        exchanges = Exchanges(self._connections, paths, None, on_progress, trees)
+        with closing(exchanges):
+            for entry, answer in zip(entries, exchanges.run(), strict=True):
+                if not answer.cached:
+                    kind = SourceFailed if self._is_unchanged(entry) else SourceChanged
+                    reason = f"{os.fsdecode(entry.name)!r} in it: {answer.reason}"
+                    raise kind(reason, reason_code=answer.reason_code)
+                reply.from_peers_bytes += answer.from_peers_bytes
+                reply.from_file_server_bytes += answer.from_file_server_bytes
+                self._large_done.add(entry.name)
+
+    def _is_unchanged(self, entry: Entry) -> bool:
+        with suppress(OSError):
+            fd = os.open(entry.real_path(self._root.path), FILE)
+            try:
+                return matches(entry, os.fstat(fd))
+            finally:
+                os.close(fd)
+        return False

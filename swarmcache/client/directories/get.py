@@ -1,0 +1,123 @@
+"""``get`` for a directory as a whole."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+
+from swarmcache.client.directories.options import DirectoryOptions
+from swarmcache.client.directories.root import Root
+from swarmcache.client.directories.session import DaemonLost, Session
+from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer, Progress, reported
+from swarmcache.client.local_socket import Connections
+from swarmcache.client.source import fallback_path, give_up_copies, is_denied, real_path_of
+from swarmcache.clock import now_s
+from swarmcache.core.directories.snapshot import Snapshot
+from swarmcache.errors import (
+    BadMessage,
+    DaemonUnavailable,
+    ReasonCode,
+    SourceChanged,
+    SourceUnreadable,
+    SwarmcacheError,
+)
+from swarmcache.protocol.directories import Done, Fallback
+
+NAMED_MAX = 20  # entries that a warning names one by one
+
+
+class DirectoryAnswer(Answer):
+    """The answer for a directory. ``originals``: the entries that link to the source, and why."""
+
+    __slots__ = ("file_count", "originals")
+
+    file_count: int
+    originals: list[tuple[bytes, str]]
+
+    def complaints(self) -> list[str]:
+        lines = [
+            f"{os.path.join(self.asked, os.fsdecode(name))!r}: {reason};"
+            " the copy has a link to the original"
+            for name, reason in self.originals[:NAMED_MAX]
+        ]
+        if more := len(self.originals) - len(lines):
+            lines.append(f"{self.asked!r}: {more} more entries are links to the original")
+        return [*super().complaints(), *lines]
+
+
+def get_tree(
+    connections: Connections,
+    asked: bytes,
+    options: DirectoryOptions,
+    timeout_s: float | None = None,
+    on_progress: Callable[[Progress], None] | None = None,
+    index: int = 0,
+) -> Answer | None:
+    """Cache a directory. Returns None if its files must be requested one by one."""
+    end_s = math.inf if timeout_s is None else now_s() + timeout_s
+    progress = None if on_progress is None else (index, asked, on_progress)
+    failure: SwarmcacheError | None = None
+
+    def original(path: bytes, reason: object, reason_code: str) -> Answer:
+        path = fallback_path(asked, path, reason_code)
+        return Answer(asked, path, reason=str(reason), reason_code=reason_code)
+
+    def fall_back(path: bytes, reason: object, reason_code: str) -> Answer:
+        return reported(connections, original(path, reason, reason_code))
+
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            root = Root(asked)
+            if fault := options.daemon_fault:
+                return fall_back(root.path, fault, fault.reason_code)
+            result, _ = Session(connections, root, ()).run(options.request(end_s), progress)
+        except SourceUnreadable as error:
+            if is_denied(error) and not options.daemon_fault:
+                options.daemon_fault = give_up_copies(connections, [asked], end_s - now_s())
+            return Answer(asked, real_path_of(asked), usable=False, reason=str(error))
+        except DaemonLost as error:
+            failure = error
+            continue
+        except (DaemonUnavailable, BadMessage) as error:
+            failure = options.daemon_fault = failure or error
+            break
+        if not root.is_at(asked):
+            failure = SourceChanged("it keeps being replaced")
+        elif isinstance(result, Fallback):
+            if result.per_file:
+                return None
+            return original(root.path, result.reason, result.reason_code)
+        elif os.access(result.path, os.R_OK | os.X_OK):
+            return _answer(asked, result)
+        else:  # as in a container without the cache
+            reason = f"cannot access its copy {os.fsdecode(result.path)!r}"
+            return fall_back(root.path, reason, ReasonCode.COPY_UNUSABLE)
+    assert failure is not None
+    return fall_back(real_path_of(asked), failure, failure.reason_code)
+
+
+def snapshot_of(connections: Connections, root: Root, *, copy: bool) -> Snapshot | None:
+    """Scan a directory and, with ``copy``, cache it. None if it must be handled file by file.
+
+    Raises DaemonUnavailable, BadMessage.
+    """
+    request = DirectoryOptions().request(math.inf)
+    request.listing, request.copy = True, copy
+    result, data = Session(connections, root, ()).run(request, None)
+    return None if isinstance(result, Fallback) else Snapshot(data)
+
+
+def _answer(asked: bytes, done: Done) -> Answer:
+    answer = DirectoryAnswer(
+        asked,
+        done.path,
+        cached=True,
+        hit=done.hit,
+        size_bytes=done.size_bytes,
+        from_peers_bytes=done.from_peers_bytes,
+        from_file_server_bytes=done.from_file_server_bytes,
+    )
+    assert isinstance(answer, DirectoryAnswer)
+    answer.file_count, answer.originals = done.files, done.originals
+    return answer

@@ -1,0 +1,48 @@
+"""The options of ``get`` for directories. A hit on a file may import this, so keep it light."""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.clock import now_s
+from swarmcache.lazy_imports import IMPORTING
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from swarmcache.errors import SwarmcacheError
+    from swarmcache.protocol.directories import Open
+
+WRITABLE_MAX = 64  # as in ``protocol/trees.py``, which is slow to import
+
+
+class DirectoryOptions:
+    """The options of one call, which begins when this is created.
+
+    ``max_stale_s``: accept the state that the source had so long before. ``writable``: globs of the
+    files that get a private, writable copy. Raises ValueError, TypeError.
+    """
+
+    def __init__(
+        self, max_stale_s: float | None = None, writable: Iterable[str | bytes] = ()
+    ) -> None:
+        if isinstance(writable, str | bytes):
+            raise TypeError(f"writable: expected several patterns, got one: {writable!r}")
+        if max_stale_s is not None and not max_stale_s >= 0:
+            raise ValueError(f"max_stale_s must not be negative: {max_stale_s!r}")
+        self.max_stale_s = max_stale_s
+        self.writable = [os.fsencode(pattern) for pattern in writable]
+        self.began_s = now_s()
+        # A daemon that has failed is not tried again during the call.
+        self.daemon_fault: SwarmcacheError | None = None
+        if len(self.writable) > WRITABLE_MAX:
+            raise ValueError(f"writable: at most {WRITABLE_MAX} patterns are allowed")
+
+    def request(self, end_s: float, selection: bytes = b"") -> Open:
+        with IMPORTING:
+            from swarmcache.protocol.directories import Open
+
+        at_s = now_s()
+        wait_s = None if end_s == float("inf") else max(0.0, end_s - at_s)
+        return Open(at_s, at_s - self.began_s, self.max_stale_s, wait_s, self.writable, selection)

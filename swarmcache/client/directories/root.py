@@ -1,0 +1,72 @@
+"""The open source directory, through which all its entries are reached."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+from swarmcache.client.calls import current_names
+from swarmcache.client.local_socket import reason_of
+from swarmcache.errors import SourceUnreadable
+from swarmcache.procfs import parse_mountinfo
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from swarmcache.core.directories.snapshot import Entry
+
+DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+# O_NONBLOCK, because the name may have become a FIFO since the scan.
+FILE = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW | os.O_NONBLOCK
+
+
+class Root:
+    """Lookups relative to ``fd`` are not affected by a rename of the directory.
+
+    The descriptor is closed with the last reference, since threads may outlive their call.
+    """
+
+    fd = -1
+
+    def __init__(self, asked: bytes) -> None:
+        """Raises SourceUnreadable."""
+        current_names().revalidate(asked)
+        try:
+            self.fd = os.open(asked, DIRECTORY)
+            self.status = os.fstat(self.fd)
+            self.path = os.path.realpath(asked)
+        except (OSError, ValueError) as error:
+            raise SourceUnreadable(reason_of(error)) from error
+
+    def __del__(self) -> None:
+        if self.fd >= 0:
+            os.close(self.fd)
+
+    def is_at(self, asked: bytes) -> bool:
+        """Whether the path still leads to this directory."""
+        with suppress(OSError):
+            return os.path.samestat(os.stat(asked), self.status)
+        return False
+
+
+class FileSystemTypes:
+    """The type of each mounted file system, by device number."""
+
+    def __init__(self) -> None:
+        self._types: dict[int, str] = {}
+
+    def of(self, device: int) -> str:
+        """Empty for a device that is no mount of its own, such as a Btrfs subvolume."""
+        if device not in self._types:  # the table is read again, because of automounts
+            types = {device: ""}
+            with suppress(OSError), open("/proc/self/mountinfo", "rb") as table:
+                for mount in parse_mountinfo(table.read()):
+                    major, minor = mount.device.split(b":")
+                    types[os.makedev(int(major), int(minor))] = os.fsdecode(mount.fs_type)
+            self._types |= types
+        return self._types[device]
+
+
+def matches(entry: Entry, status: os.stat_result) -> bool:
+    """Whether a source file still has an entry's size and change marks."""
+    found = (status.st_size, status.st_mtime_ns, status.st_ctime_ns, entry.inode and status.st_ino)
+    return found == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns, entry.inode)

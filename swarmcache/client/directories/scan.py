@@ -1,0 +1,391 @@
+"""Scans a directory tree into a snapshot, with many operations in flight.
+
+A file costs one ``lstat``. Afterwards the directories are checked again, and the scan is repeated
+if one has changed, so that a subdirectory that was swapped does not give a mixture. Symbolic links
+are resolved here; the daemon never looks at the source.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from swarmcache.client import open_files
+from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
+from swarmcache.client.directories.workers import TaskGroup, Workers
+from swarmcache.client.local_socket import reason_of
+from swarmcache.client.names import Names, nfs_options
+from swarmcache.client.transient import is_transient
+from swarmcache.core.directories.snapshot import (
+    ENTRIES_MAX,
+    PACKED_FILE_MAX_BYTES,
+    Entry,
+    Kind,
+    encode_snapshot,
+)
+from swarmcache.errors import SourceChanged
+from swarmcache.protocol.directories import Scan
+from swarmcache.runtime.server_stat import refresh_attributes
+
+SCANS_MAX = 3
+NAMES_PER_TASK = 16
+# A link to a directory with more entries than this stays a link to the original.
+LINKED_ENTRIES_MAX = 1_000_000
+# On a local disk these belong to the node's system, even if the tree is on the same disk.
+SYSTEM_PREFIXES = (b"/bin/", b"/etc/", b"/lib/", b"/lib64/", b"/sbin/", b"/usr/")
+KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
+
+_DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+_OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_INODE = struct.Struct("<QQ")
+_NO_INODE = _INODE.pack(0, 0)
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Entry).decode
+
+Marks = tuple[int, int, int]  # inode, mtime and ctime of a directory
+
+
+@dataclass(frozen=True, slots=True)
+class Region:
+    """A real directory, and its name in the tree: the root, or the target of a link."""
+
+    path: bytes
+    name: bytes
+
+    def name_of(self, path: bytes) -> bytes | None:
+        """The name in the tree of a real path; None if it is outside this region."""
+        if not (path + b"/").startswith(self.path.rstrip(b"/") + b"/"):
+            return None
+        return os.path.join(self.name, path[len(self.path) :].lstrip(b"/")).rstrip(b"/")
+
+    def source_of(self, name: bytes) -> bytes:
+        """``Entry.source`` for a name in this region."""
+        return self.path + name[len(self.name) :] if self.name else b""
+
+
+class _TooLarge(Exception):
+    """The tree has more entries than the current limit."""
+
+
+def scan_directory(root: Root, task: Scan, workers: Workers, gate: Callable[[], None]) -> bytes:
+    """Return the snapshot. ``gate`` is called before each operation, and may block or raise.
+
+    Raises SourceChanged, OSError.
+    """
+    for attempt in range(1, SCANS_MAX + 1):
+        scanner = _Scanner(root, task, workers, gate)
+        scanner.scan()
+        changed, swapped = scanner.recheck()
+        # A directory in which a job keeps creating files never settles, and is taken as it was.
+        if not changed or (attempt == SCANS_MAX and not swapped):
+            return encode_snapshot(scanner.entries())
+    raise SourceChanged("its subdirectories keep being replaced")
+
+
+def scan_selection(
+    root: Root, names: Sequence[bytes], task: Scan, workers: Workers, gate: Callable[[], None]
+) -> bytes:
+    """Return a snapshot of those of the named files that can be packed. Raises OSError."""
+    scanner = _Scanner(root, task, workers, gate)
+    scanner.select(names)
+    return encode_snapshot(scanner.entries())
+
+
+class _Scanner:
+    """One pass over a tree.
+
+    Entries are kept as byte strings (name, NUL, hard link key, encoded entry), which sort by name
+    and take half the memory of objects.
+    """
+
+    def __init__(self, root: Root, task: Scan, workers: Workers, gate: Callable[[], None]) -> None:
+        self._root = root
+        self._task = task
+        self._workers = workers
+        self._gate = gate
+        self._group = TaskGroup(workers)
+        self._types = FileSystemTypes()
+        # NFS answers ``stat`` and lookups from a cache for up to a minute.
+        self._refresh_first = nfs_options(root.status.st_dev) is not None
+        self._names = Names()  # not those of the request: they are older than the scan
+        self._uid = os.geteuid()
+        self._groups = {os.getegid(), *os.getgroups()}
+        self._records: list[bytes] = []
+        self._records_max = ENTRIES_MAX
+        self._directories: list[tuple[bytes, Marks]] = []
+        self._regions = {root.path: Region(root.path, b"")}
+        self._linked_directories: list[tuple[bytes, bytes]] = []  # name and real target
+
+    def scan(self) -> None:
+        try:
+            self._list(self._regions[self._root.path], b"", self._status(b"."))
+            self._group.wait()
+        except _TooLarge:
+            raise OSError(0, f"it has more than {ENTRIES_MAX} entries") from None
+        self._records_max = min(ENTRIES_MAX, len(self._records) + LINKED_ENTRIES_MAX)
+        while self._linked_directories:  # in a fixed order, so that all scans agree
+            links, self._linked_directories = self._linked_directories, []
+            for name, target in sorted(links, key=lambda link: link[::-1]):
+                self._follow(name, target)
+
+    def select(self, names: Sequence[bytes]) -> None:
+        self._gate()
+        self._names.enter(self._root.path)
+        for start in range(0, len(names), NAMES_PER_TASK):
+            self._group.submit(self._select, names[start : start + NAMES_PER_TASK])
+        self._group.wait()
+        parents = {b""}
+        for record in list(self._records):
+            name = record[: record.index(0)]
+            while (name := name.rpartition(b"/")[0]) not in parents:
+                parents.add(name)
+                self._add(Entry(name, Kind.DIRECTORY))
+
+    def recheck(self) -> tuple[bool, bool]:
+        """Whether a directory has changed since it was listed, and whether one was replaced."""
+        replaced: list[bool] = []
+
+        def check(directories: list[tuple[bytes, Marks]]) -> None:
+            for path, marks in directories:
+                try:
+                    found = _marks(self._status(path))
+                except OSError:
+                    found = (0, 0, 0)
+                if found != marks:
+                    replaced.append(found[0] not in (0, marks[0]))
+
+        for start in range(0, len(self._directories), NAMES_PER_TASK):
+            self._group.submit(check, self._directories[start : start + NAMES_PER_TASK])
+        self._group.wait()
+        return bool(replaced), any(replaced)
+
+    def entries(self) -> Iterator[Entry]:
+        """Consume the records in order. Further names of an inode become hard links."""
+        first_names: dict[bytes, bytes] = {}
+        self._records.sort(reverse=True)
+        last = b""
+        while self._records:
+            if not len(self._records) % 4096:
+                self._gate()  # shows that the scan advances
+            name, _, rest = self._records.pop().partition(b"\0")
+            if name == last:  # a listing may repeat a name while its directory changes
+                continue
+            last, inode = name, rest[: _INODE.size]
+            first = name if inode == _NO_INODE else first_names.setdefault(inode, name)
+            if first is name:
+                yield _decode(rest[_INODE.size :])
+            else:
+                yield Entry(name, Kind.HARD_LINK, target=first)
+
+    # --- entries --------------------------------------------------------------------------------
+
+    def _add(self, entry: Entry, inode: bytes = _NO_INODE) -> None:
+        self._records.append(b"".join((entry.name, b"\0", inode, _encode(entry))))
+
+    def _add_original(self, name: bytes, why: str | OSError) -> None:
+        if isinstance(why, OSError):
+            if why.errno in _OUT_OF_RESOURCES:
+                raise why
+            why = reason_of(why)
+        self._add(Entry(name, Kind.ORIGINAL, target=why.encode()))
+
+    def _status(self, path: bytes) -> os.stat_result:
+        self._gate()
+        if not self._refresh_first:
+            status = os.lstat(path, dir_fd=self._root.fd)
+            if nfs_options(status.st_dev) is None:
+                return status
+        refresh_attributes(path, self._root.fd)
+        return os.lstat(path, dir_fd=self._root.fd)
+
+    def _list(self, region: Region, name: bytes, status: os.stat_result) -> None:
+        source = region.source_of(name)
+        path = source or name or b"."
+        self._gate()
+        try:
+            fd = os.open(path, DIRECTORY | os.O_NOFOLLOW, dir_fd=self._root.fd)
+        except OSError as error:
+            if not name:
+                raise
+            self._add_original(name, error)
+            return
+        try:
+            if name:
+                self._add(Entry(name, Kind.DIRECTORY, source=source))
+            self._directories.append((path, _marks(status)))
+            prefix = name + b"/" if name else b""
+            names = [prefix + each for each in self._names_in(fd) if not is_transient(each)]
+        finally:
+            os.close(fd)
+        for start in range(0, len(names), NAMES_PER_TASK):
+            self._group.submit(self._examine, region, names[start : start + NAMES_PER_TASK])
+
+    def _names_in(self, fd: int) -> Iterator[bytes]:
+        """List a directory. Old NFS clients start again if an entry is refreshed meanwhile."""
+        with os.scandir(fd) as listing:
+            for count, entry in enumerate(listing):
+                if not count % NAMES_PER_TASK:
+                    self._gate()
+                if count > self._records_max:
+                    raise _TooLarge
+                yield os.fsencode(entry.name)
+
+    def _examine(self, region: Region, names: list[bytes]) -> None:
+        if len(self._records) + len(names) > self._records_max:
+            raise _TooLarge
+        for name in names:
+            source = region.source_of(name)
+            try:
+                status = self._status(source or name)
+                if self._task.shared and self._is_other_local_disk(status):
+                    self._add_original(name, "a file system of this node is mounted there")
+                elif stat.S_ISREG(status.st_mode):
+                    self._add_file(name, source, status)
+                elif stat.S_ISDIR(status.st_mode):
+                    self._group.submit(self._list, region, name, status)
+                elif stat.S_ISLNK(status.st_mode):
+                    self._add_link(region, name, source)
+                else:
+                    self._add_original(name, "it is a FIFO, socket or device")
+            except FileNotFoundError:
+                continue  # removed since the listing, which ``recheck`` notices
+            except OSError as error:
+                self._add_original(name, error)
+
+    def _select(self, names: Sequence[bytes]) -> None:
+        for name in names:
+            try:
+                self._names.enter(os.path.dirname(os.path.join(self._root.path, name)))
+                status = self._status(name)
+                small = stat.S_ISREG(status.st_mode) and status.st_size <= PACKED_FILE_MAX_BYTES
+                if small and status.st_dev == self._root.status.st_dev:
+                    self._add_file(name, b"", status)
+            except OSError:
+                continue  # the request for the single file reports the error
+
+    def _add_file(self, name: bytes, source: bytes, status: os.stat_result) -> None:
+        """Raises OSError if the file cannot be read."""
+        if self._task.careful or not self._mode_allows_reading(status):
+            fd = open_files.track(os.open(source or name, FILE, dir_fd=self._root.fd))
+            try:
+                os.read(fd, 1)
+            finally:
+                open_files.close(fd)
+        if abs(status.st_mtime_ns) >= 2**63:
+            raise OSError(0, "its modification time is out of range")
+        stable = self._task.stable_inodes and status.st_dev == self._root.status.st_dev
+        entry = Entry(
+            name,
+            Kind.FILE,
+            status.st_size,
+            status.st_mtime_ns,
+            status.st_ctime_ns,
+            status.st_ino if stable else 0,
+            bool(status.st_mode & 0o111),
+            source=source,
+        )
+        # A large file from outside is stored once in any case, under its real path.
+        linked = entry.packed if source else status.st_nlink > 1
+        self._add(entry, _INODE.pack(status.st_dev, status.st_ino) if linked else _NO_INODE)
+
+    def _mode_allows_reading(self, status: os.stat_result) -> bool:
+        """If an ACL denies it nevertheless, the pack fails and the next scan is ``careful``."""
+        if status.st_uid == self._uid:
+            return bool(status.st_mode & stat.S_IRUSR)
+        in_group = status.st_gid in self._groups
+        return bool(status.st_mode & (stat.S_IRGRP if in_group else stat.S_IROTH))
+
+    # --- symbolic links -------------------------------------------------------------------------
+
+    def _add_link(self, region: Region, name: bytes, source: bytes) -> None:
+        text = os.readlink(source or name, dir_fd=self._root.fd)
+        if _stays_inside(text, depth=name[len(region.name) :].lstrip(b"/").count(b"/")):
+            self._add(Entry(name, Kind.SYMLINK, target=text))
+            return
+        path = source or os.path.join(self._root.path, name)
+        self._names.revalidate(os.path.join(os.path.dirname(path), text))
+        target = os.path.realpath(path)
+        try:
+            status = self._status(target)
+        except OSError as error:
+            if error.errno not in _DANGLING:
+                raise
+            self._add(Entry(name, Kind.SYMLINK, target=text))
+            return
+        inside = self._regions[self._root.path].name_of(target)
+        if inside is not None:
+            self._add_relative_link(name, inside)
+        elif stat.S_ISLNK(status.st_mode):  # a loop
+            self._add(Entry(name, Kind.SYMLINK, target=text))
+        elif self._is_system(target, status):
+            direct = text.startswith((*SYSTEM_PREFIXES, *KERNEL_PREFIXES))
+            self._add(Entry(name, Kind.SYMLINK, target=text if direct else target))
+        elif stat.S_ISREG(status.st_mode):
+            self._add_file(name, target, status)
+        elif stat.S_ISDIR(status.st_mode):
+            self._linked_directories.append((name, target))
+        else:
+            self._add_original(name, "it leads to a FIFO, socket or device")
+
+    def _add_relative_link(self, name: bytes, target_name: bytes) -> None:
+        text = os.path.relpath(b"/" + target_name, os.path.dirname(b"/" + name))
+        self._add(Entry(name, Kind.SYMLINK, target=text))
+
+    def _is_local(self, device: int) -> bool:
+        fs_type = self._types.of(device)
+        return not fs_type or fs_type in self._task.local_types
+
+    def _is_other_local_disk(self, status: os.stat_result) -> bool:
+        return status.st_dev != self._root.status.st_dev and self._is_local(status.st_dev)
+
+    def _is_system(self, target: bytes, status: os.stat_result) -> bool:
+        """Whether a link leads to something that each node has for itself."""
+        path = target + b"/"
+        if path.startswith(KERNEL_PREFIXES) or self._is_other_local_disk(status):
+            return True
+        return path.startswith(SYSTEM_PREFIXES) and self._is_local(status.st_dev)
+
+    def _follow(self, name: bytes, target: bytes) -> None:
+        """Add a directory from outside under the name of its link, unless the tree has it."""
+        parent = target
+        while parent not in self._regions and parent != b"/":
+            parent = os.path.dirname(parent)
+        region = Region(target, name)
+        if parent in self._regions:
+            self._add_relative_link(name, self._regions[parent].name_of(target) or b"")
+        elif region.name_of(self._root.path) is not None:
+            self._add_original(name, "it leads to a directory that contains this one")
+        else:
+            self._add_region(region)
+
+    def _add_region(self, region: Region) -> None:
+        lists: list[list[Any]] = [self._records, self._directories, self._linked_directories]
+        lengths = [len(each) for each in lists]
+        try:
+            self._group.submit(self._list, region, region.name, self._status(region.path))
+            self._group.wait()
+            self._regions[region.path] = region
+        except (_TooLarge, OSError) as error:
+            self._group = TaskGroup(self._workers)
+            for each, length in zip(lists, lengths, strict=True):
+                del each[length:]
+            too_large = "it leads to a directory with too many entries"
+            self._add_original(region.name, error if isinstance(error, OSError) else too_large)
+
+
+def _marks(status: os.stat_result) -> Marks:
+    return status.st_ino, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _stays_inside(text: bytes, depth: int) -> bool:
+    """Whether a link so many directories below the top of a region means the same in the copy."""
+    parts = text.split(b"/")
+    ups = parts.count(b"..")
+    return bool(parts[0]) and ups <= depth and b".." not in parts[ups:]

@@ -1,0 +1,183 @@
+"""Asks the daemon for the copy of a directory, and serves it until it answers.
+
+See ``protocol/trees.py``. The calling thread only receives, so the daemon's timeouts and progress
+reports work while the file server hangs.
+"""
+
+from __future__ import annotations
+
+import math
+import select
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from swarmcache.client.calls import GRACE_S, await_daemon
+from swarmcache.client.directories.root import Root
+from swarmcache.client.exchanges import Progress
+from swarmcache.client.local_socket import (
+    REPLY_MAX_BYTES,
+    SILENCE_MAX_S,
+    Connections,
+    reason_of,
+)
+from swarmcache.clock import now_s
+from swarmcache.errors import BadMessage, DaemonUnavailable, NoDescriptor, ReasonCode, RequestUnread
+from swarmcache.lazy_imports import IMPORTING
+from swarmcache.protocol.directories import (
+    HEADER,
+    Alive,
+    Done,
+    Fallback,
+    FromDaemon,
+    Message,
+    Open,
+    Tick,
+    encode_frame,
+)
+
+if TYPE_CHECKING:
+    from swarmcache.client.directories.agent import Agent
+
+_REQUEST = b'{"op":"get_tree"}\n'
+_ACCEPTED = b'{"answer":"end"}'
+
+
+class DaemonLost(DaemonUnavailable):
+    """The daemon ended the session without an answer. Its successor may be asked."""
+
+
+class DirectoryProgress(Progress):
+    """The progress of a whole directory, with the numbers of its ``files`` and ``done_files``."""
+
+    __slots__ = ("done_files", "files")
+
+    def __init__(self, index: int, asked: bytes, tick: Tick) -> None:
+        figures = msgspec.structs.asdict(tick)
+        super().__init__(index, asked, {**figures, "recovered_bytes": tick.present_bytes})
+        self.files = tick.files
+        self.done_files = tick.done_files
+
+
+class Session:
+    """One attempt to cache a directory, or the files of ``selection`` below it."""
+
+    def __init__(self, connections: Connections, root: Root, selection: Sequence[bytes]) -> None:
+        self._connections = connections
+        self._root = root
+        self._selection = selection
+        self._sending = threading.Lock()
+        self._agent: Agent | None = None
+        self._end_s = math.inf
+
+    def run(
+        self, request: Open, progress: tuple[int, bytes, Callable[[Progress], None]] | None
+    ) -> tuple[Done | Fallback, bytes]:
+        """Return the last message and its payload. ``progress``: index, path and callback.
+
+        Raises DaemonUnavailable, BadMessage.
+        """
+        if request.wait_s is not None:
+            self._end_s = now_s() + request.wait_s + GRACE_S
+        try:
+            self._socket, theirs = socket.socketpair()
+        except OSError as error:
+            raise NoDescriptor(f"cannot create a socket: {reason_of(error)}") from error
+        try:
+            self._socket.settimeout(SILENCE_MAX_S)
+            with theirs:
+                self._send(request)
+                if not self._open(theirs.fileno()):
+                    return Fallback("the daemon does not cache whole directories", True), b""
+            return self._serve(progress)
+        except DaemonUnavailable as error:
+            if now_s() >= self._end_s:
+                error.reason_code = ReasonCode.TIMEOUT
+            raise
+        finally:
+            if self._agent is not None:
+                self._agent.close()
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)  # wakes a thread that is sending
+            with self._sending:
+                self._socket.close()
+
+    def _open(self, session_fd: int) -> bool:
+        """Pass the session to the daemon. Version 0.2.0 refuses the request."""
+        connection, _ = self._connections.send(_REQUEST, self._root.fd, session_fd)
+        with closing(connection):
+            try:
+                return connection.receive_line(REPLY_MAX_BYTES, self._silence_s()) == _ACCEPTED
+            except RequestUnread as error:
+                raise DaemonLost(str(error)) from error
+
+    def _serve(
+        self, progress: tuple[int, bytes, Callable[[Progress], None]] | None
+    ) -> tuple[Done | Fallback, bytes]:
+        while True:
+            message, payload = self._receive()
+            if isinstance(message, Done | Fallback):
+                return message, payload
+            if not isinstance(message, Tick):
+                try:
+                    self._agent_with(message.threads).begin(message, payload)
+                except RuntimeError as error:
+                    return Fallback(f"cannot start a thread: {error}", per_file=True), b""
+                continue
+            if self._agent is not None:
+                self._agent.renew(message.leases)
+            with suppress(OSError):  # the daemon's last message may still be unread
+                self._send(Alive(now_s(), self._agent.steps if self._agent else 0))
+            if progress is not None:
+                index, asked, report = progress
+                total = DirectoryProgress(index, asked, message)
+                if self._agent is not None:
+                    done_files = total.done_files + self._agent.add_progress(total)
+                    total.done_files = min(done_files, total.files)
+                report(total)
+
+    def _agent_with(self, threads: int) -> Agent:
+        if self._agent is None:
+            with IMPORTING:
+                from swarmcache.client.directories.agent import Agent
+
+            self._agent = Agent(self._connections, self._root, self._selection, self._send, threads)
+        return self._agent
+
+    def _send(self, message: Message, payload: bytes | bytearray = b"") -> None:
+        with self._sending:
+            self._socket.sendall(encode_frame(message, len(payload)))
+            if payload:
+                self._socket.sendall(payload)
+
+    def _receive(self) -> tuple[FromDaemon, bytes]:
+        message_bytes, payload_bytes = HEADER.unpack(self._read(HEADER.size))
+        try:
+            message = msgspec.msgpack.decode(self._read(message_bytes), type=FromDaemon)
+        except msgspec.MsgspecError as error:
+            raise BadMessage(f"invalid message from the daemon: {error}") from error
+        return message, self._read(payload_bytes)
+
+    def _silence_s(self) -> float:
+        return max(0.0, min(SILENCE_MAX_S, self._end_s - now_s()))
+
+    def _read(self, size_bytes: int) -> bytes:
+        parts = []
+        arrival = select.poll()
+        arrival.register(self._socket, select.POLLIN)
+        while size_bytes:
+            # The second poll is for a process that was suspended during the first.
+            if not (await_daemon(arrival, self._silence_s()) or arrival.poll(0)):
+                raise DaemonUnavailable("the daemon did not answer in time")
+            try:
+                parts.append(self._socket.recv(min(size_bytes, 1 << 20)))
+            except OSError as error:
+                raise DaemonLost(f"lost the daemon: {reason_of(error)}") from error
+            if not parts[-1]:
+                raise DaemonLost("the daemon closed the connection during the request")
+            size_bytes -= len(parts[-1])
+        return b"".join(parts)

@@ -1,0 +1,1 @@
+"""Decisions about cached directories: their snapshots, requests and copies."""

@@ -1,0 +1,369 @@
+"""Snapshots of directories, and the packs in which their small files travel.
+
+A *snapshot* lists the entries of a directory tree, sorted by name. It is split into *segments* at
+boundaries that depend on the names (content-defined chunking), so a changed, added or removed file
+affects its own segment only. The *pack* of a segment is the concatenation of its small files.
+
+Snapshots and packs are distributed as ordinary file versions with synthetic paths. A client
+produces their bytes with its user's rights, so their version ids include the uid: they never reach
+another user. For the same reason ``Snapshot`` validates everything that it decodes.
+
+Format: ``MAGIC``, then for each segment a 4-byte length and a zlib-compressed msgpack array of
+``Entry``. Pure values: nothing here opens a file or a socket.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from functools import cached_property
+from typing import Annotated
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta, Struct
+
+from swarmcache.chunks import FileVersion
+from swarmcache.errors import BadMessage
+
+MAGIC = b"swcSnap1"
+# A larger file is a file version of its own, shared with other users and with ``get FILE``.
+PACKED_FILE_MAX_BYTES = 1 << 20
+# A pack is a single chunk: one lease reads it, and one request transfers it.
+PACK_MAX_BYTES = 8 << 20
+PACKS_IN_FLIGHT = 16  # that one request downloads at a time
+SEGMENT_ENTRIES_MEAN = 512
+SEGMENT_ENTRIES_MAX = 1024
+ENTRIES_MAX = 1 << 23
+SNAPSHOT_MAX_BYTES = 256 << 20
+DECODED_MAX_BYTES = 2 << 30  # of all segments together
+SYNTHETIC_PREFIX = b".swarmcache-tree-"
+
+_PATH_MAX_BYTES = 4095
+_SEGMENT_MAX_BYTES = SEGMENT_ENTRIES_MAX * (3 * _PATH_MAX_BYTES + 64)
+_LENGTH = struct.Struct("<I")
+_Path = Annotated[bytes, Meta(max_length=_PATH_MAX_BYTES)]
+_Time = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
+
+
+class Kind(IntEnum):
+    """What an entry is in the copy."""
+
+    DIRECTORY = 0
+    FILE = 1
+    HARD_LINK = 2  # ``target`` names an earlier FILE entry
+    SYMLINK = 3  # ``target`` is the link's text in the copy
+    ORIGINAL = 4  # a symbolic link to the source's entry; ``target`` is the reason, for people
+
+
+class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
+    """One name in a tree, relative to its root.
+
+    Only a FILE has a size and change marks. ``source`` is the real path of a FILE or DIRECTORY that
+    was reached through a symbolic link out of the tree, and is empty otherwise. ``inode`` is 0
+    where nodes may number the inodes differently.
+    """
+
+    name: _Path
+    kind: Kind
+    size_bytes: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+    mtime_ns: _Time = 0
+    ctime_ns: _Time = 0
+    inode: int = 0
+    executable: bool = False
+    target: _Path = b""
+    source: _Path = b""
+
+    @property
+    def packed(self) -> bool:
+        """Whether this is a file whose content is in its segment's pack."""
+        return self.kind is Kind.FILE and self.size_bytes <= PACKED_FILE_MAX_BYTES
+
+    @property
+    def large(self) -> bool:
+        """Whether this is a file that is fetched as a file version of its own."""
+        return self.kind is Kind.FILE and self.size_bytes > PACKED_FILE_MAX_BYTES
+
+    def real_path(self, root: bytes) -> bytes:
+        """The path of the entry at the source."""
+        return self.source or _join(root, self.name)
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """A run of entries, kept compressed. Equal ``data`` means equal entries.
+
+    ``pack_digest`` identifies the packed files by name and change marks, not by content.
+    ``self_identifying``: each has an inode number and so precise a ctime that no file on another
+    file system has the same marks.
+    """
+
+    data: bytes
+    pack_digest: bytes
+    pack_bytes: int
+    pack_files: int
+    self_identifying: bool = False
+
+    def entries(self) -> list[Entry]:
+        return decode_segment(self.data)
+
+    def unpack(self, pack: bytes | memoryview) -> Iterator[tuple[Entry, memoryview]]:
+        """Yield each packed file with its content."""
+        assert len(pack) == self.pack_bytes, "the pack of another segment"
+        view, offset = memoryview(pack), 0
+        for entry in self.entries():
+            if entry.packed:
+                yield entry, view[offset : offset + entry.size_bytes]
+                offset += entry.size_bytes
+
+
+class Snapshot:
+    """A validated snapshot. Entries are decoded one segment at a time, to bound memory.
+
+    Names are unique, sorted bytewise and free of ``.`` and ``..``; the parent of each is the root
+    or an earlier DIRECTORY. ``files`` and ``size_bytes`` count FILE entries, large ones included.
+    ``originals`` are the ORIGINAL entries. Hard link targets are safe names but may not exist.
+    """
+
+    def __init__(self, data: bytes) -> None:
+        """Raises BadMessage."""
+        self.data = data
+        self.digest = blake3(data).digest()
+        self.segments: list[Segment] = []
+        self.originals: list[Entry] = []
+        self.entry_count = self.files = self.size_bytes = 0
+        names = _NameCheck()
+        for compressed in _split_segments(data):
+            entries = decode_segment(compressed)
+            names.check(entries)
+            self._add(compressed, entries)
+
+    def _add(self, compressed: bytes, entries: list[Entry]) -> None:
+        files = [entry for entry in entries if entry.kind is Kind.FILE]
+        packed = [entry for entry in files if entry.size_bytes <= PACKED_FILE_MAX_BYTES]
+        pack_bytes = sum(entry.size_bytes for entry in packed)
+        self.entry_count += len(entries)
+        if pack_bytes > PACK_MAX_BYTES or self.entry_count > ENTRIES_MAX:
+            raise BadMessage("the snapshot has an oversized pack or too many entries")
+        digest = blake3(_encode(packed)).digest()
+        identifying = all(entry.inode and entry.ctime_ns % 10**6 for entry in packed)
+        self.segments.append(Segment(compressed, digest, pack_bytes, len(packed), identifying))
+        self.originals += [entry for entry in entries if entry.kind is Kind.ORIGINAL]
+        self.files += len(files)
+        self.size_bytes += sum(entry.size_bytes for entry in files)
+
+    def entries(self) -> Iterator[Entry]:
+        for segment in self.segments:
+            yield from segment.entries()
+
+
+@dataclass(frozen=True)
+class DirectorySource:
+    """A source directory as one user sees it.
+
+    ``root`` is its real path. ``home`` is that of ``FileVersion``, and ``identity`` tells the
+    directory from others that had this path. ``selection`` is empty for the whole directory; for a
+    list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
+    other nodes may know the same directory by another ``identity``.
+    """
+
+    root: bytes
+    uid: int
+    home: str = ""
+    identity: str = ""
+    selection: bytes = b""
+    aliased: bool = False
+
+    @cached_property
+    def key(self) -> bytes:
+        """The 32 bytes under which the tracker coordinates scans."""
+        return blake3(_encode((self.root, self._origin, self.identity, self.selection))).digest()
+
+    def snapshot_version(self, digest: bytes, size_bytes: int) -> FileVersion:
+        return self._version(b"snapshot", digest, size_bytes)
+
+    def pack_version(self, segment: Segment) -> FileVersion:
+        return self._version(b"pack", segment.pack_digest, segment.pack_bytes)
+
+    def pack_alias(self, segment: Segment) -> FileVersion | None:
+        """A second version of the pack, equal on nodes that mount the export in other ways."""
+        if not (self.aliased and segment.self_identifying and segment.pack_bytes):
+            return None
+        return replace(self, identity="").pack_version(segment)
+
+    @property
+    def _origin(self) -> str:
+        return f"{self.home} tree-of-{self.uid}"
+
+    def _version(self, kind: bytes, digest: bytes, size_bytes: int) -> FileVersion:
+        unique = blake3(digest + self.identity.encode()).hexdigest(20).encode()
+        path = _join(self.root, SYNTHETIC_PREFIX + kind + b"-" + unique)
+        return FileVersion(path, size_bytes, 0, self._origin, executable=False)
+
+
+def _join(directory: bytes, name: bytes) -> bytes:
+    return directory.rstrip(b"/") + b"/" + name
+
+
+def is_synthetic(path: bytes) -> bool:
+    """Whether this is the path of a snapshot or a pack rather than of a source file."""
+    return path.rpartition(b"/")[2].startswith(SYNTHETIC_PREFIX)
+
+
+def is_of_a_directory(version: FileVersion) -> bool:
+    """Whether this is a snapshot or a pack. Unlike a path, the origin cannot be imitated."""
+    return version.origin.partition(" ")[2].startswith("tree-of-")
+
+
+def encode_snapshot(entries: Iterable[Entry]) -> bytes:
+    """Encode entries that are sorted by name."""
+    parts = [MAGIC]
+    for run in _runs(entries):
+        for segment in _bounded(run):
+            compressed = encode_segment(segment)
+            parts += (_LENGTH.pack(len(compressed)), compressed)
+    return b"".join(parts)
+
+
+def _rank(entry: Entry) -> int:
+    """A hash of the name. CRC-32 is linear, so it is mixed to spread names that count up."""
+    return zlib.crc32(entry.name) * 0x9E3779B1 & 0xFFFFFFFF
+
+
+def _runs(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
+    """Split after each name of low rank."""
+    run: list[Entry] = []
+    for entry in entries:
+        run.append(entry)
+        if _rank(entry) < 2**32 // SEGMENT_ENTRIES_MEAN:
+            yield run
+            run = []
+    if run:
+        yield run
+
+
+def _bounded(run: list[Entry]) -> Iterator[list[Entry]]:
+    """Split an oversized run after its name of lowest rank, so that other boundaries stay."""
+    pending = [run]
+    while pending:
+        run = pending.pop()
+        pack_bytes = sum(e.size_bytes for e in run if e.size_bytes <= PACKED_FILE_MAX_BYTES)
+        if len(run) <= SEGMENT_ENTRIES_MAX and pack_bytes <= PACK_MAX_BYTES:
+            yield run
+        else:
+            ranks = list(map(_rank, run[:-1]))
+            end = ranks.index(min(ranks)) + 1
+            pending += (run[end:], run[:end])
+
+
+def encode_segment(entries: list[Entry]) -> bytes:
+    return zlib.compress(_encode(entries), 1)
+
+
+def decode_segment(compressed: bytes) -> list[Entry]:
+    """Raises BadMessage."""
+    try:
+        entries: list[Entry] = _decode.decode(
+            zlib.decompressobj().decompress(compressed, _SEGMENT_MAX_BYTES)
+        )
+    except (zlib.error, msgspec.MsgspecError) as error:
+        raise BadMessage(f"the snapshot is corrupt: {error}") from error
+    return entries
+
+
+def _split_segments(data: bytes) -> Iterator[bytes]:
+    if not data.startswith(MAGIC):
+        raise BadMessage("the snapshot has an unknown format")
+    offset = len(MAGIC)
+    while offset < len(data):
+        start = offset + _LENGTH.size
+        offset = start + int.from_bytes(data[offset:start], "little")
+        if offset > len(data):
+            raise BadMessage("the snapshot is truncated")
+        yield data[start:offset]
+
+
+def is_safe_name(name: bytes) -> bool:
+    """Whether a relative path is normalised and stays below its directory."""
+    return b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))
+
+
+class _NameCheck:
+    """Validates the paths of consecutive segments."""
+
+    def __init__(self) -> None:
+        self._last = b""
+        self._directories = {b""}
+        self._name_bytes = 0
+
+    def check(self, entries: list[Entry]) -> None:
+        """Raises BadMessage."""
+        for entry in entries:
+            name = entry.name
+            parent, _, base = name.rpartition(b"/")
+            valid = name > self._last and parent in self._directories and name[0] != ord("/")
+            if not valid or base in (b"", b".", b"..") or b"\0" in base or not _is_valid(entry):
+                shown = name.decode(errors="surrogateescape")
+                raise BadMessage(f"the snapshot has an invalid entry {shown!r}")
+            if entry.kind is Kind.DIRECTORY:
+                self._directories.add(name)
+            self._last = name
+            self._name_bytes += len(name)
+        if self._name_bytes > DECODED_MAX_BYTES:
+            raise BadMessage("the names in the snapshot are too long in total")
+
+
+def _is_valid(entry: Entry) -> bool:
+    if entry.source and not (entry.source.startswith(b"/") and is_safe_name(entry.source[1:])):
+        return False
+    if entry.kind is Kind.FILE:
+        return True
+    if entry.kind is Kind.HARD_LINK and not (
+        is_safe_name(entry.target) and entry.target < entry.name
+    ):
+        return False
+    has_text = entry.kind is not Kind.SYMLINK or bool(entry.target)
+    return has_text and not entry.size_bytes and b"\0" not in entry.target
+
+
+# --- derived snapshots ---------------------------------------------------------------------------
+
+
+def changed_files(old: Snapshot, new: Snapshot) -> Iterator[tuple[Entry | None, Entry]]:
+    """Yield each FILE of ``new`` that differs from ``old``, after its former entry, if any."""
+    common = {each.data for each in old.segments} & {each.data for each in new.segments}
+    former = (e for each in old.segments if each.data not in common for e in each.entries())
+    before = next(former, None)
+    for entry in (e for each in new.segments if each.data not in common for e in each.entries()):
+        while before is not None and before.name < entry.name:
+            before = next(former, None)
+        if entry.kind is Kind.FILE and entry != before:
+            yield (before if before is not None and before.name == entry.name else None), entry
+
+
+def with_originals(snapshot: Snapshot, reasons: Mapping[bytes, str], *, omit: bool) -> Snapshot:
+    """Turn the named entries and their hard links into links to the original, or ``omit`` them."""
+
+    def entries() -> Iterator[Entry]:
+        gone: dict[bytes, str] = {}
+        for entry in snapshot.entries():
+            if (reason := gone.get(entry.name.rpartition(b"/")[0])) is not None:
+                gone[entry.name] = reason
+                continue
+            hard_link = entry.kind is Kind.HARD_LINK
+            reason = gone.get(entry.target) if hard_link else reasons.get(entry.name)
+            if reason is None:
+                yield entry
+                continue
+            gone[entry.name] = reason
+            if not omit:
+                yield Entry(entry.name, Kind.ORIGINAL, target=reason.encode())
+
+    return Snapshot(encode_snapshot(entries()))

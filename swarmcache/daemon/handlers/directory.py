@@ -1,0 +1,142 @@
+"""Answers ``get_tree``: runs the session of a directory until it has an answer.
+
+Invariant: both descriptors of the request are closed when the session ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections import defaultdict
+from contextlib import suppress
+from weakref import WeakValueDictionary
+
+from swarmcache.clock import now_s
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.directories.channel import Channel
+from swarmcache.daemon.directories.request import CopyLock, DirectoryRequest, UserLimits
+from swarmcache.daemon.directories.transfers import PackTransfers
+from swarmcache.daemon.ipc import LocalConnection
+from swarmcache.daemon.source_waits import examine_limit
+from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
+from swarmcache.protocol.directories import Done, Fallback, Open, Tick
+from swarmcache.protocol.local import End, Failed, GetTree
+from swarmcache.storage.disk_calls import SharedFile
+
+log = logging.getLogger(__name__)
+
+
+class DirectoryHandler:
+    """The directory sessions of one daemon."""
+
+    def __init__(self, context: Context, transfers: PackTransfers) -> None:
+        self._context = context
+        self._transfers = transfers
+        self._locks: WeakValueDictionary[tuple[int, bytes], CopyLock] = WeakValueDictionary()
+        self._limits: defaultdict[int, UserLimits] = defaultdict(UserLimits)
+
+    def handle(self, connection: LocalConnection, _: GetTree, fds: list[int]) -> None:
+        """Begin a session; owns ``fds``."""
+        directory_fd, session_fd = fds
+        sock = _session_socket(session_fd)
+        if sock is None:
+            connection.close_files(fds)
+            connection.finish(Failed("the second descriptor must be a UNIX stream socket"))
+            return
+        connection.finish(End())
+        self._context.spawn(self._serve(connection, Channel(sock), directory_fd, session_fd))
+
+    async def _serve(
+        self, connection: LocalConnection, channel: Channel, directory_fd: int, session_fd: int
+    ) -> None:
+        directory = connection.share(directory_fd)
+        requests: list[DirectoryRequest] = []
+        try:
+            opened = await channel.open()
+            began_s = now_s()
+            async with asyncio.TaskGroup() as group:
+                listener = group.create_task(channel.listen())
+                ticker = group.create_task(
+                    channel.tick(lambda: requests[0].progress() if requests else Tick({}, ""))
+                )
+                answer = await self._answer(connection, channel, opened, directory, requests)
+                listener.cancel()
+                ticker.cancel()
+            await channel.send(*answer)
+            self._context.outcomes.answered_directory(opened, answer[0], now_s() - began_s)
+        except* (OSError, BadMessage) as errors:
+            log.info("a directory request of %s ended: %s", connection.user.name, errors.exceptions)
+        finally:
+            directory.release()
+            await channel.close()
+            connection.close_files([session_fd])  # the last reference, whose close may block
+
+    async def _answer(
+        self,
+        connection: LocalConnection,
+        channel: Channel,
+        opened: Open,
+        file: SharedFile,
+        requests: list[DirectoryRequest],
+    ) -> tuple[Done | Fallback, bytes]:
+        user = connection.user
+        try:
+            file.retain()
+            examining = self._context.threads.examine.submit(
+                user.uid,
+                self._context.examiner.place(file.fd),
+                self._context.examiner.examine_directory,
+                file.fd,
+                user.uid,
+                connection.credentials,
+                then=lambda _: file.release(),
+            )
+            limit_s, failure = examine_limit(opened.wait_s)
+            try:
+                directory = await asyncio.wait_for(asyncio.wrap_future(examining), limit_s)
+            except TimeoutError:
+                raise failure() from None
+            root = directory.source.root
+            if self._context.cache.contains(root + b"/"):
+                return Fallback("it is in the cache", per_file=True), b""
+            caches = self._context.cache.all_directories
+            if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
+                raise SourceUnreadable("it contains the cache directory")
+            lock = self._locks.setdefault((user.uid, root), CopyLock())
+            limits = self._limits[user.uid]
+            request = DirectoryRequest(
+                self._context, self._transfers, channel, opened, user, directory, lock, limits
+            )
+            requests.append(request)
+            return await request.run()
+        except SwarmcacheError as error:
+            return Fallback(str(error), reason_code=error.reason_code), b""
+        except Exception as error:
+            log.exception("cannot cache a directory")
+            return Fallback(f"internal error: {error}", reason_code=ReasonCode.DAEMON_FAILED), b""
+
+
+def _session_socket(fd: int) -> socket.socket | None:
+    """A non-blocking socket on a duplicate of the descriptor; None for another kind of file."""
+    with suppress(OSError):
+        probe = socket.socket(fileno=fd)
+        try:
+            if (probe.family, probe.type) == (socket.AF_UNIX, socket.SOCK_STREAM):
+                sock = _NeverBlocks(fileno=os.dup(fd))
+                sock.setblocking(False)
+                return sock
+        finally:
+            probe.detach()
+    return None
+
+
+class _NeverBlocks(socket.socket):
+    """The client shares the ``O_NONBLOCK`` flag, and could clear it to block the event loop."""
+
+    def recv(self, size_bytes: int, flags: int = 0) -> bytes:
+        return super().recv(size_bytes, flags | socket.MSG_DONTWAIT)
+
+    def send(self, data: bytes, flags: int = 0) -> int:  # type: ignore[override]
+        return super().send(data, flags | socket.MSG_DONTWAIT)

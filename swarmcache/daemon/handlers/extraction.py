@@ -1,0 +1,115 @@
+"""Handles the requests for private directories, which a client fills, as with ``get --extract``.
+
+Invariant: one client at a time fills a directory, and it is removed unless that client commits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.ipc import LocalConnection
+from swarmcache.errors import LocalError, UsageError
+from swarmcache.protocol.local import CommitPrivate, GrowPrivate, OpenPrivate, PrivateDirectory
+from swarmcache.storage.directories.extraction import ExtractionBuild, Extractions
+
+Result = TypeVar("Result")
+
+
+@dataclass
+class _Session:
+    """A directory that a client is filling. ``lock`` is held until the session ends."""
+
+    build: ExtractionBuild
+    lock: asyncio.Lock
+    size_bytes: int
+    inodes: int = 1
+
+
+class ExtractionHandler:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._sessions: dict[LocalConnection, _Session] = {}
+        self._locks: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
+        self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+
+    async def open(
+        self, connection: LocalConnection, request: OpenPrivate, _: list[int]
+    ) -> list[PrivateDirectory]:
+        if connection in self._sessions:
+            raise UsageError("this connection already has a private directory open")
+        extractions, user, name = (
+            Extractions(self._context.cache.trees),
+            connection.user,
+            request.name,
+        )
+        lock = self._locks.setdefault((user.uid, name), asyncio.Lock())
+        await lock.acquire()
+        try:
+            path = await self._context.on_disk(extractions.lookup, user, name)
+            if path is not None:
+                return [PrivateDirectory(path, complete=True)]
+            size_bytes, source = request.size_bytes, request.source or b""
+            build = await self._run(
+                connection, extractions.begin, user, name, size_bytes, 1, source
+            )
+            self._sessions[connection] = _Session(build, lock, size_bytes)
+        finally:
+            if connection not in self._sessions:
+                lock.release()
+        if connection.is_open:
+            connection.on_closed[self] = lambda: self._context.spawn(self._end(connection))
+        else:
+            await self._end(connection)
+        return [PrivateDirectory(build.path)]
+
+    async def grow(
+        self, connection: LocalConnection, request: GrowPrivate, _: list[int]
+    ) -> list[PrivateDirectory]:
+        session = self._session(connection)
+        more_bytes = max(0, request.size_bytes - session.size_bytes)
+        more_inodes = max(0, request.inodes - session.inodes)
+        await self._run(connection, session.build.grow, more_bytes, more_inodes)
+        session.size_bytes += more_bytes
+        session.inodes += more_inodes
+        return [PrivateDirectory(session.build.path)]
+
+    async def commit(
+        self, connection: LocalConnection, request: CommitPrivate, _: list[int]
+    ) -> list[PrivateDirectory]:
+        build = self._session(connection).build
+        try:
+            if not request.abort:
+                await self._run(connection, build.commit)
+        finally:
+            await self._end(connection)
+        return [PrivateDirectory(build.path, complete=not request.abort)]
+
+    def _session(self, connection: LocalConnection) -> _Session:
+        if connection not in self._sessions:
+            raise UsageError("this connection has no private directory open")
+        return self._sessions[connection]
+
+    async def _end(self, connection: LocalConnection) -> None:
+        """Remove the directory unless it is committed, and let the next client in."""
+        if (session := self._sessions.pop(connection, None)) is not None:
+            try:
+                with suppress(LocalError):  # what is left is removed at the next start
+                    await self._run(connection, session.build.abort)
+            finally:
+                session.lock.release()
+
+    async def _run(
+        self, connection: LocalConnection, function: Callable[..., Result], *args: object
+    ) -> Result:
+        """Call the store, one call per user at a time and in order.
+
+        So an abort follows the call in progress, and a user's large removals take only one thread.
+        """
+        async with self._turns.setdefault(connection.user.uid, asyncio.Lock()):
+            return await self._context.on_disk(function, *args)

@@ -1,0 +1,157 @@
+"""The session in which a client and its daemon cache a directory.
+
+The client passes one end of a socket pair with ``get_tree`` (see ``local.py``) and sends ``Open``.
+From then on the daemon leads: it asks the client for whatever needs the user's rights, and ends
+with ``Done`` or ``Fallback``. Each ``Tick`` is answered with ``Alive``.
+
+A frame is ``HEADER`` (two lengths), a msgpack message and a payload of raw bytes. Deadlines are on
+the client's clock, which may differ from the daemon's in a container.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from swarmcache.errors import ReasonCode
+
+HEADER = struct.Struct("<II")
+FROM_CLIENT_MAX_BYTES = 64 << 10  # of a message, without its payload
+WRITABLE_MAX = 64
+# After one of these errors, the next scan is ``careful``.
+UNREADABLE = (errno.EACCES, errno.EPERM, errno.EIO)
+
+Seconds = Annotated[float, Meta(ge=0)]
+
+
+class Message(Struct, tag=True, omit_defaults=True):
+    """Base of all messages. Unknown fields are ignored."""
+
+
+# --- client -> daemon ----------------------------------------------------------------------------
+
+
+class Open(Message):
+    """``elapsed_s``: since the call began. ``wait_s``: its remaining timeout.
+
+    ``selection``: see ``DirectorySource``. ``writable``: globs of files that get a private copy.
+    """
+
+    clock_s: float
+    elapsed_s: Seconds
+    max_stale_s: Seconds | None = None
+    wait_s: Seconds | None = None
+    writable: Annotated[list[bytes], Meta(max_length=WRITABLE_MAX)] = []
+    selection: Annotated[bytes, Meta(max_length=32)] = b""
+    listing: bool = False  # ``Done`` carries the snapshot
+    copy: bool = True  # if false, the snapshot is all that is wanted
+
+
+class Alive(Message):
+    """``steps`` grows with each file read into a pack, and while a scan advances or waits for a
+    slot."""
+
+    clock_s: float
+    steps: int = 0
+
+
+class Reply(Message):
+    """The result of a ``Task``. ``changed``: it failed because the source differs from the
+    snapshot. The byte counts are those of ``GetFiles``."""
+
+    task: int
+    error: str = ""
+    reason_code: str = ReasonCode.SOURCE_FAILED  # of ``error``
+    changed: bool = False
+    from_peers_bytes: int = 0
+    from_file_server_bytes: int = 0
+
+
+# --- daemon -> client ----------------------------------------------------------------------------
+
+
+class Task(Message):
+    """Base of the messages that are answered with a ``Reply``.
+
+    ``threads``: how many operations to keep in flight at the file server.
+    """
+
+    task: int
+    threads: int
+
+
+class Scan(Task):
+    """Scan the directory; the reply's payload is the snapshot.
+
+    ``careful``: try to read each file rather than trust its mode. ``local_types``: the file systems
+    that only this node sees. ``shared``: other nodes will use the snapshot. ``stable_inodes``: they
+    see the same inode numbers.
+    """
+
+    use_slot: bool
+    careful: bool
+    local_types: list[str]
+    shared: bool
+    stable_inodes: bool
+
+
+class ReadPack(Task):
+    """Read the pack of the segment in the payload, while the lease lasts."""
+
+    until_s: float
+
+
+class GetFiles(Task):
+    """Get the large files in the payload, a snapshot segment, as single files."""
+
+
+class Tick(Message):
+    """Progress of the packs, and the new deadline of each ``ReadPack``; None cancels it."""
+
+    leases: dict[int, float | None]
+    waiting_for: str
+    files: int = 0
+    done_files: int = 0
+    size_bytes: int = 0
+    present_bytes: int = 0
+    from_peers_bytes: int = 0
+    from_file_server_bytes: int = 0
+    peers: int = 0
+    waiting_for_slot: bool = False
+
+
+class Done(Message):
+    """The copy is complete. ``originals``: entries that link to the source, with the reasons.
+
+    For a selection the payload is the snapshot, which lists the files that were cached.
+    """
+
+    path: bytes
+    files: int
+    size_bytes: int
+    originals: list[tuple[bytes, str]]
+    hit: bool = True
+    from_peers_bytes: int = 0
+    from_file_server_bytes: int = 0
+
+
+class Fallback(Message):
+    """There is no copy. ``per_file``: the files may still be requested one by one."""
+
+    reason: str
+    per_file: bool = False
+    reason_code: str = ReasonCode.OTHER
+
+
+FromClient = Open | Alive | Reply
+FromDaemon = Scan | ReadPack | GetFiles | Tick | Done | Fallback
+
+
+def encode_frame(message: Message, payload_bytes: int = 0) -> bytes:
+    """A frame up to its payload."""
+    encoded = msgspec.msgpack.encode(message)
+    return HEADER.pack(len(encoded), payload_bytes) + encoded

@@ -1,0 +1,36 @@
+"""What cached directories need of the cache directory that they are in."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from swarmcache.storage.cache_index import CacheIndex
+from swarmcache.storage.cache_root import CacheRoot
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.disk_gate import DiskGate
+from swarmcache.storage.partial_files import PartialFiles
+from swarmcache.storage.space import Demand, Reservation, SpaceAccount
+from swarmcache.storage.user_links import UserLinks
+
+
+class Reserver(Protocol):
+    def reserve(self, demand: Demand, sizes: dict[bytes, int], *, may_evict: bool) -> Reservation:
+        """Reserve room, evicting if that is allowed and needed. Raises NoSpace, LocalError."""
+
+
+class Disk(Protocol):
+    """Implemented by ``CacheDir``, which contains the registry and so cannot be imported here."""
+
+    gate: DiskGate
+    root: CacheRoot
+    index: CacheIndex
+    account: SpaceAccount
+    partials: PartialFiles
+    links: UserLinks
+    registry: Registry
+
+    @property
+    def downloads(self) -> Reserver: ...
+
+    def attainable_bytes(self, user: str = "") -> int:
+        """The space available after evicting all that may be evicted."""

@@ -1,0 +1,431 @@
+"""The copies of one cache directory: their records, their share of the disk, and their removal.
+
+Invariants:
+
+- A record on the disk says ``complete`` only after the files of the copy were synced, and no longer
+  says so before one of them is changed. A kill or a power cut therefore leaves no partial copy that
+  is answered.
+- A copy has a record before it has files, and until they are removed.
+- Copies may overlap. Each is charged in full, and a file stays while any copy lists it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass, field
+
+from swarmcache.errors import LocalError, NoSpace
+from swarmcache.storage.chunk_sources import ChunkSource
+from swarmcache.storage.directories.open_paths import paths_in_use
+from swarmcache.storage.directories.owners import Owners
+from swarmcache.storage.directories.packs import Packs
+from swarmcache.storage.directories.record import (
+    CachedDirectory,
+    Listing,
+    Record,
+    Scope,
+    is_within,
+    with_ancestors,
+)
+from swarmcache.storage.directories.record_files import RecordFiles
+from swarmcache.storage.directories.removal import Remover
+from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.disk_calls import disk_errors, sync_file_system
+from swarmcache.storage.in_use import FILES_MAX
+from swarmcache.storage.replica_store import ReplicaStore
+from swarmcache.storage.space import INODES_PER_COPY
+from swarmcache.storage.user_links import UserLinks
+from swarmcache.storage.user_tree import User
+
+log = logging.getLogger(__name__)
+
+# A time of last use is written to the disk when it differs by this much.
+USE_SAVED_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A copy as the evictor sees it. ``copies``: how many single copies its inodes count as."""
+
+    directory_id: bytes
+    stored_bytes: int
+    copies: int
+    used_s: float
+    user: str = ""
+    pinned: bool = False
+    held: bool = False
+
+
+@dataclass
+class LargeFileHolds:
+    """Holds the members of all copies on every disk, since a member may be on another one."""
+
+    counts: Counter[bytes] = field(default_factory=Counter)
+    disks: list[Registry] = field(default_factory=list)
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def set_disks(self, disks: Sequence[Registry]) -> None:
+        """These are the node's open cache directories from now on."""
+        added = [disk for disk in disks if disk not in self.disks]
+        removed = [disk for disk in self.disks if disk not in disks]
+        with self.lock:
+            self.disks = list(disks)
+            for disk in added:
+                disk.holds = self
+                for version_id in self.counts:
+                    disk.replicas.uses.hold(version_id)
+        for cached in (cached for disk in added for cached in disk.all()):
+            self.add(cached, held_replicas(cached.record))
+        for cached in (cached for disk in removed for cached in disk.all()):
+            self.keep_only(cached, ())
+
+    def add(self, cached: CachedDirectory, version_ids: Iterable[bytes]) -> None:
+        with self.lock:
+            for version_id in set(version_ids) - cached.kept:
+                cached.kept.add(version_id)
+                self.counts[version_id] += 1
+                for disk in self.disks if self.counts[version_id] == 1 else ():
+                    disk.replicas.uses.hold(version_id)
+
+    def keep_only(self, cached: CachedDirectory, version_ids: Collection[bytes]) -> None:
+        self.add(cached, version_ids)
+        with self.lock:
+            for version_id in cached.kept - set(version_ids):
+                cached.kept.remove(version_id)
+                self.counts[version_id] -= 1
+                if not self.counts[version_id]:
+                    del self.counts[version_id]
+                    for disk in self.disks:
+                        disk.replicas.uses.release(version_id)
+
+
+class Registry:
+    """Thread-safe. Methods that touch the disk raise LocalError."""
+
+    def __init__(self, replicas: ReplicaStore, links: UserLinks) -> None:
+        self.replicas = replicas
+        self.gate = replicas.partials.gate
+        self.remover = Remover(replicas, links)
+        self.owners = Owners()
+        self.records = RecordFiles(replicas.root)
+        self.holds = LargeFileHolds()  # replaced by those of the node, see ``set_disks``
+        # Guards the copies, and is never held during I/O. Notified when one is no longer busy.
+        self.lock = threading.Condition()
+        self._saving = threading.Lock()  # taken before ``lock``
+        self._by_id: dict[bytes, CachedDirectory] = {}
+        self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
+        self.packs = Packs(replicas)
+        for record in sorted(self.records.load(), key=lambda each: each.used_s):
+            self._add(cached := CachedDirectory(record, self.records.listing(record)))
+            self.packs.update(cached)
+
+    # --- finding copies ------------------------------------------------------------------------
+
+    def all(self) -> list[CachedDirectory]:
+        return list(self._by_id.values())
+
+    def get(self, directory_id: bytes) -> CachedDirectory | None:
+        return self._by_id.get(directory_id)
+
+    def covering(self, user: User, path: bytes) -> list[CachedDirectory]:
+        """The user's copies whose root is the path or lies above it."""
+        if not self._by_root:
+            return []
+        return [
+            cached
+            for each in with_ancestors(path)
+            for cached in self._by_root.get((user, each), ())
+        ]
+
+    def overlapping(self, cached: CachedDirectory) -> list[CachedDirectory]:
+        user, root = cached.record.user, cached.record.root
+        return [
+            other
+            for other in self.all()
+            if other is not cached
+            and other.record.user == user
+            and (is_within(other.record.root, root) or is_within(root, other.record.root))
+        ]
+
+    def files(self, user: User) -> UserFiles:
+        return UserFiles(self.replicas.root, self.replicas.tree, user)
+
+    def copy_path(self, record: Record) -> bytes:
+        return self.replicas.tree.path(record.user, record.root)
+
+    # --- changing copies -----------------------------------------------------------------------
+
+    def _add(self, cached: CachedDirectory) -> None:
+        record = cached.record
+        self._by_id[record.directory_id] = cached
+        place = (record.user, record.root)
+        self._by_root[place] = [*self._by_root.get(place, ()), cached]
+
+    def _forget(self, cached: CachedDirectory) -> None:
+        record = cached.record
+        with self.lock:
+            del self._by_id[record.directory_id]
+            place = (record.user, record.root)
+            self._by_root[place] = [each for each in self._by_root[place] if each is not cached]
+            if not self._by_root[place]:
+                del self._by_root[place]
+        self.owners.remove(record)
+        self.holds.keep_only(cached, ())
+
+    def acquire(self, blank: Record) -> CachedDirectory:
+        """Make a copy busy, waiting while it is. ``blank`` is its record if it does not exist."""
+        with self.lock:
+            while (cached := self._by_id.get(blank.directory_id)) is not None and cached.busy:
+                self.lock.wait()
+            if cached is None:
+                self._add(cached := CachedDirectory(blank, Listing([], lambda _: b"")))
+            cached.busy = True
+            return cached
+
+    def release(self, cached: CachedDirectory) -> None:
+        """End ``acquire``. A copy that was never begun is forgotten."""
+        with self.lock:
+            if (
+                not cached.record.created_s
+                and self._by_id.get(cached.record.directory_id) is cached
+            ):
+                self._forget(cached)
+            cached.busy = False
+            self.lock.notify_all()
+
+    def note_used(self, cached: CachedDirectory) -> bool:
+        """False if the copy cannot be handed out now."""
+        with self.lock:
+            if cached.ready:
+                now_s = time.time()
+                cached.saved &= now_s // USE_SAVED_S == cached.record.used_s // USE_SAVED_S
+                cached.record.used_s = now_s
+            return cached.ready
+
+    def invalidate(self, cached: CachedDirectory, segments: Iterable[int] = ()) -> None:
+        """Stop answering with a copy before its files change; ``segments`` must be rewritten."""
+        with self.lock:
+            cached.record.complete = cached.synced = False
+            cached.generation += 1
+            for index in segments:
+                cached.record.checksums.pop(index, None)
+            self.packs.update(cached)
+        self.save(cached)
+
+    def save(self, cached: CachedDirectory) -> None:
+        with self._saving:
+            with self.lock:
+                record = cached.record
+                if self._by_id.get(record.directory_id) is not cached or not record.created_s:
+                    return
+                # A shallow copy, so that the flag cannot change while the record is written.
+                trusted = cached.synced and record.complete
+                record = copy(record) if trusted else record.without_claims()
+                cached.saved = True
+            try:
+                self.records.save(record)
+            except LocalError:
+                cached.saved = False
+                raise
+
+    def flush(self) -> None:
+        """Make committed copies durable, save the records, and remove abandoned extractions."""
+        self.packs.free_memory()
+        written = {
+            cached: cached.generation for cached in self.all() if cached.ready and not cached.synced
+        }
+        if written:
+            try:
+                with disk_errors("sync the file system of the cache"):
+                    sync_file_system(self.replicas.root.fd)
+            except LocalError:
+                for cached in written:  # the error is reported once, and the data may be lost
+                    self.invalidate(cached, list(cached.record.checksums))
+                raise
+        for cached in self.all():
+            with self.lock:
+                if written.get(cached) == cached.generation:
+                    cached.synced, cached.saved = True, False
+            if not cached.saved:
+                with suppress(NoSpace):  # tried again next time
+                    self.save(cached)
+        abandoned = [
+            cached.record.directory_id
+            for cached in self.all()
+            if cached.record.scope is Scope.EXTRACTION
+            and not (cached.record.complete or cached.busy)
+        ]
+        for directory_id in set(abandoned) - self.in_use(abandoned):
+            self.evict(directory_id, math.inf)
+
+    # --- removal ------------------------------------------------------------------------------
+
+    def remove(self, cached: CachedDirectory) -> None:
+        """Remove a busy copy with the files that jobs added to it. Its members stay as replicas."""
+        record = cached.record
+        try:
+            self.invalidate(cached, list(record.checksums))
+        except NoSpace:
+            self.records.remove(record.directory_id.hex())
+        with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
+            self.remover.remove_copy(files, cached, self.overlapping(cached))
+        with self._saving:
+            self.records.remove(record.directory_id.hex(), record.snapshot_name)
+            self._forget(cached)
+
+    def remove_orphans(self) -> None:
+        """Remove the copies whose record a cleaner has deleted; later they would not be counted."""
+        orphans = [cached for cached in self.all() if not self.records.exists(cached.record)]
+        for cached in orphans:
+            self._forget(cached)
+        for cached in orphans:
+            with self.visiting(cached.record.user, "remove a copy") as files:
+                self.remover.remove_plain_files(files, cached.record)
+
+    @contextmanager
+    def visiting(self, user: User, doing: str) -> Iterator[UserFiles]:
+        """Access to a user's files; ``doing`` completes "could not ..."."""
+        with self.gate.visit(), disk_errors(doing), self.files(user) as files:
+            yield files
+
+    # --- for the space account and the evictor ------------------------------------------------
+
+    def usage(self) -> list[tuple[str, int, int]]:
+        """For each copy without its members: its user, its inodes as copies, and its bytes."""
+        records = [cached.record for cached in self.all()]
+        return [(each.user.name, copies_for(each.inodes), each.stored_bytes) for each in records]
+
+    def summaries(self) -> list[Summary]:
+        now_s = time.time()
+        summaries = []
+        for directory_id, cached in list(self._by_id.items()):
+            record = cached.record
+            record.used_s = min(record.used_s, now_s)  # the clock may have been set back
+            summaries.append(
+                Summary(
+                    directory_id,
+                    record.stored_bytes + record.large_bytes,
+                    copies_for(record.inodes) + len(cached.kept),
+                    record.used_s,
+                    record.user.name,
+                    pinned=bool(record.pinned_by),
+                    held=self.is_held(cached),
+                )
+            )
+        return summaries
+
+    def in_use(self, directory_ids: Iterable[bytes], *, to_evict: bool = True) -> set[bytes]:
+        """The copies among these that a process uses. ``to_evict``: count every sign of use."""
+        cached_dirs = {
+            each: cached for each in directory_ids if (cached := self._by_id.get(each)) is not None
+        }
+        if not cached_dirs:
+            return set()
+        with disk_errors("find out which directories are in use"):
+            file_system = self.replicas.use_check.file_system
+            used = paths_in_use(self.replicas.root.path, file_system, named=to_evict)
+        return {
+            each for each, cached in cached_dirs.items() if self._is_used(cached, used, to_evict)
+        }
+
+    def _is_used(self, cached: CachedDirectory, used: set[bytes], to_evict: bool) -> bool:
+        members = list(cached.record.large_files.values())
+        if self.copy_path(cached.record) in used or any(each.copy in used for each in members):
+            return True
+        return to_evict and not self._all_unused([each.version_id for each in members])
+
+    def touch(self, directory_ids: Iterable[bytes]) -> None:
+        for cached in filter(None, map(self.get, directory_ids)):
+            cached.record.used_s, cached.saved = time.time(), False
+
+    def evict(
+        self, directory_id: bytes, newest_s: float, *, even_pinned: bool = False
+    ) -> tuple[Summary, list[bytes]] | None:
+        """Remove a copy unless it is pinned, held or was used after ``newest_s``.
+
+        Returns what it took without its members, and the members, which the caller evicts.
+        """
+        with self.lock:
+            cached = self._by_id.get(directory_id)
+            if cached is None or self.is_held(cached):
+                return None
+            record = cached.record
+            if (record.pinned_by and not even_pinned) or record.used_s > newest_s:
+                return None
+            cached.busy = True
+        try:
+            members = list(cached.kept)
+            self.remove(cached)
+        finally:
+            self.release(cached)
+        log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
+        # The downloads of a build that never completed were not handed out, so min_age is void.
+        used_s = record.used_s or cached.aborted_s
+        copies = copies_for(record.inodes)
+        return Summary(directory_id, record.stored_bytes, copies, used_s, record.user.name), members
+
+    def _all_unused(self, version_ids: Sequence[bytes]) -> bool:
+        """Leases also reveal the processes that are hidden in /proc."""
+        shared = self.holds.counts  # a member of another copy stays, in use or not
+        version_ids = [each for each in version_ids if shared[each] < 2]
+        for start in range(0, len(version_ids), FILES_MAX):
+            some = version_ids[start : start + FILES_MAX]
+            with self.replicas.unused(some) as unused:
+                if unused != set(some):
+                    return False
+        return True
+
+    def is_held(self, cached: CachedDirectory) -> bool:
+        """Whether it is being built, or a client holds it or one of its small files."""
+        with self.lock:
+            paths = self.held_paths(cached)
+            return cached.busy or self.replicas.uses.held(cached.record.directory_id) or bool(paths)
+
+    def is_held_for(self, user: str, version_id: bytes) -> bool:
+        """Whether a replica is held by anything but the copies of other users."""
+        with self.holds.lock:
+            if self.replicas.uses.holds(version_id) > (version_id in self.holds.counts):
+                return True
+            cached_dirs = (cached for disk in self.holds.disks for cached in disk.all())
+            return any(
+                each.record.user.name == user and version_id in each.kept for each in cached_dirs
+            )
+
+    def held_paths(self, cached: CachedDirectory) -> list[bytes]:
+        """The real paths of its small files that clients hold."""
+        held = self.replicas.uses.held
+        with self.lock:
+            cached.held_files = {key: path for key, path in cached.held_files.items() if held(key)}
+            return list(cached.held_files.values())
+
+    def open_pack(self, version_id: bytes) -> ChunkSource | None:
+        """Assemble a pack from a copy. If that fails, its files are rewritten by the next build."""
+        found = self.packs.find(version_id)
+        if found is None:
+            return None
+        cached, index = found
+        record = cached.record
+        with self.visiting(record.user, "read the files of a pack") as files:
+            source = self.packs.open(version_id, files)
+            if source is None and cached.record is record:
+                self.invalidate(cached, [index])
+        return source
+
+
+def held_replicas(record: Record) -> list[bytes]:
+    """The version ids of the replicas that a copy holds."""
+    ids = [member.version_id for member in record.large_files.values()]
+    return [*ids, *record.guests, *filter(None, [record.snapshot_id])]
+
+
+def copies_for(inodes: int) -> int:
+    """The number of single copies that count as much as these inodes."""
+    return -(-inodes // INODES_PER_COPY)

@@ -1,0 +1,113 @@
+"""Removes files from a user's directory, keeping the index in step with links to replicas."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Sequence
+
+from swarmcache.core.directories.snapshot import Kind
+from swarmcache.storage.directories.record import (
+    CachedDirectory,
+    Listing,
+    Record,
+    Scope,
+    with_ancestors,
+)
+from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
+from swarmcache.storage.disk_calls import Stamp
+from swarmcache.storage.replica_store import ReplicaStore
+from swarmcache.storage.user_links import UserLinks
+from swarmcache.storage.user_tree import User
+
+
+class Remover:
+    """Thread-safe. Methods raise OSError and LocalError."""
+
+    def __init__(self, replicas: ReplicaStore, links: UserLinks) -> None:
+        self.replicas = replicas
+        self._links = links
+
+    def replica_at(self, path: bytes, status: os.stat_result | None) -> bytes | None:
+        """The version id of the replica, if the file at a path is a link to one."""
+        if status is None or not stat.S_ISREG(status.st_mode) or status.st_nlink < 2:
+            return None
+        inode = Stamp.of(status).inode
+        versions = self.replicas.index.versions_of(path).items()
+        return next((version_id for version_id, each in versions if each == inode), None)
+
+    def is_link(self, files: UserFiles, path: bytes) -> bool:
+        """Whether the user's file at a path is a link to a replica."""
+        return self.replica_at(path, files.status(path)) is not None
+
+    def remove_copy(
+        self, files: UserFiles, cached: CachedDirectory, others: Sequence[CachedDirectory]
+    ) -> None:
+        """Remove a copy with what jobs added, except for replicas and what ``others`` own."""
+        record = cached.record
+
+        def stays(path: bytes) -> bool:
+            status = files.status(path)
+            if status is None or self.replica_at(path, status) or any(o.owns(path) for o in others):
+                return True
+            added = status.st_ctime >= record.created_s - 1  # file times lag behind the clock
+            return not (added or is_directory(status) or cached.owns(path))
+
+        if record.scope is Scope.SELECTION:
+            self.remove_entries(files, record, cached.listing, stays)
+        else:
+            self.erase(files, record.user, record.root, stays)
+        for path in with_ancestors(record.root):
+            if any(other.owns(path) for other in others):
+                break
+            files.rmdir(path)
+
+    def remove_plain_files(self, files: UserFiles, record: Record) -> None:
+        """Remove what the daemon has written for a copy whose snapshot is lost."""
+
+        def stays(path: bytes) -> bool:
+            status = files.status(path)
+            foreign = status is None or status.st_uid != os.geteuid() or is_writable(status)
+            return foreign or bool(self.replica_at(path, status))
+
+        self.erase(files, record.user, record.root, stays)
+
+    def remove_entries(
+        self, files: UserFiles, record: Record, listing: Listing, stays: Callable[[bytes], bool]
+    ) -> None:
+        """Remove the listed files of a selection, and the directories that become empty."""
+        for index in reversed(range(len(listing.firsts))):
+            for entry in reversed(listing.segment(index).values()):
+                if not stays(path := record.path_of(entry.name)):
+                    (files.rmdir if entry.kind is Kind.DIRECTORY else files.unlink)(path)
+
+    def erase(
+        self, files: UserFiles, user: User, top: bytes, stays: Callable[[bytes], bool] | None = None
+    ) -> None:
+        """Remove a file or a directory with its content, except what ``stays``. Raises OSError."""
+        directories: list[bytes] = []
+
+        def remove(path: bytes, directory: bool) -> None:
+            if directory:
+                files.make_removable(path)
+            if stays is not None and stays(path):
+                return
+            if directory:
+                directories.append(path)
+            elif stays is None and (version_id := self.replica_at(path, files.status(path))):
+                self._unlink_replica(version_id, user)
+            else:
+                files.unlink(path)
+
+        remove(top, is_directory(files.status(top)))
+        for found in files.walk(top, lambda _: True):
+            remove(*found)
+        for path in reversed(directories):
+            files.rmdir(path)
+
+    def _unlink_replica(self, version_id: bytes, user: User) -> None:
+        """The replica stays for other users and nodes, first in line for eviction."""
+        with self.replicas.lock:
+            if replica := self.replicas.index.find(version_id):
+                self.replicas.index.unpin(version_id, user.uid)
+                self._links.unlink(replica, user, outdated=True)

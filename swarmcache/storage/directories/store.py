@@ -1,0 +1,235 @@
+"""The cached directories of a node, on all of its disks.
+
+A copy lies on one disk. Its large files go there too while they fit; one that is elsewhere appears
+in the copy as a symbolic link.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from copy import copy
+
+from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
+from swarmcache.errors import DiskFailed, LocalError, NoSpace
+from swarmcache.storage.directories import single_files
+from swarmcache.storage.directories.build import Build, FinishedCopy
+from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
+from swarmcache.storage.directories.disk import Disk
+from swarmcache.storage.directories.record import CachedDirectory, Record, Scope, directory_id
+from swarmcache.storage.directories.registry import LargeFileHolds, Registry
+from swarmcache.storage.user_tree import User
+
+__all__ = ["Build", "DirectoryStore", "FinishedCopy"]
+
+
+class DirectoryStore:
+    """Thread-safe. All calls block and raise LocalError."""
+
+    def __init__(self, directories: Callable[[], Sequence[Disk]]) -> None:
+        """``directories`` returns the cache directories that are in use."""
+        self._directories = directories
+        self.holds = LargeFileHolds()
+        self._builds: dict[bytes, Build] = {}
+
+    def disks(self) -> list[Registry]:
+        return [directory.registry for directory in self._directories()]
+
+    def find(self, directory_id: bytes) -> tuple[Registry, CachedDirectory] | None:
+        found = ((disk, disk.get(directory_id)) for disk in self.disks())
+        return next(((disk, cached) for disk, cached in found if cached is not None), None)
+
+    # --- looking up ---------------------------------------------------------------------------
+
+    def lookup(
+        self,
+        source: DirectorySource,
+        user: User,
+        writable: Sequence[bytes],
+        *,
+        scanned_after_s: float | None = None,
+        digest: bytes | None = None,
+        scanned_s: float | None = None,
+    ) -> FinishedCopy | None:
+        """A complete, intact copy; counts as a use. None if ``begin`` has work to do.
+
+        The copy was either scanned at or after ``scanned_after_s``, or has the snapshot with this
+        ``digest``, which a scan at ``scanned_s`` has confirmed. Only the latter, which has cost a
+        ``stat`` of every source file, also examines every file of the copy.
+        """
+        found = self.find(directory_id(user, source.root, source.selection))
+        if found is None:
+            return None
+        disk, cached = found
+        record = cached.record
+        recent = scanned_after_s is not None and scanned_after_s <= record.scanned_s <= time.time()
+        same = record.key == source.key and record.writable == sorted(set(writable))
+        if not (same and (recent or record.digest == digest)):
+            return None
+        if not self._is_intact(disk, cached, record, thorough=not recent):
+            return None
+        confirmed_s = scanned_s if record.digest == digest else None
+        if confirmed_s is not None and not confirmed_s <= record.scanned_s <= time.time():
+            record.scanned_s, cached.saved = confirmed_s, False
+        return FinishedCopy.of(disk, record)
+
+    def _is_intact(
+        self, disk: Registry, cached: CachedDirectory, record: Record, *, thorough: bool
+    ) -> bool:
+        if not disk.note_used(cached):
+            return False
+        with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)}") as files:
+            disk.replicas.root.check_mounted()
+            check = CopyCheck(disk, record, cached.listing, files)
+            if check.first_damaged(thorough=thorough) is not None:
+                return False
+        if missing_large_files(self.disks(), record.user, list(record.large_files.values())):
+            return False
+        return disk.note_used(cached) and cached.record is record
+
+    def snapshot_of(self, source: DirectorySource, user: User) -> tuple[bytes, float] | None:
+        """The snapshot of the copy, intact or not, and when its scan began."""
+        found = self.find(directory_id(user, source.root, source.selection))
+        if found is None or (record := found[1].record).key != source.key:
+            return None
+        with found[0].gate.visit():
+            data = found[0].records.snapshot(record)
+        return None if data is None else (data, record.scanned_s)
+
+    def writable_of(self, source: DirectorySource, user: User) -> list[bytes]:
+        """The globs with which the copy was last built. Does not block."""
+        found = self.find(directory_id(user, source.root))
+        return [] if found is None else found[1].record.writable
+
+    def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
+        """The user's copy whose copy is at this path. Does not block."""
+        for disk in self.disks():
+            top = disk.replicas.tree.directory(user)
+            if copy_path.startswith(top + b"/"):
+                cached = disk.get(directory_id(user, copy_path[len(top) :]))
+                return None if cached is None else (disk, cached)
+        return None
+
+    def copy_path(self, root: bytes, user: User) -> bytes:
+        """Where the copy of a directory is, or would go now."""
+        blank = Record(user, root, Scope.DIRECTORY)
+        return self.places(blank)[0].registry.copy_path(blank)
+
+    def pack_of(self, version: FileVersion, user: User) -> bytes | None:
+        """See ``single_files.pack_of``."""
+        for disk in self.disks():
+            with disk.gate.visit():
+                if (pack_id := single_files.pack_of(disk, version, user)) is not None:
+                    return pack_id
+        return None
+
+    def has_other_version(self, version: FileVersion, user: User) -> bool:
+        """See ``single_files.has_other_version``."""
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.gate.visit():
+                if single_files.has_other_version(disk, version, user):
+                    return True
+        return False
+
+    def unlink_outdated(self, copy_path: bytes, inodes: Sequence[int], user: User) -> None:
+        """See ``single_files.unlink_outdated``."""
+        for disk in self.disks():
+            top = disk.replicas.tree.directory(user)
+            if copy_path.startswith(top + b"/"):
+                with disk.gate.visit():
+                    single_files.unlink_outdated(disk, copy_path[len(top) :], inodes, user)
+
+    # --- building -----------------------------------------------------------------------------
+
+    def begin(
+        self,
+        source: DirectorySource,
+        user: User,
+        snapshot: Snapshot,
+        scanned_s: float,
+        writable: Sequence[bytes],
+    ) -> Build:
+        """Reserve the room for a copy and begin to update it. Waits for another build of it.
+
+        Raises NoSpace before anything is evicted or copied. Until ``commit`` the copy is not
+        answered, and until ``commit`` or ``abort`` neither it nor its large files are evicted.
+        """
+        scope = Scope.SELECTION if source.selection else Scope.DIRECTORY
+        blank = Record(user, source.root, scope, source.selection)
+        with ExitStack() as stack:
+            builds = []
+            for directory in self.places(blank):
+                cached = directory.registry.acquire(copy(blank))
+                with ExitStack() as planning:
+                    planning.callback(directory.registry.release, cached)
+                    arguments = (cached, source, snapshot, scanned_s, writable)
+                    builds.append(Build(directory, self.disks, *arguments))
+                    planning.pop_all()
+                stack.callback(builds[-1].abort)
+            build = self._admit(builds, user)
+            for other in builds:
+                if other is not build:
+                    other.abort()
+            with build.directory.gate.visit():
+                build.start()
+            self._builds[blank.directory_id] = build
+            stack.pop_all()
+        return build
+
+    def _admit(self, builds: list[Build], user: User) -> Build:
+        """Choose a disk: first one with free room, then one with enough after eviction."""
+        refusal: LocalError | None = None
+        for may_evict, spread in ((False, False), (True, False), (True, True)):
+            if spread and not self._fits_on_all_disks(builds[0], user):
+                break
+            for build in builds:
+                try:
+                    with build.directory.gate.visit():
+                        build.admit(may_evict=may_evict, spread=spread)
+                except NoSpace as error:
+                    refusal = error
+                else:
+                    return build
+        assert refusal is not None, "no disk was tried"
+        raise refusal
+
+    def _fits_on_all_disks(self, build: Build, user: User) -> bool:
+        directories = self._directories()
+        if len(directories) < 2:
+            return False
+        room_bytes = 0
+        for directory in directories:
+            with directory.gate.visit():
+                room_bytes += directory.attainable_bytes(user.name)
+        return build.own_bytes + build.download_bytes <= room_bytes
+
+    def places(self, blank: Record) -> list[Disk]:
+        """The disk that has the copy; otherwise all, starting with the one that has most of it."""
+        ranks: dict[Disk, tuple[int, ...]] = {}
+        for directory in self._directories():
+            with suppress(DiskFailed), directory.gate.visit():
+                directory.root.check_alive()
+                directory.registry.copy_path(blank)
+                cached = directory.registry.get(blank.directory_id)
+                if cached is not None and cached.record.created_s:
+                    return [directory]
+                covered = bool(directory.registry.covering(blank.user, blank.root))
+                ranks[directory] = (
+                    covered,
+                    directory.index.count_below(blank.root),
+                    directory.account.room_bytes(),
+                )
+        if not ranks:
+            raise DiskFailed("no cache directory is usable")
+        return sorted(ranks, key=ranks.__getitem__, reverse=True)
+
+    def place_download(self, version: FileVersion) -> Disk | None:
+        """The disk that has reserved room for a file, if a build is waiting for it."""
+        for key, build in list(self._builds.items()):
+            if build.ended and self._builds.get(key) is build:
+                self._builds.pop(key, None)
+        found = [each for each in list(self._builds.values()) if each.expects(version)]
+        return found[0].directory if found else None

@@ -1,0 +1,278 @@
+"""File operations in one user's directory of the cache, safe for a daemon that runs as root.
+
+The user can create, rename and mount things there at any time. So no symbolic link is followed and
+no mount point is crossed, data is written only to a file that this module has just created, and
+removal descends only into directories that are the user's or that the daemon made for the user.
+
+Paths are absolute source paths, which are taken relative to ``<cache.dir>/<user>``.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import stat
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Self
+
+from swarmcache.core.directories.snapshot import Entry
+from swarmcache.storage.cache_root import CacheRoot
+from swarmcache.storage.disk_calls import (
+    OPEN_DIRECTORY,
+    open_within,
+    status_within,
+    unlink_if_there,
+    write_all,
+)
+from swarmcache.storage.object_files import mode_for
+from swarmcache.storage.user_tree import User, UserTree
+
+_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+_UNREACHABLE = (
+    errno.EACCES,
+    errno.ELOOP,
+    errno.ENAMETOOLONG,
+    errno.ENOENT,
+    errno.ENOTDIR,
+    errno.EXDEV,
+)
+# Why a name is not removed: the user has refilled, replaced, mounted on or protected it.
+_NOT_REMOVED = (
+    *_UNREACHABLE,
+    errno.EBUSY,
+    errno.EEXIST,
+    errno.EISDIR,
+    errno.ENOTEMPTY,
+    errno.EPERM,
+)
+# Some file systems clamp timestamps outside this range.
+_PORTABLE_TIMES_NS = range(2**31 * 10**9)
+
+
+class UserFiles:
+    """A context manager for one thread; it keeps the last directory open. Methods raise OSError,
+    and those that create something CacheDirUnusable as well."""
+
+    def __init__(self, root: CacheRoot, tree: UserTree, user: User) -> None:
+        self._root = root
+        self._tree = tree
+        self._user = user
+        self._name = os.fsencode(user.name)
+        self._daemon_uid = os.geteuid()
+        self._open: tuple[bytes, int, bool] | None = None  # path, descriptor, prepared for writing
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._close()
+
+    def _close(self) -> None:
+        if self._open is not None:
+            os.close(self._open[1])
+            self._open = None
+
+    def directory(self, path: bytes, *, make: bool = False) -> int:
+        """A descriptor that is valid until the next call."""
+        if self._open is None or self._open[0] != path or (make and not self._open[2]):
+            self._close()
+            if make:
+                fd = self._tree.open_directory(self._user, path)
+            else:
+                fd = open_within(self._name + path, OPEN_DIRECTORY, self._root.fd)
+            self._open = (path, fd, make)
+        return self._open[1]
+
+    def _locate(self, path: bytes, *, make: bool = False) -> tuple[bytes, int]:
+        parent, _, name = path.rpartition(b"/")
+        return name, self.directory(parent, make=make)
+
+    # --- reading ------------------------------------------------------------------------------
+
+    def status(self, path: bytes) -> os.stat_result | None:
+        """None if nothing can be reached at the path."""
+        try:
+            return status_within(*self._locate(path))
+        except OSError as error:
+            if error.errno not in _UNREACHABLE:
+                raise
+            return None
+
+    def link_text(self, path: bytes) -> bytes | None:
+        with _Ignoring(errno.EINVAL, *_UNREACHABLE):
+            name, parent_fd = self._locate(path)
+            return os.readlink(name, dir_fd=parent_fd)
+        return None
+
+    @contextmanager
+    def opened(self, path: bytes) -> Iterator[int]:
+        """Open a regular file for reading."""
+        name, parent_fd = self._locate(path)
+        fd = open_within(name, _READ, parent_fd)
+        try:
+            if not stat.S_ISREG(os.fstat(fd).st_mode):
+                raise FileNotFoundError(errno.ENOENT, "not a regular file")
+            yield fd
+        finally:
+            os.close(fd)
+
+    def read(self, path: bytes, size_bytes: int) -> bytes | None:
+        """The start of a regular file; None if there is none or the disk cannot read it."""
+        with (
+            _Ignoring(errno.EIO, errno.ENXIO, errno.EAGAIN, *_UNREACHABLE),
+            self.opened(path) as fd,
+        ):
+            return os.pread(fd, size_bytes, 0)
+        return None
+
+    def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
+        """Whether this is a read-only file of the daemon's with the entry's size and mtime."""
+        if status is None or status.st_mode != stat.S_IFREG | mode_for(entry.executable):
+            return False
+        mtime_ns = entry.mtime_ns
+        return (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes) and (
+            status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
+            or mtime_ns not in _PORTABLE_TIMES_NS
+        )
+
+    def walk(self, top: bytes, descend: Callable[[bytes], bool]) -> Iterator[tuple[bytes, bool]]:
+        """Yield the paths below a directory, and whether each is a directory; parents first."""
+        pending = [top]
+        while pending:
+            directory = pending.pop()
+            found: list[tuple[bytes, bool]] = []
+            with _Ignoring(*_UNREACHABLE):
+                fd = self.directory(directory)
+                if self._tree.is_for(self._user, fd):
+                    with os.scandir(fd) as entries:
+                        found = [
+                            (os.fsencode(each.name), each.is_dir(follow_symlinks=False))
+                            for each in entries
+                        ]
+            found.sort()
+            for name, is_directory in found:
+                path = directory + b"/" + name
+                if is_directory and descend(path):
+                    pending.append(path)
+                yield path, is_directory
+
+    # --- writing ------------------------------------------------------------------------------
+
+    def write(self, path: bytes, entry: Entry, data: memoryview, *, private: bool) -> None:
+        """Create a file, or replace it atomically. An equal copy or a private file stays."""
+        name, parent_fd = self._locate(path, make=True)
+        try:
+            fd = os.open(name, _CREATE, 0o400, dir_fd=parent_fd)
+        except FileExistsError:
+            status = self.status(path)
+            if private and is_writable(status):
+                return
+            if (
+                not private
+                and self.is_copy(status, entry)
+                and self.read(path, len(data)) == bytes(data)
+            ):
+                return
+            with self.replacement(path, entry, private=private) as fd:
+                write_all(fd, data, 0)
+            return
+        try:
+            write_all(fd, data, 0)
+            self._finish(fd, entry, private)
+        finally:
+            os.close(fd)
+
+    @contextmanager
+    def replacement(self, path: bytes, entry: Entry, *, private: bool) -> Iterator[int]:
+        """A new file that takes the place of ``path`` when the block ends."""
+        with self._scratch(path) as scratch:
+            fd = os.open(scratch, _CREATE, 0o400, dir_fd=self._root.partial_fd)
+            try:
+                yield fd
+                self._finish(fd, entry, private)
+            finally:
+                os.close(fd)
+
+    def _finish(self, fd: int, entry: Entry, private: bool) -> None:
+        mode = mode_for(entry.executable)
+        can_give = self._daemon_uid in (0, self._user.uid)
+        if private:
+            mode |= 0o200 if can_give else 0o222  # the directory's ACL keeps other users out
+        os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
+        os.fchmod(fd, mode)
+        if private and can_give:
+            os.fchown(fd, self._user.uid, -1)
+
+    def symlink(self, path: bytes, text: bytes) -> None:
+        if self.link_text(path) != text:
+            with self._scratch(path) as scratch:
+                os.symlink(text, scratch, dir_fd=self._root.partial_fd)
+
+    def hard_link(self, path: bytes, target: bytes) -> None:
+        with self._scratch(path) as scratch:
+            name, parent_fd = self._locate(target)
+            os.link(
+                name,
+                scratch,
+                src_dir_fd=parent_fd,
+                dst_dir_fd=self._root.partial_fd,
+                follow_symlinks=False,
+            )
+
+    @contextmanager
+    def _scratch(self, path: bytes) -> Iterator[str]:
+        """An unused name among the partial files, which is renamed to ``path`` afterwards."""
+        scratch = f"tree-{secrets.token_hex(8)}"
+        try:
+            yield scratch
+            name, parent_fd = self._locate(path, make=True)
+            os.rename(scratch, name, src_dir_fd=self._root.partial_fd, dst_dir_fd=parent_fd)
+        finally:
+            unlink_if_there(scratch, self._root.partial_fd)
+
+    def unlink(self, path: bytes) -> None:
+        with _Ignoring(*_NOT_REMOVED):
+            name, parent_fd = self._locate(path)
+            os.unlink(name, dir_fd=parent_fd)
+
+    def rmdir(self, path: bytes) -> bool:
+        """Remove a directory if it is empty; whether it was removed."""
+        with _Ignoring(*_NOT_REMOVED):
+            name, parent_fd = self._locate(path)
+            os.rmdir(name, dir_fd=parent_fd)
+            return True
+        return False
+
+    def make_removable(self, path: bytes) -> None:
+        """Undo ``chmod -w`` on a directory, which stops a daemon that is not root."""
+        with suppress(OSError):
+            fd = self.directory(path)
+            status = os.fstat(fd)
+            if status.st_uid == self._daemon_uid != 0 and not status.st_mode & stat.S_IWUSR:
+                os.fchmod(fd, status.st_mode | stat.S_IRWXU)
+
+
+def is_writable(status: os.stat_result | None) -> bool:
+    """Whether this is a writable regular file. Cached files are read-only."""
+    return status is not None and stat.S_ISREG(status.st_mode) and bool(status.st_mode & 0o200)
+
+
+def is_directory(status: os.stat_result | None) -> bool:
+    return status is not None and stat.S_ISDIR(status.st_mode)
+
+
+class _Ignoring:
+    """``contextlib.suppress`` for error numbers."""
+
+    def __init__(self, *codes: int) -> None:
+        self._codes = codes
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> bool:
+        return isinstance(error, OSError) and error.errno in self._codes

@@ -1,1 +1,0 @@
-"""Builds and looks up cached directories; ``units`` stores them. Begin with ``store``."""

@@ -1,0 +1,147 @@
+"""The commands about the cache, applied to cached directories on two real nodes."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+
+import pytest
+
+from swarmcache import Client
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
+from tests.integration.test_directories import contents, put
+from tests.support.local_daemons import LocalDaemons
+
+LARGE = PACKED_FILE_MAX_BYTES + 1
+USER, OTHER = 54321, 54322
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    # Other users cannot enter pytest's directories.
+    with TemporaryDirectory(dir="/var/tmp") as name, LocalDaemons(Path(name)) as daemons:
+        directory = Path(name)
+        directory.chmod(0o755)
+        settings = f'[file_servers.nfs]\npaths = ["{name}/sources"]\n[cache]\nmin_age = "0s"\n'
+        daemons.start_tracker()
+        a, b = (daemons.start_daemon(name, settings) for name in "ab")
+        yield SimpleNamespace(sources=directory / "sources", a=a, b=b)
+
+
+@pytest.fixture
+def model(cluster, request):
+    """Like a Hugging Face snapshot: small files, a large one, and a link to a large blob."""
+    top = cluster.sources / request.node.name
+    put(top / "r1/config", b"small"), put(top / "r1/sub/vocab", 100), put(top / "r1/bin", LARGE)
+    (top / "r1/weights").symlink_to(put(top / "blobs/9f", LARGE))
+    return top / "r1"
+
+
+def get(node, path, uid=None):
+    return Path(os.fsdecode(node.get(path, uid=uid)[0]))
+
+
+def run(node, *arguments, code=0):
+    done = node.run(*arguments, "--json")
+    assert done.returncode == code, done.stderr
+    return json.loads(done.stdout)
+
+
+def names(lines):
+    return sorted(os.path.basename(line["path"]) for line in lines)
+
+
+def test_ls_pin_verify_and_rm_mean_the_files_of_get(cluster, model):
+    node, files = cluster.a, ["9f", "bin", "config", "vocab"]
+    assert node.run("path", model).stdout == os.fsencode(copy := get(node, model)) + b"\n"
+    assert names(run(node, "pin", model)) == names(run(node, "verify", copy)) == files
+    listed = run(node, "ls", model)
+    assert names(listed) == files and all(line["pinned_by"] for line in listed)
+    (line,) = run(node, "ls", "-d", model)
+    assert (line["files"], line["size_bytes"], line["copies"]) == (4, 2 * LARGE + 105, [str(copy)])
+
+    for path in (model, model / "bin", model / "sub"):
+        assert not any(line["done"] for line in run(node, "rm", path, code=1))
+    assert contents(copy) == contents(model)
+    assert names(run(node, "unpin", model)) == files
+    assert names(run(node, "rm", model / "sub")) == ["vocab"]
+    assert not (copy / "sub").exists() and contents(get(node, model)) == contents(model)
+    assert names(run(node, "rm", model)) == files
+    assert (
+        not copy.parent.exists()
+        and run(node, "rm", model.parent, code=1)[0]["note"] == "not cached"
+    )
+
+
+def test_verify_finds_a_corrupt_small_file_and_get_restores_it(cluster, model):
+    path = get(cluster.a, model) / "config"
+    before = path.stat()
+    path.chmod(0o644), path.write_bytes(b"SMALL"), path.chmod(0o444)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert run(cluster.a, "verify", model / "config", code=1)[0]["rotten_chunks"] == 1
+    assert contents(get(cluster.a, model)) == contents(model)
+
+
+def test_a_file_of_a_directory_is_a_hit_and_a_hold_keeps_the_directory(cluster, model):
+    with Client(cluster.a.socket) as client:
+        copy = Path(client.get(model, strict=True))
+        for path in (model / "config", copy / "config"):
+            answer = client.get(path, strict=True)
+            assert (answer, answer.hit) == (str(copy / "config"), True)
+        for path in (model, model / "config"):
+            with client.hold(path, strict=True):
+                cluster.a.run("forget", "--unused-for=0", model)
+                assert contents(copy) == contents(model)
+        put(model / "config", b"newer")
+        assert Path(client.get(model / "config", strict=True)).read_bytes() == b"newer"
+        assert contents(client.get(model, strict=True)) == contents(model)
+    assert cluster.a.run("forget", "--unused-for=0", model).returncode == 0
+    assert not copy.exists()
+
+
+def test_prefetched_directory_is_located_and_is_a_hit(cluster, model):
+    placed = run(cluster.a, "prefetch", "--all", model)
+    assert names(line for line in placed if line["placed"]) == sorted(
+        2 * ["9f", "bin", "config", "vocab"]
+    )
+    assert names(run(cluster.b, "ls", model.parent)) == ["9f", "bin", "config", "vocab"]
+    with Client(cluster.b.socket) as client:
+        answer = client.get(model, strict=True)
+    assert answer.hit and contents(answer) == contents(model)
+
+    located = run(cluster.a, "locate", model) + run(cluster.a, "locate", model / "config")
+    assert [len(line["replicas"]) for line in located] == [2] * 5
+    assert f"{answer}/config" in [each["path"] for each in located[-1]["replicas"]]
+    assert run(cluster.a, "hosts", model)[0]["size_bytes"] == 2 * LARGE + 105
+    put(model / "config", b"newer")
+    assert run(cluster.a, "hosts", model)[0]["size_bytes"] == 2 * LARGE + 100
+
+
+def test_a_peer_is_served_from_the_copy_when_the_packs_are_gone(cluster, model):
+    get(cluster.a, model)
+    objects = Path(get(cluster.a, model).as_posix().split(str(model))[0]).parent / ".swarmcache"
+    packs = [path for path in objects.glob("objects/*/*") if path.stat().st_size == 105]
+    assert packs
+    for path in packs:
+        path.unlink()
+    with Client(cluster.b.socket) as client:
+        answer = client.get(model, strict=True)
+    assert answer.from_file_server_bytes == 0 and contents(answer) == contents(model)
+
+
+@pytest.mark.box
+def test_a_root_daemon_keeps_the_copies_of_users_apart(cluster, model):
+    put(model / "lock.mdb")
+    copy = get(cluster.a, model, USER)
+
+    def can(uid, command):
+        return not subprocess.run(["sh", "-c", command], cwd=copy, user=uid, check=False).returncode
+
+    assert can(USER, "cat config weights >/dev/null && echo >lock.mdb && mkdir c && echo >c/added")
+    assert not any(can(USER, each) for each in ("echo >config", "rm -f config", "mv sub other"))
+    assert not can(OTHER, "cat config")
+    assert cluster.a.run("rm", model, uid=OTHER).returncode == 1
+    assert get(cluster.a, model, USER) == copy and (copy / "c/added").exists()
+    assert cluster.a.run("rm", model, uid=USER).returncode == 0 and not copy.exists()
