@@ -17,12 +17,14 @@ def nfs_settings():
     return "[file_servers.default]\nslots_max = 1"
 
 
-def once_reading(nfs, script):
-    """Start a job on n1 over a slow link, and return when the server has sent it something."""
-    before = nfs.served_bytes()
-    nfs.server.run("throttle n1 8mbit")
+def once_reading(nfs, script, fault):
+    """Start a job on n1 over a slow link, and inject ``fault`` when the server has begun to send.
+
+    One script waits and injects, so that the job cannot finish between two of them.
+    """
+    before = int(nfs.server.run("throttle n1 8mbit; served"))
     job = nfs.n1.start(script)
-    nfs.server.run(f"sent() {{ (($(served) > {before + 300_000})); }}; wait_for 200 sent")
+    nfs.server.run(f"sent() {{ (($(served) > {before + 300_000})); }}; wait_for 200 sent; {fault}")
     return job
 
 
@@ -34,8 +36,7 @@ def hung_nodes(nfs):
 @on_4_2
 def test_a_node_that_hangs_in_a_read_holds_up_no_other_and_is_reported(nfs):
     nfs.server.run("head -c 12000000 /dev/urandom >large; echo other >other")
-    job = once_reading(nfs, 'cmp large "$(swarmcache get --strict large)"')
-    nfs.server.run("cut_off n1")
+    job = once_reading(nfs, 'cmp large "$(swarmcache get --strict large)"', "cut_off n1")
 
     nfs.n2.run("""
         { read -r large; read -r other; } < <(swarmcache get --strict --timeout 200 large other)
@@ -52,13 +53,18 @@ def test_a_node_that_hangs_in_a_read_holds_up_no_other_and_is_reported(nfs):
 
 @on_3
 def test_a_node_that_hangs_in_a_pack_holds_up_no_other(nfs):
-    nfs.server.run("mkdir data; head -c 6000000 /dev/urandom | split -b 200000 - data/")
-    job = once_reading(nfs, 'diff -r data "$(swarmcache get --strict data)"')
-    nfs.server.run("cut_off n1")
+    """The hung reader is n1's client, which exits once it can get the pack from n2. So n1 is
+    reported only until then, and n2 first shows with another directory that the slot is free."""
+    nfs.server.run("""
+        mkdir data other; echo other >other/file
+        head -c 8000000 /dev/urandom | split -b 200000 - data/
+    """)
+    job = once_reading(nfs, 'diff -r data "$(swarmcache get --strict data)"', "cut_off n1")
 
+    nfs.n2.run('diff -r other "$(swarmcache get --strict --timeout 200 other)"')
+    assert hung_nodes(nfs) == ["n1:7381"]
     nfs.n2.run('diff -r data "$(swarmcache get --strict --timeout 200 data)"')
 
-    assert hung_nodes(nfs) == ["n1:7381"]
     nfs.server.run("reconnect n1")
     assert (job.wait().returncode, job.stderr) == (0, "")
 
@@ -69,8 +75,8 @@ def test_a_node_that_hangs_in_cp_holds_up_no_other_and_finishes_later(nfs):
     to_server = "on n1 tc qdisc change dev eth0 parent 1:4 netem"
     nfs.server.run(f"cut_off n1; {to_server} rate 4mbit")
     job = nfs.n1.start("head -c 9000000 /dev/urandom >/var/tmp/out; swarmcache cp /var/tmp/out out")
-    nfs.server.run("written() { find . -size +400k | grep -q .; }; wait_for 200 written")
-    nfs.server.run(f"{to_server} loss 100%")
+    written = "written() { find . -size +400k | grep -q .; }"
+    nfs.server.run(f"{written}; wait_for 200 written; {to_server} loss 100%")
 
     nfs.n2.run("swarmcache get --strict --timeout 200 other")
 
@@ -93,9 +99,9 @@ def test_a_pause_of_the_server_causes_no_fallback(nfs):
         wait $file; cmp large "$(</var/tmp/large.$$)"
     """
     nfs.server.run("throttle n2 8mbit")
-    jobs = [nfs.n2.start(both), once_reading(nfs, both)]
+    jobs = [nfs.n2.start(both), once_reading(nfs, both, "server_stop")]
 
-    nfs.server.run("server_stop; reconnect n1; reconnect n2; sleep 35; server_start")
+    nfs.server.run("reconnect n1; reconnect n2; sleep 35; server_start")
 
     assert [(job.wait().returncode, job.stderr) for job in jobs] == [(0, "")] * 2
 

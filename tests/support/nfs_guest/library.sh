@@ -23,7 +23,7 @@ as() { on "$2" setpriv --reuid "$1" --regid "$1" --init-groups env HOME="/home/$
 
 # server: exports /export, an ext4 disk.
 server() {
-  modprobe -a nfsd nfsv3 nfsv4 veth bridge
+  modprobe -a nfsd nfsv3 nfsv4 veth bridge sch_prio sch_netem cls_u32  # so that cut_off is quick
   ip link set lo up
   ip link add br0 up type bridge
   ip address add 10.9.0.1/24 dev br0
@@ -96,9 +96,9 @@ rpcs() {
 
 # cut_off NODE: the node's packets to the NFS port are lost. Others pass.
 cut_off() {
-  on "$1" sh -ec 'tc qdisc add dev eth0 root handle 1: prio bands 4
-    tc qdisc add dev eth0 parent 1:4 netem loss 100%
-    tc filter add dev eth0 parent 1: protocol ip u32 match ip dport 2049 0xffff flowid 1:4'
+  on "$1" tc -batch - <<<'qdisc add dev eth0 root handle 1: prio bands 4
+    qdisc add dev eth0 parent 1:4 netem loss 100%
+    filter add dev eth0 parent 1: protocol ip u32 match ip dport 2049 0xffff flowid 1:4'
 }
 # throttle NODE RATE: limits all that the node receives, to 4mbit for example.
 throttle() { tc qdisc replace dev "v$1" root tbf rate "$2" burst 32k latency 500ms; }
