@@ -31,6 +31,10 @@ OUTPUTS_DIRECTORY = ".swarmcache-outputs"
 ALIASES_DIRECTORY = ".swarmcache-aliases"
 # In a user's cache directory: prefix of symbolic links that are about to be renamed into place.
 LINK_PREFIX = ".swarmcache-link-"
+# The mtime that tells the symbolic links of requests for single files from those of jobs.
+LINK_MTIME_NS = 10**9
+# In a user's cache directory: prefix of what is about to be swapped into a copy, or just left it.
+ASIDE_PREFIX = ".swarmcache-aside-"
 # Beside the destination of a ``cp``: prefix of incomplete files.
 COPY_PREFIX = ".swarmcache-cp-"
 

@@ -18,7 +18,7 @@ import errno
 import os
 import stat
 
-from swarmcache.locations import ALIASES_DIRECTORY, LINK_PREFIX
+from swarmcache.locations import ALIASES_DIRECTORY, LINK_MTIME_NS, LINK_PREFIX
 
 
 def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
@@ -47,6 +47,7 @@ def replace_link(path: bytes, target: bytes) -> None:
     temporary = os.path.join(os.path.dirname(path), (LINK_PREFIX + os.urandom(8).hex()).encode())
     os.symlink(target, temporary)
     try:
+        os.utime(temporary, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
         os.replace(temporary, path)
     except OSError:
         os.unlink(temporary)

@@ -126,7 +126,7 @@ class Siblings:
         return not same_mtime or now.st_size != copy.st_size or now.st_ctime_ns > copy.st_ctime_ns
 
     def _remove(self, connections: Connections, copies: dict[bytes, int]) -> None:
-        """Have the daemon unlink these inodes, but not a version that has replaced one since."""
+        """Have the daemon replace these inodes, but not a version that has replaced one since."""
         if not copies:
             return
         with IMPORTING:
@@ -140,10 +140,19 @@ class Siblings:
             list(ask(connections, Rm(paths, inodes=inodes), max(timeout_s, 0.0)))
 
     def _link_source(self, name: bytes, inode: int) -> bool:
-        """Put a link to the source in place of a removed copy; False if the copy is still there."""
-        with suppress(OSError):
-            return os.lstat(self._entry(name)).st_ino != inode
-        if os.path.exists(self._source(name)):
-            with suppress(FileExistsError):  # the new version has just arrived
-                os.symlink(self._source(name), self._entry(name))
-        return True
+        """Finish the link that the daemon has put in place of a copy; False if the copy is there.
+
+        An older daemon only removes the copy. In a container the source may have another path.
+        """
+        entry, source = self._entry(name), self._source(name)
+        try:
+            status = os.lstat(entry)
+        except OSError:
+            if os.path.exists(source):
+                with suppress(FileExistsError):  # the new version has just arrived
+                    os.symlink(source, entry)
+            return True
+        if stat.S_ISLNK(status.st_mode) and not os.path.exists(entry):
+            with suppress(OSError):
+                replace_link(entry, source) if os.path.exists(source) else os.unlink(entry)
+        return status.st_ino != inode

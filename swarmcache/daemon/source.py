@@ -171,7 +171,12 @@ class SourceExaminer:
         prefixes = tuple(os.path.join(bytes(each), b"") for each in self._config.get.immutable)
         return SourceDirectory(
             DirectorySource(
-                path, uid, file_system.home, identity, aliased=file_system.named_by_mount
+                path,
+                uid,
+                file_system.home,
+                identity,
+                aliased=file_system.named_by_mount,
+                mtime_ns=status.st_mtime_ns,
             ),
             file_server,
             self.is_local(path),

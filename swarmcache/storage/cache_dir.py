@@ -45,7 +45,7 @@ from swarmcache.storage.cache_listing import CacheListing
 from swarmcache.storage.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.chunk_sources import ChunkSource
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.single_files import make_way
+from swarmcache.storage.directories.single_files import is_listed, make_way
 from swarmcache.storage.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.disk_gate import DiskGate
 from swarmcache.storage.evictor import Evictor
@@ -119,6 +119,7 @@ class CacheDir:
             self.registry = Registry(self.store, self.links)
             self.account.directory_usage = self.registry.usage
             self.links.displace = lambda *args: make_way(self.registry, *args)
+            self._tree.is_listed = lambda *args: is_listed(self.registry, *args)
             self.evictor = Evictor(self.store, self.links, self.registry, min_age_s)
             self.listing = CacheListing(self.store, self.evictor, min_age_s)
             self.downloads = PartialStore(self.store, self.links, self.evictor)
@@ -205,7 +206,9 @@ class CacheDir:
                 if checked is None:
                     return None
                 with self._path_uses.changing(path, version_id, seen_s):
-                    _, failed = self.links.link(checked, [user], version.executable)
+                    _, failed = self.links.link(
+                        checked, [user], version.executable, (version, seen_s)
+                    )
             if failed:
                 raise failed[user.uid]
         return os.fsdecode(path)

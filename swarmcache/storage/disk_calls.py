@@ -62,6 +62,8 @@ _fstatfs.restype = ctypes.c_int
 _syncfs = _libc.syncfs
 _syncfs.argtypes = (ctypes.c_int,)
 _syncfs.restype = ctypes.c_int
+_renameat2 = getattr(_libc, "renameat2", None)  # since glibc 2.28
+_RENAME_EXCHANGE = 2
 _syscall = _libc.syscall
 _syscall.restype = ctypes.c_long
 _OPENAT2 = 437  # on all architectures, as all system calls since Linux 5.1
@@ -176,6 +178,22 @@ def status_within(name: bytes, dir_fd: int) -> os.stat_result:
         return os.fstat(fd)
     finally:
         os.close(fd)
+
+
+def exchange(first: tuple[bytes, int], second: tuple[bytes, int]) -> None:
+    """Swap two names, each given with its directory's descriptor. Raises OSError.
+
+    It is atomic where the system can do that. Elsewhere ``second`` is missing for a moment.
+    """
+    (name, dir_fd), (other, other_fd) = first, second
+    if _renameat2 is not None:
+        if _renameat2(dir_fd, name, other_fd, other, _RENAME_EXCHANGE) == 0:
+            return
+        if (code := ctypes.get_errno()) not in (errno.EINVAL, errno.ENOSYS):
+            raise OSError(code, os.strerror(code), other)
+    os.rename(other, name + b"~", src_dir_fd=other_fd, dst_dir_fd=dir_fd)
+    os.rename(name, other, src_dir_fd=dir_fd, dst_dir_fd=other_fd)
+    os.rename(name + b"~", name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
 
 
 def clone(fd: int, from_fd: int) -> bool:

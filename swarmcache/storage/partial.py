@@ -16,6 +16,7 @@ import errno
 import os
 import struct
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
@@ -118,6 +119,7 @@ class Partial:
         """Takes over ``file`` and ``journal_fd``. ``sparse`` is None for a file without holes."""
         self._sparse = sparse
         self.version = version
+        self.began_s = time.monotonic()
         self.layout = layout
         self.file = file
         # Users who get a link on ``publish``, unless theirs leads to another version by then.

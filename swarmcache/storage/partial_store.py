@@ -258,7 +258,11 @@ class PartialStore:
             with commit(
                 [replica], self._files, store.index, store.objects, store.drop, requester=requester
             ):
-                paths, failed = self._links.link(replica, self._with_others(partial, users))
+                paths, failed = self._links.link(
+                    replica,
+                    self._with_others(partial, users),
+                    seen=(partial.version, partial.began_s),
+                )
             store.repaired(version_id)
         for uid, error in failed.items():
             log.warning("no link for uid %d: %s", uid, error)

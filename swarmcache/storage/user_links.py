@@ -11,15 +11,19 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain
 
+from swarmcache.chunks import FileVersion
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.cache_index import Replica, Trust
 from swarmcache.storage.disk_calls import disk_errors, unlink_if_there
 from swarmcache.storage.object_files import object_name
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.user_tree import User
+
+Seen = tuple[FileVersion, float]  # when a source was that version, by ``time.monotonic``
 
 
 class UserLinks:
@@ -33,21 +37,26 @@ class UserLinks:
         self._scratch_fd = store.partials.fd  # on the same file system, and private to the daemon
         self.newest_evictable_s: Callable[[], float] = time.time  # ``Evictor`` sets it
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
-        # See ``Registry.make_way``.
-        self.displace: Callable[[User, bytes], list[int]] = lambda user, path: []
+        # See ``single_files.make_way``.
+        self.displace: Callable[[User, Replica, Seen | None], list[int]] = lambda *_: []
 
     def make_directories(self, path: bytes, user: User) -> None:
         """See ``UserTree.make_directories``."""
         self._put(path, user, lambda: self._tree.make_directories(user, path))
 
     def link(
-        self, replica: Replica, users: Sequence[User], executable: bool | None = None
+        self,
+        replica: Replica,
+        users: Sequence[User],
+        executable: bool | None = None,
+        seen: Seen | None = None,
     ) -> tuple[dict[int, str], dict[int, LocalError]]:
         """Link an object for these users; returns the paths and the errors, each by uid.
 
         Also corrects the object's mode if ``executable`` is known. Afterwards the index has the new
         ctime and a DOUBTFUL replica is WRITTEN. If the index fails midway, the replica stays
-        DOUBTFUL and the LocalError is raised.
+        DOUBTFUL and the LocalError is raised. With ``seen``, a user whose copy of a directory has
+        a later state of the path gets SourceChanged.
         """
         version_id = replica.version_id
         paths: dict[int, str] = {}
@@ -59,7 +68,7 @@ class UserLinks:
             self._objects.set_executable(version_id, executable)
         for user in users:
             try:
-                paths[user.uid] = self._link_one(replica, user)
+                paths[user.uid] = self._link_one(replica, user, seen)
             except LocalError as error:
                 failed[user.uid] = error
         self._settle(replica, [user for user in users if user.uid in paths])
@@ -71,14 +80,24 @@ class UserLinks:
 
     def unlink(self, replica: Replica, user: User, *, outdated: bool = False) -> None:
         """Remove one user's link. ``outdated``: if it was the last, make the replica evictable."""
-        settled = self._store.checked(replica.version_id)
-        self._index.doubt(replica.version_id)
-        self._tree.unlink(user, replica.path, replica.stamp.inode)
-        self._index.unlink(replica.version_id, user)
-        if settled is not None:
-            if outdated and not self._index.links(replica.version_id):
-                self._outdated(settled)
-            self._settle(settled)
+        with self.replacing([replica], user, outdated=outdated):
+            self._tree.unlink(user, replica.path, replica.stamp.inode)
+
+    @contextmanager
+    def replacing(
+        self, replicas: Sequence[Replica], user: User, *, outdated: bool
+    ) -> Iterator[None]:
+        """``unlink`` for links that the block itself removes or replaces."""
+        settled = [self._store.checked(replica.version_id) for replica in replicas]
+        for replica in replicas:
+            self._index.doubt(replica.version_id)
+        yield
+        for replica, checked in zip(replicas, settled, strict=True):
+            self._index.unlink(replica.version_id, user)
+            if checked is not None:
+                if outdated and not self._index.links(replica.version_id):
+                    self._outdated(checked)
+                self._settle(checked)
 
     def clear_scratch(self) -> None:
         """Remove the scratch links that a disk error in ``link`` left. Raises LocalError."""
@@ -119,11 +138,11 @@ class UserLinks:
         self._store.uses.forget(replica.version_id)
         self._index.touch({replica.version_id: old_s})
 
-    def _link_one(self, replica: Replica, user: User) -> str:
+    def _link_one(self, replica: Replica, user: User, seen: Seen | None) -> str:
         path = self._tree.path(user, replica.path)
         scratch = replica.version_id.hex() + ".link"
         self.clear_scratch()
-        displaced = self.displace(user, replica.path)
+        displaced = self.displace(user, replica, seen)
         self._half_linked.add(scratch)
         self._put(
             replica.path,

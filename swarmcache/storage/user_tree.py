@@ -18,7 +18,7 @@ import os
 import stat
 import struct
 import threading
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 
@@ -97,6 +97,8 @@ class UserTree:
         self._daemon_uid = os.geteuid()
         # Keeps the directories on a new link's path from being removed as empty.
         self._lock = threading.Lock()
+        # Whether a cached directory lists a real path, which then stays even if it is empty.
+        self.is_listed: Callable[[User, bytes], bool] = lambda user, path: False
 
     def path(self, user: User, real_path: bytes) -> bytes:
         """Where the user's copy of a source is or would be.
@@ -238,6 +240,9 @@ class UserTree:
                 return
             os.unlink(name, dir_fd=parent_fd)
             for above_fd, directory in reversed(steps[1:-1]):  # the user's top directory stays
+                real_path = os.path.dirname(real_path)
+                if self.is_listed(user, real_path):
+                    return
                 try:
                     os.rmdir(directory, dir_fd=above_fd)
                 except OSError as error:

@@ -16,7 +16,15 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.directories import agent, scan, session
-from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, PACKED_FILE_MAX_BYTES
+from swarmcache.client.directories.root import Root
+from swarmcache.client.directories.workers import Workers
+from swarmcache.core.directories.snapshot import (
+    PACK_MAX_BYTES,
+    PACKED_FILE_MAX_BYTES,
+    Kind,
+    Snapshot,
+)
+from swarmcache.protocol.directories import Scan
 from tests.support.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
@@ -136,9 +144,9 @@ def test_links_and_odd_entries(cluster, tree):
     put(outside / "val" / "v", b"v"), put(outside / "blob", LARGE), put(outside / "small", b"s")
     os.link(tree / "sub" / "a", tree / "z")
     os.mkfifo(tree / "fifo")
-    same = {"inside": "sub/a", "system": "/usr/bin/env", "dangling": "../nowhere", "loop": "loop"}
+    same = {"inside": "sub/a", "system": "/usr/bin/env", "dangling": "nowhere", "loop": "loop"}
     others = {"absolute": tree / "sub", "val": "../outside/val", "above": ".."}
-    others |= {"blob": outside / "blob", "small": "../outside/small"}
+    others |= {"blob": outside / "blob", "small": "../outside/small", "lost": "../nowhere"}
     for name, text in (same | others).items():
         (tree / name).symlink_to(text)
     (outside / "val" / "cycle").symlink_to(tree / "val")
@@ -147,6 +155,9 @@ def test_links_and_odd_entries(cluster, tree):
 
     copy = Path(answer)
     assert {name: os.readlink(copy / name) for name in same} == same
+    assert (copy / "lost").readlink() == tree.parent / "nowhere"
+    for name in (".", "sub", "inside", "absolute", "lost"):
+        assert (copy / name).lstat().st_mtime_ns == (tree / name).lstat().st_mtime_ns
     for name in ("absolute/a", "val/v", "val/cycle/v", "blob", "small", "z"):
         assert (copy / name).read_bytes() == (tree / name).read_bytes()
         assert (copy / name).resolve().is_relative_to(cluster.nodes[0].cache_dir)
@@ -154,6 +165,17 @@ def test_links_and_odd_entries(cluster, tree):
     assert (copy / "z").stat().st_mode & 0o4100 == 0o100
     assert [name for name, _ in answer.originals] == [b"above", b"fifo"]
     assert (copy / "fifo").resolve() == tree / "fifo"
+
+
+def test_files_with_one_inode_number_are_not_taken_for_one_file(cluster, tree, monkeypatch):
+    """As in the subvolumes of Btrfs behind one NFS export."""
+    tree.mkdir(parents=True)
+    for name in ("cat", "dog"):
+        (tree / name).symlink_to(put(tree.parent / name, name.encode()))
+    file_key, cat = scan._file_key, (tree / "cat").stat()
+    monkeypatch.setattr(scan, "_file_key", lambda path, _: file_key(path, cat))
+
+    assert contents(cluster.a.get(tree, strict=True)) == {"cat": b"cat", "dog": b"dog"}
 
 
 def test_a_growing_file_becomes_a_link_to_the_original(cluster, tree, monkeypatch):
@@ -237,6 +259,31 @@ def test_a_user_gets_nothing_unreadable_from_the_scan_and_packs_of_another():
         assert links == {"acl", "closed", "secret"}
         assert done.stderr.count(b"Permission denied") == 3
         assert (copy / "public").read_bytes() == b"public"
+
+
+@needs_root
+def test_an_exact_scan_checks_access_that_depends_on_a_group(tmp_path):
+    """The mode says that the user's group may read the file, but an ACL admits only another."""
+    only_other = [(1, 6, -1), (4, 0, -1), (8, 4, UID + 1), (0x10, 4, -1), (0x20, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in only_other)
+    tmp_path.chmod(0o755)
+    os.chown(put(tmp_path / "secret"), 0, UID)
+    os.setxattr(tmp_path / "secret", "system.posix_acl_access", acl)
+    root, task = Root(bytes(tmp_path)), Scan(0, 1, False, False, [], False, True)
+
+    def kinds(groups):
+        receive, send = os.pipe()
+        if not (pid := os.fork()):
+            try:
+                os.setgroups(groups), os.setgid(UID), os.setuid(UID)
+                os.write(send, scan.scan_directory(root, task, Workers(1), lambda: None))
+            finally:
+                os._exit(0)
+        os.close(send), os.waitpid(pid, 0)
+        with open(receive, "rb") as pipe:
+            return [entry.kind for entry in Snapshot(pipe.read()).entries()]
+
+    assert (kinds([UID + 1]), kinds([])) == ([Kind.FILE], [Kind.ORIGINAL])
 
 
 def test_a_daemon_killed_during_a_copy_leaves_nothing_that_counts_as_complete(

@@ -212,7 +212,7 @@ def test_an_unlinked_neighbour_is_not_transferred_again_if_it_was_current(client
 
     list(ask(client.connections, Rm([bytes(copy)], inodes=[copy.stat().st_ino])))
 
-    assert not copy.exists()
+    assert copy.readlink() == tmp_path / "part"
     assert client.get(tmp_path / "part").hit
 
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 import errno
 import os
 import stat
-import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
 
 from swarmcache.client import open_files
 from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
@@ -44,8 +45,9 @@ KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
 
 _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_INODE = struct.Struct("<QQ")
-_NO_INODE = _INODE.pack(0, 0)
+_READABLE_BY_ALL = stat.S_IRGRP | stat.S_IROTH
+_FILE_KEY_BYTES = 16
+_UNIQUE = bytes(_FILE_KEY_BYTES)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 
@@ -116,12 +118,11 @@ class _Scanner:
         self._refresh_first = nfs_options(root.status.st_dev) is not None
         self._names = Names()  # not those of the request: they are older than the scan
         self._uid = os.geteuid()
-        self._groups = {os.getegid(), *os.getgroups()}
         self._records: list[bytes] = []
         self._records_max = ENTRIES_MAX
         self._directories: list[tuple[bytes, Marks]] = []
         self._regions = {root.path: Region(root.path, b"")}
-        self._linked_directories: list[tuple[bytes, bytes]] = []  # name and real target
+        self._linked_directories: list[tuple[Entry, bytes]] = []  # with the real target
 
     def scan(self) -> None:
         try:
@@ -132,8 +133,8 @@ class _Scanner:
         self._records_max = min(ENTRIES_MAX, len(self._records) + LINKED_ENTRIES_MAX)
         while self._linked_directories:  # in a fixed order, so that all scans agree
             links, self._linked_directories = self._linked_directories, []
-            for name, target in sorted(links, key=lambda link: link[::-1]):
-                self._follow(name, target)
+            for link, target in sorted(links, key=lambda each: (each[1], each[0].name)):
+                self._follow(link, target)
 
     def select(self, names: Sequence[bytes]) -> None:
         self._gate()
@@ -177,17 +178,17 @@ class _Scanner:
             name, _, rest = self._records.pop().partition(b"\0")
             if name == last:  # a listing may repeat a name while its directory changes
                 continue
-            last, inode = name, rest[: _INODE.size]
-            first = name if inode == _NO_INODE else first_names.setdefault(inode, name)
+            last, key = name, rest[:_FILE_KEY_BYTES]
+            first = name if key == _UNIQUE else first_names.setdefault(key, name)
             if first is name:
-                yield _decode(rest[_INODE.size :])
+                yield _decode(rest[_FILE_KEY_BYTES:])
             else:
                 yield Entry(name, Kind.HARD_LINK, target=first)
 
     # --- entries --------------------------------------------------------------------------------
 
-    def _add(self, entry: Entry, inode: bytes = _NO_INODE) -> None:
-        self._records.append(b"".join((entry.name, b"\0", inode, _encode(entry))))
+    def _add(self, entry: Entry, key: bytes = _UNIQUE) -> None:
+        self._records.append(b"".join((entry.name, b"\0", key, _encode(entry))))
 
     def _add_original(self, name: bytes, why: str | OSError) -> None:
         if isinstance(why, OSError):
@@ -218,7 +219,7 @@ class _Scanner:
             return
         try:
             if name:
-                self._add(Entry(name, Kind.DIRECTORY, source=source))
+                self._add(Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source))
             self._directories.append((path, _marks(status)))
             prefix = name + b"/" if name else b""
             names = [prefix + each for each in self._names_in(fd) if not is_transient(each)]
@@ -251,7 +252,9 @@ class _Scanner:
                 elif stat.S_ISDIR(status.st_mode):
                     self._group.submit(self._list, region, name, status)
                 elif stat.S_ISLNK(status.st_mode):
-                    self._add_link(region, name, source)
+                    self._add_link(
+                        region, Entry(name, Kind.SYMLINK, mtime_ns=_mtime_ns(status)), source
+                    )
                 else:
                     self._add_original(name, "it is a FIFO, socket or device")
             except FileNotFoundError:
@@ -272,7 +275,7 @@ class _Scanner:
 
     def _add_file(self, name: bytes, source: bytes, status: os.stat_result) -> None:
         """Raises OSError if the file cannot be read."""
-        if self._task.careful or not self._mode_allows_reading(status):
+        if self._task.careful or not self._is_readable(source or name, status):
             fd = open_files.track(os.open(source or name, FILE, dir_fd=self._root.fd))
             try:
                 os.read(fd, 1)
@@ -293,21 +296,27 @@ class _Scanner:
         )
         # A large file from outside is stored once in any case, under its real path.
         linked = entry.packed if source else status.st_nlink > 1
-        self._add(entry, _INODE.pack(status.st_dev, status.st_ino) if linked else _NO_INODE)
+        self._add(entry, _file_key(source, status) if linked else _UNIQUE)
 
-    def _mode_allows_reading(self, status: os.stat_result) -> bool:
-        """If an ACL denies it nevertheless, the pack fails and the next scan is ``careful``."""
+    def _is_readable(self, path: bytes, status: os.stat_result) -> bool:
+        """If an ACL denies it nevertheless, the pack fails and the next scan is ``careful``.
+
+        Access through a group is checked at the source. The mode does not tell which group an ACL
+        admits, and when a user leaves it the file does not change, so a peer would send its pack.
+        """
         if status.st_uid == self._uid:
             return bool(status.st_mode & stat.S_IRUSR)
-        in_group = status.st_gid in self._groups
-        return bool(status.st_mode & (stat.S_IRGRP if in_group else stat.S_IROTH))
+        if status.st_mode & _READABLE_BY_ALL == _READABLE_BY_ALL:
+            return True
+        return os.access(path, os.R_OK, dir_fd=self._root.fd, effective_ids=True)
 
     # --- symbolic links -------------------------------------------------------------------------
 
-    def _add_link(self, region: Region, name: bytes, source: bytes) -> None:
+    def _add_link(self, region: Region, link: Entry, source: bytes) -> None:
+        name = link.name
         text = os.readlink(source or name, dir_fd=self._root.fd)
         if _stays_inside(text, depth=name[len(region.name) :].lstrip(b"/").count(b"/")):
-            self._add(Entry(name, Kind.SYMLINK, target=text))
+            self._add(replace(link, target=text))
             return
         path = source or os.path.join(self._root.path, name)
         self._names.revalidate(os.path.join(os.path.dirname(path), text))
@@ -317,26 +326,27 @@ class _Scanner:
         except OSError as error:
             if error.errno not in _DANGLING:
                 raise
-            self._add(Entry(name, Kind.SYMLINK, target=text))
+            # A relative text would leave the copy, and could reach an old copy of the target.
+            self._add(replace(link, target=text if text.startswith(b"/") else target))
             return
         inside = self._regions[self._root.path].name_of(target)
         if inside is not None:
-            self._add_relative_link(name, inside)
+            self._add_relative_link(link, inside)
         elif stat.S_ISLNK(status.st_mode):  # a loop
-            self._add(Entry(name, Kind.SYMLINK, target=text))
+            self._add(replace(link, target=text if text.startswith(b"/") else target))
         elif self._is_system(target, status):
             direct = text.startswith((*SYSTEM_PREFIXES, *KERNEL_PREFIXES))
-            self._add(Entry(name, Kind.SYMLINK, target=text if direct else target))
+            self._add(replace(link, target=text if direct else target))
         elif stat.S_ISREG(status.st_mode):
             self._add_file(name, target, status)
         elif stat.S_ISDIR(status.st_mode):
-            self._linked_directories.append((name, target))
+            self._linked_directories.append((link, target))
         else:
             self._add_original(name, "it leads to a FIFO, socket or device")
 
-    def _add_relative_link(self, name: bytes, target_name: bytes) -> None:
-        text = os.path.relpath(b"/" + target_name, os.path.dirname(b"/" + name))
-        self._add(Entry(name, Kind.SYMLINK, target=text))
+    def _add_relative_link(self, link: Entry, target_name: bytes) -> None:
+        text = os.path.relpath(b"/" + target_name, os.path.dirname(b"/" + link.name))
+        self._add(replace(link, target=text))
 
     def _is_local(self, device: int) -> bool:
         fs_type = self._types.of(device)
@@ -352,16 +362,16 @@ class _Scanner:
             return True
         return path.startswith(SYSTEM_PREFIXES) and self._is_local(status.st_dev)
 
-    def _follow(self, name: bytes, target: bytes) -> None:
+    def _follow(self, link: Entry, target: bytes) -> None:
         """Add a directory from outside under the name of its link, unless the tree has it."""
         parent = target
         while parent not in self._regions and parent != b"/":
             parent = os.path.dirname(parent)
-        region = Region(target, name)
+        region = Region(target, link.name)
         if parent in self._regions:
-            self._add_relative_link(name, self._regions[parent].name_of(target) or b"")
+            self._add_relative_link(link, self._regions[parent].name_of(target) or b"")
         elif region.name_of(self._root.path) is not None:
-            self._add_original(name, "it leads to a directory that contains this one")
+            self._add_original(link.name, "it leads to a directory that contains this one")
         else:
             self._add_region(region)
 
@@ -378,6 +388,17 @@ class _Scanner:
                 del each[length:]
             too_large = "it leads to a directory with too many entries"
             self._add_original(region.name, error if isinstance(error, OSError) else too_large)
+
+
+def _mtime_ns(status: os.stat_result) -> int:
+    return status.st_mtime_ns if abs(status.st_mtime_ns) < 2**63 else 0
+
+
+def _file_key(real_path: bytes, status: os.stat_result) -> bytes:
+    """Equal for the names of one file. Btrfs subvolumes behind one export repeat inode numbers."""
+    marks = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    only_name = real_path if status.st_nlink < 2 else b""
+    return blake3(b"%d %d %d %d %d " % marks + only_name).digest(_FILE_KEY_BYTES)
 
 
 def _marks(status: os.stat_result) -> Marks:

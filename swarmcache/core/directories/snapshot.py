@@ -17,7 +17,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
 from typing import Annotated
@@ -62,9 +62,9 @@ class Kind(IntEnum):
 class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     """One name in a tree, relative to its root.
 
-    Only a FILE has a size and change marks. ``source`` is the real path of a FILE or DIRECTORY that
-    was reached through a symbolic link out of the tree, and is empty otherwise. ``inode`` is 0
-    where nodes may number the inodes differently.
+    Only a FILE has a size and change marks. A DIRECTORY or SYMLINK has an mtime, unless it is 0.
+    ``source`` is the real path of a FILE or DIRECTORY that was reached through a symbolic link out
+    of the tree, and is empty otherwise. ``inode`` is 0 where nodes may number inodes differently.
     """
 
     name: _Path
@@ -110,6 +110,7 @@ class Segment:
     pack_bytes: int
     pack_files: int
     self_identifying: bool = False
+    first_name: bytes = b""
 
     def entries(self) -> list[Entry]:
         return decode_segment(self.data)
@@ -154,7 +155,10 @@ class Snapshot:
             raise BadMessage("the snapshot has an oversized pack or too many entries")
         digest = blake3(_encode(packed)).digest()
         identifying = all(entry.inode and entry.ctime_ns % 10**6 for entry in packed)
-        self.segments.append(Segment(compressed, digest, pack_bytes, len(packed), identifying))
+        first = entries[0].name if entries else b""
+        self.segments.append(
+            Segment(compressed, digest, pack_bytes, len(packed), identifying, first)
+        )
         self.originals += [entry for entry in entries if entry.kind is Kind.ORIGINAL]
         self.files += len(files)
         self.size_bytes += sum(entry.size_bytes for entry in files)
@@ -171,7 +175,7 @@ class DirectorySource:
     ``root`` is its real path. ``home`` is that of ``FileVersion``, and ``identity`` tells the
     directory from others that had this path. ``selection`` is empty for the whole directory; for a
     list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
-    other nodes may know the same directory by another ``identity``.
+    other nodes may know the same directory by another ``identity``. ``mtime_ns`` is 0 if unknown.
     """
 
     root: bytes
@@ -180,6 +184,7 @@ class DirectorySource:
     identity: str = ""
     selection: bytes = b""
     aliased: bool = False
+    mtime_ns: int = field(default=0, compare=False)
 
     @cached_property
     def key(self) -> bytes:

@@ -22,16 +22,12 @@ class Allowance:
         inodes: int,
         *,
         may_evict: bool,
-        passing_bytes: int = 0,
     ) -> None:
-        """Raises NoSpace, having evicted nothing if eviction cannot make enough room.
-
-        ``passing_bytes``: further room that is made but not reserved, nor charged to the user.
-        """
+        """Raises NoSpace, having evicted nothing if eviction cannot make enough room."""
         copies = copies_for(inodes)
-        total_bytes = size_bytes + passing_bytes + copies * OVERHEAD_BYTES
+        total_bytes = size_bytes + copies * OVERHEAD_BYTES
         version = FileVersion(record.root, 0, 0)
-        demand = Demand(version, total_bytes, inodes, copies, record.user.name, passing_bytes)
+        demand = Demand(version, total_bytes, inodes, copies, record.user.name)
         self._partials = directory.partials
         self._reservation = directory.downloads.reserve(
             demand, {b"": size_bytes}, may_evict=may_evict

@@ -1,8 +1,9 @@
-"""Compares a copy with its snapshot, to notice what cleaners and jobs have removed or changed."""
+"""Compares a copy with its snapshot, to notice what cleaners, jobs and other requests changed."""
 
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
@@ -10,14 +11,21 @@ from contextlib import suppress
 from blake3 import blake3
 
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.storage.directories.owners import ScanView
 from swarmcache.storage.directories.record import LargeFile, Listing, Record, is_within
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
+from swarmcache.storage.directories.user_files import (
+    UserFiles,
+    has_mtime,
+    is_directory,
+    is_writable,
+)
 from swarmcache.storage.user_tree import User
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9
 QUERIED_MAX = 500
+_UNKNOWN = 0  # as a stamp
 
 
 class CopyCheck:
@@ -41,21 +49,23 @@ class CopyCheck:
         if entry.kind is Kind.ORIGINAL:
             return entry.real_path(self._record.root)
         name = entry.target if entry.kind is Kind.HARD_LINK else entry.name
-        member = self._record.large_files.get(name)
-        place = self._copy + b"/" + entry.name
-        if member is None or member.copy == place:
+        large = self._record.large_files.get(name)
+        if large is None or large.copy == (place := self._copy + b"/" + entry.name):
             return None
-        return os.path.relpath(member.copy, os.path.dirname(place))
+        return os.path.relpath(large.copy, os.path.dirname(place))
 
-    def is_intact(self, entry: Entry) -> bool:
-        """Judged by metadata. The replicas of members are checked by ``missing_large_files``."""
+    def is_intact(self, index: int, entry: Entry, status: os.stat_result | None) -> bool:
+        """Whether an entry of a segment is in place; ``status`` is that of its path.
+
+        The replicas of large files are checked by ``missing_large_files``.
+        """
         record, files = self._record, self._files
-        path = record.path_of(entry.name)
-        if (text := self.link_text(entry)) is not None:
-            return files.link_text(path) == text
-        status = files.status(path)
         if status is None or entry.kind is Kind.DIRECTORY:
             return is_directory(status)
+        path = record.path_of(entry.name)
+        if (text := self.link_text(entry)) is not None:
+            timed = entry.kind is Kind.SYMLINK and entry.mtime_ns
+            return files.link_text(path) == text and not (timed and not has_mtime(status, entry))
         if entry.kind is Kind.HARD_LINK:
             target = files.status(record.path_of(entry.target))
             return target is not None and target.st_ino == status.st_ino
@@ -63,72 +73,98 @@ class CopyCheck:
             return True
         if record.is_writable(entry.name):
             return is_writable(status)
-        return files.is_copy(status, entry) and not self._disk.remover.replica_at(path, status)
+        if not files.is_copy(status, entry) or self._disk.remover.replica_at(path, status):
+            return False
+        written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
+        return status.st_ctime_ns <= written_ns or self._is_unchanged(index)
 
-    def first_damaged(self, *, thorough: bool) -> bytes | None:
+    def _is_unchanged(self, index: int) -> bool:
+        """Read a segment in which a file has a new ctime. No program can set that back."""
+        now_ns = time.time_ns()
+        if not self.has_checksum(index):
+            return False
+        with self._disk.lock:
+            self._record.written_ns[index] = now_ns
+            if (cached := self._disk.get(self._record.directory_id)) is not None:
+                cached.synced = False  # the file may be a new one, which a power cut would lose
+                cached.generation += 1
+        return True
+
+    def first_damaged(self, exact: ScanView | None = None) -> bytes | None:
         """The name of an entry that is missing or changed; None if the copy is intact.
 
-        Unless ``thorough``, only the entries of directories that changed since the last check are
-        examined. That finds whatever was removed or replaced, but not a write by root.
+        With ``exact``, every entry is examined and the directories get the source's times. So is
+        every entry for a user who can write into the files. Otherwise only the entries of the
+        directories that changed since the last check are, which finds all but a write by root.
         """
         record = self._record
-        stamps = {name: self._stamp(name) for name in record.stamps}
-        changed = {name for name, stamp in stamps.items() if stamp != record.stamps[name]}
-        if gone := [name for name in changed if stamps[name] is None]:
+        stamps = self.stamps(exact)
+        if gone := [name for name in record.stamps if name not in stamps]:
             return min(gone)
+        changed = {
+            name
+            for name, stamp in stamps.items()
+            if stamp == _UNKNOWN or stamp != record.stamps[name]
+        }
+        everything = exact is not None or record.user.uid in (0, os.geteuid())
         indexes: Iterable[int] = range(len(record.firsts))
-        if not thorough:
+        if not everything:
             indexes = sorted({i for name in changed for i in self._listing.indexes_below(name)})
         for index in indexes:
             for name, entry in self._listing.segment(index).items():
-                examined = thorough or name.rpartition(b"/")[0] in changed
-                if examined and not self.is_intact(entry):
-                    return name
+                if everything or name.rpartition(b"/")[0] in changed:
+                    status = self._files.status(record.path_of(name))
+                    if not self.is_intact(index, entry, status):
+                        return name
         if self._listing.lost:
             return b""
-        record.stamps.update({name: stamps[name] or 0 for name in changed})
+        record.stamps.update(stamps)
         return None
 
-    def _stamp(self, name: bytes) -> int | None:
-        """A number that changes with the list of names in a directory; None if there is none.
+    def stamps(self, exact: ScanView | None) -> dict[bytes, int]:
+        """For each directory that exists, a number that changes with the list of its names.
 
-        The ctime is included because tmpwatch restores the mtime. A recent mtime is set back, so
-        that a change within the same clock tick shows.
+        The ctime is included because tmpwatch restores the mtime. With ``exact``, the directory
+        first gets the source's mtime.
         """
-        path = self._record.path_of(name)
-        status = self._files.status(path)
-        if status is None or not is_directory(status):
-            return None
-        if status.st_mtime_ns > time.time_ns() - TIME_STEP_NS:
-            fd = self._files.directory(path)
-            with suppress(PermissionError):
-                os.utime(fd, ns=(status.st_atime_ns, time.time_ns() - TIME_STEP_NS))
-            status = os.fstat(fd)
-        return hash((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+        stamps = {}
+        for name in self._record.stamps:
+            path = self._record.path_of(name)
+            status = self._files.status(path)
+            if status is None or not stat.S_ISDIR(status.st_mode):
+                continue
+            mtime_ns = 0 if exact is None else exact.mtime_ns(path)
+            if mtime_ns and status.st_mtime_ns not in (mtime_ns, mtime_ns - mtime_ns % 10**9):
+                with suppress(PermissionError):
+                    fd = self._files.directory(path)
+                    os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
+                    status = os.fstat(fd)
+            recent = abs(status.st_mtime_ns - time.time_ns()) < TIME_STEP_NS
+            stamp = hash((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+            stamps[name] = _UNKNOWN if recent else stamp
+        return stamps
 
     def has_checksum(self, index: int) -> bool:
         """Read the small files of a segment; whether they are what was unpacked."""
-        expected = self._record.checksums.get(index)
-        if not expected:  # it is not written, or all of its files are members
+        record = self._record
+        expected = record.checksums.get(index)
+        if not expected:  # it is not written, or none of its files comes from the pack
             return expected is not None
         hasher = blake3()
-        for entry in self._listing.segment(index).values():
-            if entry.packed and not self._record.is_writable(entry.name):
-                member = self._record.large_files.get(entry.name)
-                if member is None:
-                    path = self._record.path_of(entry.name)
-                    hasher.update(self._files.read(path, entry.size_bytes + 1) or b"")
+        for name, entry in self._listing.segment(index).items():
+            if entry.packed and not (record.is_writable(name) or name in record.large_files):
+                hasher.update(self._files.read(record.path_of(name), entry.size_bytes + 1) or b"")
         return hasher.digest() == expected
 
 
 def missing_large_files(
-    disks: Sequence[Registry], user: User, members: Collection[LargeFile]
+    disks: Sequence[Registry], user: User, large_files: Collection[LargeFile]
 ) -> set[LargeFile]:
-    """The members whose replica is gone, in doubt or no longer linked for the user."""
-    missing = set(members)
+    """The large files whose replica is gone, in doubt or no longer linked for the user."""
+    missing = set(large_files)
     for disk in disks:
         replicas = disk.replicas
-        here = [each for each in members if is_within(each.copy, replicas.root.path)]
+        here = [each for each in large_files if is_within(each.copy, replicas.root.path)]
         for start in range(0, len(here), QUERIED_MAX):
             some = here[start : start + QUERIED_MAX]
             with disk.gate.visit():

@@ -126,6 +126,7 @@ class Registry:
         for record in sorted(self.records.load(), key=lambda each: each.used_s):
             self._add(cached := CachedDirectory(record, self.records.listing(record)))
             self.packs.update(cached)
+            self.owners.mark(record.user, record.root)
 
     # --- finding copies ------------------------------------------------------------------------
 

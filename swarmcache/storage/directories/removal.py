@@ -1,12 +1,15 @@
-"""Removes files from a user's directory, keeping the index in step with links to replicas."""
+"""Removes and replaces files in a user's directory, keeping the index in step."""
 
 from __future__ import annotations
 
 import os
+import secrets
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 
-from swarmcache.core.directories.snapshot import Kind
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.locations import ASIDE_PREFIX
 from swarmcache.storage.directories.record import (
     CachedDirectory,
     Listing,
@@ -53,8 +56,12 @@ class Remover:
             added = status.st_ctime >= record.created_s - 1  # file times lag behind the clock
             return not (added or is_directory(status) or cached.owns(path))
 
+        self.erase(files, record.user, aside_path(record))
         if record.scope is Scope.SELECTION:
-            self.remove_entries(files, record, cached.listing, stays)
+            for path in map(record.path_of, reversed(record.leftovers)):
+                if not stays(path) and not files.rmdir(path):
+                    files.unlink(path)
+            self._remove_entries(files, record, cached.listing, stays)
         else:
             self.erase(files, record.user, record.root, stays)
         for path in with_ancestors(record.root):
@@ -72,7 +79,7 @@ class Remover:
 
         self.erase(files, record.user, record.root, stays)
 
-    def remove_entries(
+    def _remove_entries(
         self, files: UserFiles, record: Record, listing: Listing, stays: Callable[[bytes], bool]
     ) -> None:
         """Remove the listed files of a selection, and the directories that become empty."""
@@ -88,8 +95,6 @@ class Remover:
         directories: list[bytes] = []
 
         def remove(path: bytes, directory: bool) -> None:
-            if directory:
-                files.make_removable(path)
             if stays is not None and stays(path):
                 return
             if directory:
@@ -111,3 +116,81 @@ class Remover:
             if replica := self.replicas.index.find(version_id):
                 self.replicas.index.unpin(version_id, user.uid)
                 self._links.unlink(replica, user, outdated=True)
+
+    def remove_one(self, files: UserFiles, user: User, path: bytes) -> None:
+        """Remove a file, a link or an empty directory."""
+        status = files.status(path)
+        if is_directory(status):
+            files.rmdir(path)
+        elif version_id := self.replica_at(path, status):
+            self._unlink_replica(version_id, user)
+        else:
+            files.unlink(path)
+
+    def replace(self, files: UserFiles, user: User, path: bytes, scratch: str) -> None:
+        """``UserFiles.rename``, also over a link to a replica."""
+        with self.replicas.lock, self._replacing(files, user, [path]):
+            files.rename(scratch, path)
+
+    def swap_in(self, files: UserFiles, user: User, path: bytes, aside: bytes) -> None:
+        """Put what is at ``aside`` in the place of anything, and remove that."""
+        found = [path, *(each for each, _ in files.walk(path, lambda _: True))]
+        linked = [each for each in found if self.is_link(files, each)]
+        with self.replicas.lock, self._replacing(files, user, linked):
+            files.exchange(aside, path)
+            for each in linked:
+                files.unlink(aside + each[len(path) :])
+        self.erase(files, user, aside)
+
+    def link_to_original(
+        self, files: UserFiles, record: Record, path: bytes, source: bytes
+    ) -> None:
+        """Replace anything in a copy by a link to its source, which is always whole and current."""
+        with files.new_symlink(source) as scratch:
+            if not is_directory(files.status(path)):
+                self.replace(files, record.user, path, scratch)
+                return
+            with self._aside(files, record) as aside:
+                files.rename(scratch, aside)
+                self.swap_in(files, record.user, path, aside)
+
+    def make_skeleton(
+        self, files: UserFiles, record: Record, path: bytes, entries: Iterable[Entry]
+    ) -> None:
+        """Replace a file or link by a directory in which these entries link to their sources.
+
+        A link to a directory that becomes a directory thus keeps the names below it throughout.
+        """
+        with self._aside(files, record) as aside:
+            files.directory(aside, make=True)
+            for entry in entries:
+                place = aside + record.path_of(entry.name)[len(path) :]
+                if entry.kind is Kind.DIRECTORY:
+                    files.directory(place, make=True)
+                else:
+                    with files.new_symlink(entry.real_path(record.root)) as scratch:
+                        files.rename(scratch, place)
+            self.swap_in(files, record.user, path, aside)
+
+    @contextmanager
+    def _aside(self, files: UserFiles, record: Record) -> Iterator[bytes]:
+        """A free path. One that a crash has left is removed by the next build, or with the copy."""
+        aside = aside_path(record) + b"/" + secrets.token_hex(8).encode()
+        try:
+            yield aside
+        finally:
+            self.erase(files, record.user, aside)
+            files.rmdir(aside_path(record))
+
+    def _replacing(
+        self, files: UserFiles, user: User, paths: Iterable[bytes]
+    ) -> AbstractContextManager[None]:
+        ids = filter(None, (self.replica_at(path, files.status(path)) for path in paths))
+        replicas = list(filter(None, map(self.replicas.index.find, ids)))
+        for replica in replicas:
+            self.replicas.index.unpin(replica.version_id, user.uid)
+        return self._links.replacing(replicas, user, outdated=True)
+
+
+def aside_path(record: Record) -> bytes:
+    return f"/{ASIDE_PREFIX}{record.directory_id.hex()[:32]}".encode()

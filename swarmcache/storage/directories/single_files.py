@@ -1,4 +1,4 @@
-"""Requests for single small files in the copy of a directory."""
+"""Requests for single files whose paths lie in the copy of a directory."""
 
 from __future__ import annotations
 
@@ -8,10 +8,16 @@ from collections.abc import Collection
 
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.snapshot import Entry
+from swarmcache.errors import CacheDirUnusable
+from swarmcache.locations import LINK_MTIME_NS
+from swarmcache.storage.cache_index import Replica
+from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.owners import outdated
 from swarmcache.storage.directories.record import CachedDirectory, with_ancestors
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.disk_calls import Stamp
+from swarmcache.storage.user_links import Seen
 from swarmcache.storage.user_tree import User
 
 
@@ -67,17 +73,28 @@ def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
         return _plain_inode(disk, files, version.path) is not None
 
 
-def unlink_outdated(disk: Registry, path: bytes, inodes: Collection[int], user: User) -> None:
-    """Remove a small file of a copy if it has one of these inodes.
+def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user: User) -> None:
+    """Replace a cached file by a link to its source, if it has one of these inodes.
 
-    The copy still answers for its other files. Its next lookup notices that this one is missing.
+    A replica that is pinned or held stays. A directory still answers for its other files, and its
+    next lookup notices the link.
     """
-    if any(cached.entry_at(path) for cached in disk.covering(user, path)):
-        doing = f"remove the copy of {os.fsdecode(path)}"
-        # The lock keeps a new version from being linked between the check and the removal.
-        with disk.visiting(user, doing) as files, disk.replicas.lock:
-            if _plain_inode(disk, files, path) in inodes:
-                files.unlink(path)
+    replicas = disk.replicas
+    # The lock keeps a new version from being linked between the check and the replacement.
+    with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files, replicas.lock:
+        status = files.status(path)
+        if status is None or status.st_ino not in inodes:
+            return
+        if version_id := disk.remover.replica_at(path, status):
+            if replicas.uses.held(version_id) or user.uid in replicas.index.pinned_by(version_id):
+                return
+        elif _plain_inode(disk, files, path) is None or not any(
+            cached.entry_at(path) for cached in disk.covering(user, path)
+        ):
+            return
+        disk.owners.mark(user, path)
+        with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
+            disk.remover.replace(files, user, path, scratch)
 
 
 def _plain_inode(disk: Registry, files: UserFiles, path: bytes) -> int | None:
@@ -96,8 +113,10 @@ def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry 
         if entry is None or not entry.packed or entry.name in record.large_files:
             return None
         disk.replicas.root.check_mounted()
-        status = files.status(path)
-        intact = files.is_copy(status, entry) and not disk.remover.replica_at(path, status)
+        if record.is_writable(entry.name):
+            return None
+        check = CopyCheck(disk, record, cached.listing, files)
+        intact = check.is_intact(cached.listing.index_of(entry.name), entry, files.status(path))
         return entry if intact and cached.record is record else None
 
 
@@ -109,24 +128,79 @@ def _is_version(entry: Entry, version: FileVersion) -> bool:
     return same_inode and marks == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns)
 
 
-def make_way(disk: Registry, user: User, path: bytes) -> list[int]:
-    """Prepare for a link to a replica. Returns the inodes that it may replace.
+def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -> list[int]:
+    """Prepare the copies of directories for a link to a replica. Needs the lock of the replicas.
 
-    Removes what copies have at a path where the source has since changed between a file and a
-    directory. The next lookup of such a copy notices the change.
+    Returns the inodes that the link may replace. The copies that list the path hold the replica
+    from now on, since their jobs need the name. Raises SourceChanged if one has a later state of
+    the path, and CacheDirUnusable if the link would take other names from a job.
     """
-    cached_dirs = disk.covering(user, path)
-    if not cached_dirs:
+    path = replica.path
+    copies = disk.covering(user, path)
+    if not copies:
         return []
-    with disk.visiting(user, f"replace the copy of {os.fsdecode(path)}") as files:
-        for each in with_ancestors(path):
-            status = files.status(each)
-            if status is None or not any(cached.owns(each) for cached in cached_dirs):
-                continue
-            if each == path and is_directory(status):
-                disk.remover.erase(files, user, path)
-            elif each == path and not is_writable(status):
-                return [Stamp.of(status).inode]
-            elif each != path and not is_directory(status):
-                disk.remover.erase(files, user, each)
-    return []
+    for claim in disk.owners.claims_after(user, seen[1]) if seen else ():
+        entry = claim.state(path)
+        if seen and claim.covers(path) and not (entry and _is_version(entry, seen[0])):
+            raise outdated(path)
+    replaceable = []
+    with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
+        make_parents(disk, files, user, path)
+        status = files.status(path)
+        if owners := [cached for cached in copies if cached.owns(path)]:
+            disk.owners.mark(user, path)
+            if is_directory(status):
+                disk.remover.link_to_original(files, owners[0].record, path, path)
+            elif status is not None and not is_writable(status):
+                replaceable.append(Stamp.of(status).inode)
+    for cached in owners:
+        _hold_guest(disk, cached, replica)
+    return replaceable
+
+
+def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> None:
+    """Where a copy has a file or a link above a path, put a directory.
+
+    A link to the original stays while its copy is in use: a job reads the files beside the path
+    through it, and they cannot be listed. Raises CacheDirUnusable then.
+    """
+    for each in with_ancestors(path.rpartition(b"/")[0]):
+        status = files.status(each)
+        if status is None:
+            continue
+        if is_directory(status):
+            return
+        owners = [cached for cached in disk.covering(user, each) if cached.owns(each)]
+        if files.link_text(each) == each and any(is_in_use(disk, cached) for cached in owners):
+            raise CacheDirUnusable(
+                f"a job uses a copy in which {os.fsdecode(each)!r} is a link to the original"
+            )
+        if owners:
+            disk.owners.mark(user, each)
+            disk.remover.make_skeleton(files, owners[0].record, each, ())
+        return
+
+
+def is_listed(disk: Registry, user: User, path: bytes) -> bool:
+    return any(cached.owns(path) for cached in disk.covering(user, path))
+
+
+def is_in_use(disk: Registry, cached: CachedDirectory) -> bool:
+    """Whether a client holds a copy, or a process uses it."""
+    directory_id = cached.record.directory_id
+    return disk.replicas.uses.held(directory_id) or bool(disk.in_use([directory_id]))
+
+
+def _hold_guest(disk: Registry, cached: CachedDirectory, replica: Replica) -> None:
+    """Hold a replica in place of the other versions of its path."""
+    with disk.lock:
+        if replica.version_id in cached.kept:
+            return
+        cached.record.guests.append(replica.version_id)
+        cached.saved = False
+    former = cached.kept & disk.replicas.index.versions_of(replica.path).keys()
+    disk.holds.add(cached, [replica.version_id])
+    if former and not cached.busy:
+        with disk.lock:
+            cached.record.guests = [each for each in cached.record.guests if each not in former]
+        disk.holds.keep_only(cached, cached.kept - former)

@@ -14,13 +14,15 @@ from copy import copy
 
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
-from swarmcache.errors import DiskFailed, LocalError, NoSpace
+from swarmcache.errors import DiskFailed, LocalError, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
-from swarmcache.storage.directories.build import Build, FinishedCopy
+from swarmcache.storage.directories.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
+from swarmcache.storage.directories.owners import ScanView
 from swarmcache.storage.directories.record import CachedDirectory, Record, Scope, directory_id
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
+from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
@@ -56,36 +58,49 @@ class DirectoryStore:
     ) -> FinishedCopy | None:
         """A complete, intact copy; counts as a use. None if ``begin`` has work to do.
 
-        The copy was either scanned at or after ``scanned_after_s``, or has the snapshot with this
-        ``digest``, which a scan at ``scanned_s`` has confirmed. Only the latter, which has cost a
-        ``stat`` of every source file, also examines every file of the copy.
+        With ``scanned_after_s``, its scan must have begun then or later. With ``digest``, it must
+        have the snapshot of the scan at ``scanned_s``, or that of a later one. That request is
+        exact: it has cost a ``stat`` of every source file, so the whole copy is examined too.
         """
         found = self.find(directory_id(user, source.root, source.selection))
         if found is None:
             return None
         disk, cached = found
-        record = cached.record
-        recent = scanned_after_s is not None and scanned_after_s <= record.scanned_s <= time.time()
-        same = record.key == source.key and record.writable == sorted(set(writable))
-        if not (same and (recent or record.digest == digest)):
+        record, now_s = cached.record, time.time()
+        if record.key != source.key or record.writable != sorted(set(writable)):
             return None
-        if not self._is_intact(disk, cached, record, thorough=not recent):
+        view = None
+        if scanned_after_s is None or not scanned_after_s <= record.scanned_s <= now_s:
+            later = scanned_s is not None and scanned_s <= record.scanned_s <= now_s
+            if not (later or record.digest == digest):
+                return None
+            began_s = record.scanned_s if later or scanned_s is None else scanned_s
+            view = disk.owners.view(record, cached.listing, began_s, source.mtime_ns)
+        if not self._is_intact(disk, cached, record, view):
             return None
-        confirmed_s = scanned_s if record.digest == digest else None
-        if confirmed_s is not None and not confirmed_s <= record.scanned_s <= time.time():
-            record.scanned_s, cached.saved = confirmed_s, False
+        if view is not None and view.scanned_s != record.scanned_s:
+            record.scanned_s, cached.saved = view.scanned_s, False
         return FinishedCopy.of(disk, record)
 
     def _is_intact(
-        self, disk: Registry, cached: CachedDirectory, record: Record, *, thorough: bool
+        self, disk: Registry, cached: CachedDirectory, record: Record, exact: ScanView | None
     ) -> bool:
-        if not disk.note_used(cached):
-            return False
-        with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)}") as files:
-            disk.replicas.root.check_mounted()
-            check = CopyCheck(disk, record, cached.listing, files)
-            if check.first_damaged(thorough=thorough) is not None:
+        with disk.lock:
+            if not disk.note_used(cached) or cached.record is not record:
                 return False
+            listing = cached.listing
+            if exact is not None:
+                exact.publish(listing)
+        with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)!r}") as files:
+            disk.replicas.root.check_mounted()
+            if CopyCheck(disk, record, listing, files).first_damaged(exact) is not None:
+                return False
+            if exact is not None and record.scope is Scope.DIRECTORY:
+                try:
+                    if Surveyor(disk, cached, exact, files).survey().surplus:
+                        return False
+                except SourceChanged:
+                    return False  # the build comes to the same conclusion, and raises it
         if missing_large_files(self.disks(), record.user, list(record.large_files.values())):
             return False
         return disk.note_used(cached) and cached.record is record
@@ -105,7 +120,7 @@ class DirectoryStore:
         return [] if found is None else found[1].record.writable
 
     def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
-        """The user's copy whose copy is at this path. Does not block."""
+        """The user's cached directory whose copy is at this path. Does not block."""
         for disk in self.disks():
             top = disk.replicas.tree.directory(user)
             if copy_path.startswith(top + b"/"):
@@ -135,12 +150,12 @@ class DirectoryStore:
         return False
 
     def unlink_outdated(self, copy_path: bytes, inodes: Sequence[int], user: User) -> None:
-        """See ``single_files.unlink_outdated``."""
+        """See ``single_files.replace_outdated``."""
         for disk in self.disks():
             top = disk.replicas.tree.directory(user)
             if copy_path.startswith(top + b"/"):
                 with disk.gate.visit():
-                    single_files.unlink_outdated(disk, copy_path[len(top) :], inodes, user)
+                    single_files.replace_outdated(disk, copy_path[len(top) :], inodes, user)
 
     # --- building -----------------------------------------------------------------------------
 
@@ -154,8 +169,9 @@ class DirectoryStore:
     ) -> Build:
         """Reserve the room for a copy and begin to update it. Waits for another build of it.
 
-        Raises NoSpace before anything is evicted or copied. Until ``commit`` the copy is not
-        answered, and until ``commit`` or ``abort`` neither it nor its large files are evicted.
+        Raises NoSpace before anything is evicted or copied, and SourceChanged if another request
+        has cached a later state. Until ``commit`` the copy is not answered, and until ``commit``
+        or ``abort`` neither it nor its large files are evicted.
         """
         scope = Scope.SELECTION if source.selection else Scope.DIRECTORY
         blank = Record(user, source.root, scope, source.selection)
@@ -182,17 +198,16 @@ class DirectoryStore:
     def _admit(self, builds: list[Build], user: User) -> Build:
         """Choose a disk: first one with free room, then one with enough after eviction."""
         refusal: LocalError | None = None
-        for may_evict, spread in ((False, False), (True, False), (True, True)):
-            if spread and not self._fits_on_all_disks(builds[0], user):
+        for room in Room:
+            if room is Room.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
                 break
             for build in builds:
                 try:
                     with build.directory.gate.visit():
-                        build.admit(may_evict=may_evict, spread=spread)
+                        if build.admit(room):
+                            return build
                 except NoSpace as error:
                     refusal = error
-                else:
-                    return build
         assert refusal is not None, "no disk was tried"
         raise refusal
 

@@ -22,6 +22,7 @@ from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.cache_root import CacheRoot
 from swarmcache.storage.disk_calls import (
     OPEN_DIRECTORY,
+    exchange,
     open_within,
     status_within,
     unlink_if_there,
@@ -64,6 +65,7 @@ class UserFiles:
         self._name = os.fsencode(user.name)
         self._daemon_uid = os.geteuid()
         self._open: tuple[bytes, int, bool] | None = None  # path, descriptor, prepared for writing
+        self._unmasked: set[int] = set()  # modes that new files in that directory get as requested
 
     def __enter__(self) -> Self:
         return self
@@ -75,6 +77,7 @@ class UserFiles:
         if self._open is not None:
             os.close(self._open[1])
             self._open = None
+            self._unmasked.clear()
 
     def directory(self, path: bytes, *, make: bool = False) -> int:
         """A descriptor that is valid until the next call."""
@@ -133,11 +136,8 @@ class UserFiles:
         """Whether this is a read-only file of the daemon's with the entry's size and mtime."""
         if status is None or status.st_mode != stat.S_IFREG | mode_for(entry.executable):
             return False
-        mtime_ns = entry.mtime_ns
-        return (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes) and (
-            status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
-            or mtime_ns not in _PORTABLE_TIMES_NS
-        )
+        same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
+        return same and has_mtime(status, entry)
 
     def walk(self, top: bytes, descend: Callable[[bytes], bool]) -> Iterator[tuple[bytes, bool]]:
         """Yield the paths below a directory, and whether each is a directory; parents first."""
@@ -145,6 +145,7 @@ class UserFiles:
         while pending:
             directory = pending.pop()
             found: list[tuple[bytes, bool]] = []
+            self.make_removable(directory)
             with _Ignoring(*_UNREACHABLE):
                 fd = self.directory(directory)
                 if self._tree.is_for(self._user, fd):
@@ -162,98 +163,135 @@ class UserFiles:
 
     # --- writing ------------------------------------------------------------------------------
 
-    def write(self, path: bytes, entry: Entry, data: memoryview, *, private: bool) -> None:
-        """Create a file, or replace it atomically. An equal copy or a private file stays."""
+    def create(self, path: bytes, entry: Entry, data: memoryview) -> bool:
+        """Write a read-only file under its final name, for a directory that no job has been given.
+
+        False if the name exists. This is most of the time of a new copy, hence the few calls.
+        """
         name, parent_fd = self._locate(path, make=True)
+        mode = mode_for(entry.executable)
         try:
-            fd = os.open(name, _CREATE, 0o400, dir_fd=parent_fd)
+            fd = os.open(name, _CREATE, mode, dir_fd=parent_fd)
         except FileExistsError:
-            status = self.status(path)
-            if private and is_writable(status):
-                return
-            if (
-                not private
-                and self.is_copy(status, entry)
-                and self.read(path, len(data)) == bytes(data)
-            ):
-                return
-            with self.replacement(path, entry, private=private) as fd:
-                write_all(fd, data, 0)
-            return
+            return False
         try:
-            write_all(fd, data, 0)
-            self._finish(fd, entry, private)
+            if (written := os.write(fd, data)) < len(data):
+                write_all(fd, data[written:], written)
+            if mode not in self._unmasked:
+                if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
+                    self._unmasked.add(mode)
+                else:
+                    os.fchmod(fd, mode)
+            os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
         finally:
             os.close(fd)
+        return True
 
     @contextmanager
-    def replacement(self, path: bytes, entry: Entry, *, private: bool) -> Iterator[int]:
-        """A new file that takes the place of ``path`` when the block ends."""
-        with self._scratch(path) as scratch:
+    def new_file(
+        self, entry: Entry, fill: Callable[[int], None], *, writable: bool
+    ) -> Iterator[str]:
+        """A complete file under a scratch name, for ``rename``. ``fill`` writes its content."""
+        with self._scratch() as scratch:
             fd = os.open(scratch, _CREATE, 0o400, dir_fd=self._root.partial_fd)
             try:
-                yield fd
-                self._finish(fd, entry, private)
+                fill(fd)
+                self._finish(fd, entry, writable)
             finally:
                 os.close(fd)
+            yield scratch
 
-    def _finish(self, fd: int, entry: Entry, private: bool) -> None:
+    def _finish(self, fd: int, entry: Entry, writable: bool) -> None:
         mode = mode_for(entry.executable)
         can_give = self._daemon_uid in (0, self._user.uid)
-        if private:
+        if writable:
             mode |= 0o200 if can_give else 0o222  # the directory's ACL keeps other users out
         os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
         os.fchmod(fd, mode)
-        if private and can_give:
+        if writable and can_give:
             os.fchown(fd, self._user.uid, -1)
 
-    def symlink(self, path: bytes, text: bytes) -> None:
-        if self.link_text(path) != text:
-            with self._scratch(path) as scratch:
-                os.symlink(text, scratch, dir_fd=self._root.partial_fd)
-
-    def hard_link(self, path: bytes, target: bytes) -> None:
-        with self._scratch(path) as scratch:
-            name, parent_fd = self._locate(target)
-            os.link(
-                name,
-                scratch,
-                src_dir_fd=parent_fd,
-                dst_dir_fd=self._root.partial_fd,
-                follow_symlinks=False,
-            )
+    @contextmanager
+    def new_symlink(self, text: bytes, mtime_ns: int = 0, *, give: bool = False) -> Iterator[str]:
+        """Like ``new_file``. ``give``: the user may replace or remove it."""
+        with self._scratch() as scratch:
+            fd = self._root.partial_fd
+            os.symlink(text, scratch, dir_fd=fd)
+            if mtime_ns:
+                os.utime(scratch, ns=(mtime_ns, mtime_ns), dir_fd=fd, follow_symlinks=False)
+            if give and self._daemon_uid == 0:
+                os.chown(scratch, self._user.uid, -1, dir_fd=fd, follow_symlinks=False)
+            yield scratch
 
     @contextmanager
-    def _scratch(self, path: bytes) -> Iterator[str]:
-        """An unused name among the partial files, which is renamed to ``path`` afterwards."""
+    def new_hard_link(self, target: bytes) -> Iterator[str]:
+        """Like ``new_file``."""
+        with self._scratch() as scratch:
+            name, parent_fd = self._locate(target)
+            fd = self._root.partial_fd
+            os.link(name, scratch, src_dir_fd=parent_fd, dst_dir_fd=fd, follow_symlinks=False)
+            yield scratch
+
+    @contextmanager
+    def _scratch(self) -> Iterator[str]:
+        """An unused name among the partial files."""
         scratch = f"tree-{secrets.token_hex(8)}"
         try:
             yield scratch
-            name, parent_fd = self._locate(path, make=True)
-            os.rename(scratch, name, src_dir_fd=self._root.partial_fd, dst_dir_fd=parent_fd)
         finally:
             unlink_if_there(scratch, self._root.partial_fd)
 
+    def rename(self, scratch: str, path: bytes) -> None:
+        """Put a new file or link at a path, in place of anything but a directory."""
+        name, parent_fd = self._locate(path, make=True)
+        os.rename(scratch, name, src_dir_fd=self._root.partial_fd, dst_dir_fd=parent_fd)
+
+    def exchange(self, first: bytes, second: bytes) -> None:
+        """Swap what is at two paths."""
+        self.make_removable(second)  # its ".." changes
+        name, parent_fd = self._locate(first)
+        first_fd = os.dup(parent_fd)
+        try:
+            exchange((name, first_fd), self._locate(second, make=True))
+        finally:
+            os.close(first_fd)
+            self._close()
+
     def unlink(self, path: bytes) -> None:
-        with _Ignoring(*_NOT_REMOVED):
-            name, parent_fd = self._locate(path)
-            os.unlink(name, dir_fd=parent_fd)
+        self._remove(os.unlink, path)
 
     def rmdir(self, path: bytes) -> bool:
         """Remove a directory if it is empty; whether it was removed."""
+        return self._remove(os.rmdir, path)
+
+    def _remove(self, remove: Callable[..., None], path: bytes) -> bool:
         with _Ignoring(*_NOT_REMOVED):
             name, parent_fd = self._locate(path)
-            os.rmdir(name, dir_fd=parent_fd)
+            try:
+                remove(name, dir_fd=parent_fd)
+            except PermissionError:
+                self.make_removable(path.rpartition(b"/")[0])
+                remove(name, dir_fd=self._locate(path)[1])
             return True
         return False
 
     def make_removable(self, path: bytes) -> None:
-        """Undo ``chmod -w`` on a directory, which stops a daemon that is not root."""
+        """Undo a job's ``chmod`` of a directory, which stops a daemon that is not root."""
+        if self._daemon_uid == 0 or not path:
+            return
         with suppress(OSError):
-            fd = self.directory(path)
-            status = os.fstat(fd)
-            if status.st_uid == self._daemon_uid != 0 and not status.st_mode & stat.S_IWUSR:
-                os.fchmod(fd, status.st_mode | stat.S_IRWXU)
+            name, parent_fd = self._locate(path)
+            status = status_within(name, parent_fd)
+            closed = status.st_mode & stat.S_IRWXU != stat.S_IRWXU
+            if is_directory(status) and status.st_uid == self._daemon_uid and closed:
+                os.chmod(name, status.st_mode | stat.S_IRWXU, dir_fd=parent_fd)
+
+
+def has_mtime(status: os.stat_result, entry: Entry) -> bool:
+    """A cache disk may store whole seconds only."""
+    mtime_ns = entry.mtime_ns
+    same = status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
+    return same or mtime_ns not in _PORTABLE_TIMES_NS
 
 
 def is_writable(status: os.stat_result | None) -> bool:

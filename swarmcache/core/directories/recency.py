@@ -1,0 +1,163 @@
+"""Decides which request may change a name that several copies, or single files, share.
+
+A *claim* says what a scan saw below a root, between the start of the scan and the arrival of its
+snapshot. A *mark* says only that something at or below a path was current at some time. The owner
+of a name is whichever of them is latest. Scans that overlap in time have no order: the one that
+began first may have seen the name last.
+
+Invariant: a claim may change a name only if every other claim that disagrees on it, and every mark
+on it, ended before its own scan began. So a name never returns to an older state.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import Enum
+
+from swarmcache.core.directories.snapshot import Entry, Kind
+
+# Beyond this many marks the oldest is merged into one for all paths, which only costs rescans.
+MARKS_MAX = 16384
+
+
+class Owner(Enum):
+    """Whose state a name must have, from the view of one claim."""
+
+    THIS = "this claim is the latest, or agrees with the later ones"
+    LATER = "a scan that began later has seen another state"
+    UNKNOWN = "only another scan can tell"
+
+
+@dataclass(frozen=True, eq=False)
+class Claim:
+    """``whole``: a name that is not listed did not exist. ``entry``: the entry with a name."""
+
+    root: bytes
+    whole: bool
+    digest: bytes
+    entry: Callable[[bytes], Entry | None]
+    began_s: float
+    ended_s: float
+    root_mtime_ns: int = 0
+
+    def state(self, path: bytes) -> Entry | None:
+        """What the scan saw at a path. For a hard link, that is the file."""
+        if is_within(self.root, path):
+            mtime_ns = self.root_mtime_ns if path == self.root else 0
+            return Entry(b"", Kind.DIRECTORY, mtime_ns=mtime_ns)
+        if not is_within(path, self.root):
+            return None
+        entry = self.entry(path[len(self.root) + 1 :])
+        return self.entry(entry.target) if entry and entry.kind is Kind.HARD_LINK else entry
+
+    def covers(self, path: bytes) -> bool:
+        return (self.whole and is_within(path, self.root)) or self.state(path) is not None
+
+
+class Recency:
+    """The claims and marks on the names of one user. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.claims: dict[bytes, Claim] = {}  # by the id of the copy
+        self.generation = 0  # grows with each change of the claims
+        self.marked_s = -math.inf  # the latest mark
+        # By path: the time, and the digest of a snapshot that is known to agree.
+        self._marks: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
+        self._everywhere_s = -math.inf
+
+    def claim(self, key: bytes, claim: Claim) -> None:
+        self.claims[key] = claim
+        self.generation += 1
+
+    def withdraw(self, key: bytes) -> None:
+        """A copy is gone. The files that it shared with others stay, and so does their age."""
+        if (claim := self.claims.pop(key, None)) is not None:
+            self.generation += 1
+            marked_s, digest = self._marks.get(claim.root, (-math.inf, b""))
+            agrees = digest == claim.digest or marked_s <= claim.began_s
+            self.mark(claim.root, claim.ended_s, claim.digest if agrees else b"")
+
+    def mark(self, path: bytes, at_s: float, digest: bytes = b"") -> None:
+        at_s = max(at_s, self._marks.pop(path, (at_s,))[0])
+        self._marks[path] = (at_s, digest)
+        self.marked_s = max(self.marked_s, at_s)
+        if len(self._marks) > MARKS_MAX:
+            self._everywhere_s = max(self._everywhere_s, self._marks.popitem(last=False)[1][0])
+
+    def is_marked(self, path: bytes, after_s: float, digest: bytes) -> bool:
+        """Whether a mark after that time forbids the snapshot with this digest to change a path."""
+        marks = filter(None, map(self._marks.get, with_ancestors(path)))
+        return self._everywhere_s > after_s or any(
+            at_s > after_s and agrees != digest for at_s, agrees in marks
+        )
+
+    def rivals(self, key: bytes, claim: Claim) -> list[Claim]:
+        """The other claims that overlap this one and are not certainly older."""
+        return [
+            other
+            for other_key, other in self.claims.items()
+            if other_key != key
+            and other.ended_s > claim.began_s
+            and (is_within(other.root, claim.root) or is_within(claim.root, other.root))
+        ]
+
+
+def owner_among(claim: Claim, rivals: list[Claim], path: bytes) -> Owner:
+    others = [each for each in rivals if each.covers(path) and not _agree(claim, each, path)]
+    if not others:
+        return Owner.THIS
+    return Owner.LATER if any(each.began_s >= claim.began_s for each in others) else Owner.UNKNOWN
+
+
+def latest_mtime_ns(claim: Claim, rivals: list[Claim], path: bytes) -> int:
+    """The mtime of a directory by the scan that began last; 0 if none has recorded it."""
+    for each in sorted([claim, *rivals], key=lambda each: each.began_s, reverse=True):
+        state = each.state(path)
+        if state is not None and state.kind is Kind.DIRECTORY and state.mtime_ns:
+            return state.mtime_ns
+    return 0
+
+
+def _agree(ours: Claim, theirs: Claim, path: bytes) -> bool:
+    our_state, their_state = ours.state(path), theirs.state(path)
+    if our_state is not None and our_state.kind is Kind.ORIGINAL:
+        return True  # a link to the source is always current
+    if _essence(our_state, path) == _essence(their_state, path):
+        return True
+    # A link that leaves one directory is a copy of its target there, but a link in a parent.
+    for copied, link, parent in ((our_state, their_state, theirs), (their_state, our_state, ours)):
+        if copied is not None and copied.source and (link is None or link.kind is Kind.SYMLINK):
+            return _essence(parent.state(copied.source), path) == _essence(copied, path)
+    return False
+
+
+def _essence(entry: Entry | None, path: bytes) -> tuple[object, ...]:
+    """What is equal in all snapshots that saw the same state, whatever their roots."""
+    if entry is None:
+        return ()
+    if entry.kind is Kind.FILE:
+        return entry.kind, entry.size_bytes, entry.mtime_ns, entry.ctime_ns
+    if entry.kind is not Kind.SYMLINK:
+        return (entry.kind,)
+    target = [] if entry.target.startswith(b"/") else path.split(b"/")[1:-1]
+    for part in entry.target.split(b"/"):
+        if part == b"..":
+            del target[-1:]
+        elif part not in (b"", b"."):
+            target.append(part)
+    return entry.kind, *target
+
+
+def is_within(path: bytes, directory: bytes) -> bool:
+    """Whether a path is the directory or lies below it."""
+    return path == directory or path.startswith(directory.rstrip(b"/") + b"/")
+
+
+def with_ancestors(path: bytes) -> Iterator[bytes]:
+    """An absolute path and the directories above it, without ``/``."""
+    while path:
+        yield path
+        path = path.rpartition(b"/")[0]

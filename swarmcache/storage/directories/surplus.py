@@ -1,0 +1,136 @@
+"""Finds what swarmcache has put into a copy, by any route, at names that a snapshot lacks.
+
+That is what an earlier snapshot or an overlapping copy lists, links to replicas, and the symbolic
+links that requests for single files leave. Anything else was added by a job, and stays unless it is
+in a directory that the source has lost.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from dataclasses import dataclass, field
+
+from swarmcache.core.directories.recency import Owner, with_ancestors
+from swarmcache.core.directories.snapshot import Kind
+from swarmcache.locations import LINK_MTIME_NS
+from swarmcache.storage.directories.owners import ScanView, outdated
+from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.user_files import UserFiles, is_writable
+
+
+def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:
+    """Who owns a name. Requests for single files make no claims: what they leave tells its age."""
+    since_s = 0.0
+    if version_id := disk.remover.replica_at(path, status):
+        replica = disk.replicas.index.find(version_id)
+        since_s = replica.created_s if replica else 0.0
+    elif status is not None and _is_clients_link(status):
+        since_s = status.st_ctime
+    return Owner.LATER if view.scanned_s < since_s <= time.time() else view.owner(path)
+
+
+def _is_clients_link(status: os.stat_result) -> bool:
+    return stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
+
+
+@dataclass
+class Survey:
+    """``listed``: how many entries of the snapshot exist. ``surplus``: paths, parents first."""
+
+    listed: int = 0
+    surplus: list[bytes] = field(default_factory=list)
+
+
+class Surveyor:
+    """For one thread. Methods raise OSError, LocalError; SourceChanged if a rescan is needed."""
+
+    def __init__(
+        self, disk: Registry, cached: CachedDirectory, view: ScanView, files: UserFiles
+    ) -> None:
+        self._disk = disk
+        self._cached = cached
+        self._record, self._listing = cached.record, cached.listing
+        self._view = view
+        self._files = files
+        self._copies = [cached, *disk.overlapping(cached)]
+
+    def survey(self, *, first: bool = False, lost: bool = False) -> Survey:
+        """``first``: no build of it has finished, so symbolic links and empty directories are from
+        a copy that was made file by file. ``lost``: an earlier snapshot was, so all is surplus."""
+        record, found = self._record, Survey()
+        start = len(record.root) + 1
+
+        def is_listed_directory(path: bytes) -> bool:
+            entry = self._listing.get(path[start:])
+            return entry is not None and entry.kind is Kind.DIRECTORY
+
+        if record.scope is Scope.SELECTION:
+            for path in map(record.path_of, record.leftovers):
+                shared = any(other.owns(path) for other in self._copies[1:])
+                if not (shared or self._disk.remover.is_link(self._files, path)):
+                    found.surplus.append(path)
+            paths = (record.path_of(entry.name) for entry in self._listing)
+            found.listed = sum(self._files.status(path) is not None for path in paths)
+            return found
+        unlisted = []
+        for path, _ in self._files.walk(record.root, is_listed_directory):
+            if self._listing.get(path[start:]) is None:
+                unlisted.append(path)
+            else:
+                found.listed += 1
+        for path in unlisted:
+            found.surplus += self._surplus_at(path, first, lost)
+        return found
+
+    def _surplus_at(self, top: bytes, first: bool, lost: bool) -> list[bytes]:
+        """What must go at or below an unlisted path."""
+        found: list[bytes] = []
+        going: dict[bytes, bool] = {}  # directories: whether everything in them goes
+        staying: set[bytes] = set()  # directories with something that stays
+
+        def visit(path: bytes) -> bool:
+            """Whether to descend."""
+            status = self._files.status(path)
+            if status is None:
+                return False
+            parent = path.rpartition(b"/")[0]
+            ours = lost or going.get(parent) or self._is_ours(path, status, first)
+            if ours:
+                owner = owner_of(self._disk, self._view, path, status)
+                if owner is Owner.UNKNOWN:
+                    raise outdated(path)
+                ours = owner is Owner.THIS
+            # The daemon's directories are sticky, and a client makes those of aliases private.
+            mode = status.st_mode
+            descend = stat.S_ISDIR(mode) and bool(ours or mode & stat.S_ISVTX or not mode & 0o077)
+            if descend:
+                going[path] = bool(ours)
+            if ours or descend:
+                found.append(path)
+            else:
+                staying.update(with_ancestors(parent))
+            return descend
+
+        if visit(top):
+            for path, is_directory in self._files.walk(top, visit):
+                if not is_directory:
+                    visit(path)
+        # Any other directory goes only if that empties it. An empty one may await a job's file.
+        causes = [path for path in found if going.get(path, True) or first]
+        emptied = {each for path in causes for each in with_ancestors(path)}
+        return [path for path in found if path in emptied and path not in staying]
+
+    def _is_ours(self, path: bytes, status: os.stat_result, first: bool) -> bool:
+        listing = [each.record for each in self._copies if each.owns(path)]
+        if stat.S_ISDIR(status.st_mode):
+            return bool(listing and status.st_mode & stat.S_ISVTX)
+        if stat.S_ISLNK(status.st_mode):
+            to_source = self._files.link_text(path) == path
+            return first or bool(listing) or to_source or _is_clients_link(status)
+        if is_writable(status):  # a job may have created it after the source lost it
+            left = self._cached.owns(path)
+            return left or any(each.is_writable(each.name_of(path) or b"") for each in listing)
+        return bool(listing or self._disk.remover.replica_at(path, status))

@@ -1,0 +1,149 @@
+"""Puts single entries into a copy that jobs may be using.
+
+Invariant: a name changes by one rename, and only while the build's scan owns it. Both happen under
+the lock of the replicas, which requests for single files take as well.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+
+from swarmcache.core.directories.plan import Clearing
+from swarmcache.core.directories.recency import Owner
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.errors import LocalError
+from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.open_paths import paths_in_use
+from swarmcache.storage.directories.owners import ScanView, outdated
+from swarmcache.storage.directories.record import Listing, Record, Scope
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.single_files import make_parents
+from swarmcache.storage.directories.surplus import owner_of
+from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
+from swarmcache.storage.disk_calls import write_all
+
+
+class Writer:
+    """For one thread. Methods raise OSError, LocalError; SourceChanged if the scan is outdated."""
+
+    def __init__(
+        self, disk: Registry, record: Record, listing: Listing, view: ScanView, files: UserFiles
+    ) -> None:
+        self._disk = disk
+        self._record = record
+        self._listing = listing
+        self._view = view
+        self._files = files
+        self._check = CopyCheck(disk, record, listing, files)
+
+    def make_root(self) -> None:
+        """A file of a job's in its place stays, and the copy fails."""
+        record, files = self._record, self._files
+        status = files.status(record.root)
+        if not is_directory(status):
+            self._require(record.root)
+        make_parents(self._disk, files, record.user, record.root)
+        if status is not None and not is_directory(status):
+            others = self._disk.covering(record.user, record.root)
+            if any(each.entry_at(record.root) for each in others):
+                self._make_skeleton(b"")
+
+    def clear(self, entry: Entry, clearing: Clearing) -> None:
+        record, path = self._record, self._record.path_of(entry.name)
+        self._require(path)
+        if clearing is Clearing.SKELETON:
+            self._make_skeleton(entry.name)
+            return
+        below = list(self._files.walk(path, lambda _: True))
+        if entry.kind is not Kind.ORIGINAL:
+            for each, _ in below:
+                self._require(each)
+        elif self._is_entered(path):
+            # A job with wider access works in it. It keeps the names, and reads the source.
+            source = entry.real_path(record.root)
+            for each, directory in below:
+                original = source + each[len(path) :]
+                if not directory and not is_writable(self._files.status(each)):
+                    self._disk.remover.link_to_original(self._files, record, each, original)
+            return
+        self._disk.remover.link_to_original(self._files, record, path, entry.real_path(record.root))
+
+    def _is_entered(self, path: bytes) -> bool:
+        replicas = self._disk.replicas
+        used = paths_in_use(replicas.root.path, replicas.use_check.file_system, named=False)
+        return replicas.tree.path(self._record.user, path) in used
+
+    def _make_skeleton(self, name: bytes) -> None:
+        record, listing = self._record, self._listing
+        path, prefix = record.path_of(name), name + b"/" if name else b""
+        if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
+            make_parents(self._disk, self._files, record.user, path + b"/.")
+        if not is_directory(self._files.status(path)):
+            segments = map(listing.segment, listing.indexes_below(name))
+            below = (e for each in segments for e in each.values() if e.name.startswith(prefix))
+            self._disk.remover.make_skeleton(self._files, record, path, below)
+
+    def put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
+        """Write a file from a pack, unless it is there; whether it is there as a replica."""
+        files, path = self._files, self._record.path_of(entry.name)
+        status = files.status(path)
+        if writable and is_writable(status):
+            return False
+        alike = not writable and files.is_copy(status, entry)
+        if alike and files.read(path, len(data)) == bytes(data):
+            return self._disk.remover.replica_at(path, status) is not None
+        self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
+        return False
+
+    def put_file(
+        self, entry: Entry, fill: Callable[[int], None], *, writable: bool, current: bool = False
+    ) -> None:
+        """``current``: the content was requested after the scan, so no state is later."""
+        with self._files.new_file(entry, fill, writable=writable) as scratch:
+            self._put(entry, scratch, current=current)
+
+    def put_link(self, index: int, entry: Entry) -> None:
+        """Create a directory, a link, or the symbolic link that stands for a large file."""
+        files, record = self._files, self._record
+        path = record.path_of(entry.name)
+        status = files.status(path)
+        if self._check.is_intact(index, entry, status):
+            return
+        if entry.kind is Kind.DIRECTORY:
+            self._require(path)
+            files.directory(path, make=True)
+        elif (text := self._check.link_text(entry)) is not None:
+            if entry.kind is Kind.ORIGINAL and is_directory(status):
+                return  # see ``clear``
+            mtime_ns = entry.mtime_ns if entry.kind is Kind.SYMLINK else 0
+            with files.new_symlink(text, mtime_ns) as scratch:
+                self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
+        elif entry.kind is Kind.HARD_LINK:
+            target = self._listing.get(entry.target)
+            if target is None or target.kind is not Kind.FILE:
+                raise LocalError(
+                    f"the hard link {os.fsdecode(path)!r} has no target in the snapshot"
+                )
+            with files.new_hard_link(record.path_of(entry.target)) as scratch:
+                self._put(entry, scratch)
+
+    def _put(self, entry: Entry, scratch: str, *, current: bool = False) -> None:
+        path = self._record.path_of(entry.name)
+        with self._disk.replicas.lock:
+            if not current:
+                self._require(path)
+            if is_directory(self._files.status(path)):  # it has appeared since the plan
+                raise outdated(path)
+            self._disk.remover.replace(self._files, self._record.user, path, scratch)
+
+    def remove(self, path: bytes) -> None:
+        """Remove a surplus file or empty directory, unless a later request has claimed it."""
+        with self._disk.replicas.lock:
+            if owner_of(self._disk, self._view, path, self._files.status(path)) is Owner.THIS:
+                self._disk.remover.remove_one(self._files, self._record.user, path)
+
+    def _require(self, path: bytes) -> None:
+        if owner_of(self._disk, self._view, path, self._files.status(path)) is not Owner.THIS:
+            raise outdated(path)

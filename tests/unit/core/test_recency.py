@@ -1,0 +1,90 @@
+"""Which scan may change a name that overlapping copies share."""
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from swarmcache.core.directories import recency
+from swarmcache.core.directories.recency import Claim, Owner, Recency, owner_among
+from swarmcache.core.directories.snapshot import Entry, Kind
+
+PATH = b"/d/sub/f"
+
+
+def claim(root, entries, began_s, ended_s, whole=True, digest=b"digest"):
+    by_name = {entry.name: entry for entry in entries}
+    return Claim(root, whole, digest, by_name.get, began_s, ended_s)
+
+
+def file(name, version, **fields):
+    return Entry(name, Kind.FILE, ctime_ns=version, **fields)
+
+
+def owner(ours, theirs, path=PATH):
+    known = Recency()
+    known.claim(b"theirs", theirs)
+    return owner_among(ours, known.rivals(b"ours", ours), path)
+
+
+scans = st.tuples(
+    st.sampled_from([b"/d", b"/d/sub"]),
+    st.lists(st.integers(0, 12), min_size=3, max_size=3).map(sorted),
+    st.booleans(),
+)
+
+
+@settings(derandomize=True, max_examples=300)
+@given(st.lists(scans, max_size=8))
+def test_a_name_never_returns_to_an_older_state(requests):
+    """The source changes at every moment. A scan sees the name at any time while it runs."""
+    known, version, latest = Recency(), -1, {}
+    for root, (began_s, seen_s, ended_s), evicted in requests:
+        if began_s < latest.get(root, 0):
+            continue  # the scans of one directory are ordered by its record
+        ours = claim(
+            root, [file(PATH[len(root) + 1 :], seen_s)], began_s, ended_s, True, b"%d" % seen_s
+        )
+        owned = owner_among(ours, known.rivals(root, ours), PATH) is Owner.THIS
+        if owned and not known.is_marked(PATH, began_s, ours.digest):
+            assert seen_s >= version
+            version, latest[root] = seen_s, ended_s
+            known.claim(root, ours)
+            if evicted:
+                known.withdraw(root)
+
+
+def test_only_a_scan_that_is_not_certainly_older_and_disagrees_is_a_rival():
+    ours = claim(b"/d", [file(b"sub/f", 1)], 10, 20)
+    times = {(1, 9): Owner.THIS, (1, 11): Owner.UNKNOWN, (11, 12): Owner.LATER}
+    for (began_s, ended_s), expected in times.items():
+        assert owner(ours, claim(b"/d/sub", [file(b"f", 2)], began_s, ended_s)) is expected
+        assert owner(ours, claim(b"/d/sub", [], began_s, ended_s)) is expected
+        assert owner(ours, claim(b"/d/sub", [file(b"f", 1)], began_s, ended_s)) is Owner.THIS
+
+
+def test_a_list_says_nothing_of_other_names():
+    ours = claim(b"/d", [file(b"sub/f", 1)], 1, 2)
+
+    assert owner(ours, claim(b"/d", [file(b"g", 1)], 3, 4, whole=False)) is Owner.THIS
+    assert owner(ours, claim(b"/d", [file(b"sub/f", 2)], 3, 4, whole=False)) is Owner.LATER
+
+
+def test_snapshots_with_different_roots_agree_on_links():
+    pairs = [
+        (Entry(b"sub/f", Kind.HARD_LINK, target=b"a"), file(b"f", 1)),
+        (Entry(b"sub/f", Kind.SYMLINK, target=b"../a"), file(b"f", 1, source=b"/d/a")),
+        (Entry(b"sub/f", Kind.SYMLINK, target=b"../x"), Entry(b"f", Kind.SYMLINK, target=b"/d/x")),
+    ]
+    for outer, inner in pairs:
+        later = claim(b"/d/sub", [inner], 3, 4)
+        assert owner(claim(b"/d", [file(b"a", 1), outer], 1, 2), later) is Owner.THIS
+        expected = Owner.LATER if inner.kind is Kind.FILE else Owner.THIS
+        assert owner(claim(b"/d", [file(b"a", 0), outer], 1, 2), later) is expected
+
+
+def test_a_forgotten_mark_still_protects_its_path(monkeypatch):
+    monkeypatch.setattr(recency, "MARKS_MAX", 1)
+    known = Recency()
+    known.mark(PATH, 5)
+    known.mark(b"/other", 6)
+
+    assert known.is_marked(PATH, 4, b"digest") and not known.is_marked(PATH, 5, b"digest")

@@ -1,0 +1,357 @@
+"""Copies of directories that overlap, are updated under a running job, or are edited by one."""
+
+import os
+import random
+import shutil
+import subprocess
+import time
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from swarmcache.chunks import choose_chunk_size
+from swarmcache.client.link_names import replace_link
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
+from swarmcache.storage import disk_calls
+from tests.unit.storage import test_directories
+from tests.unit.storage.test_directories import ME, MIB, Link, Tree, content, store, version_of
+
+open_cache = test_directories.open_cache
+
+
+class Scanned(Tree):
+    """Its scan is when it is created, however late it is built."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.scanned_s = time.time()
+
+    def begin(self, cache, writable=()):
+        return cache.trees.begin(self.source, self.user, self.snapshot, self.scanned_s, writable)
+
+
+def is_exact_hit(cache, tree):
+    condition = {"digest": tree.snapshot.digest, "scanned_s": time.time()}
+    return cache.trees.lookup(tree.source, ME, (), **condition) is not None
+
+
+@contextmanager
+def job_in(directory):
+    with subprocess.Popen(["cat"], cwd=directory, stdin=subprocess.PIPE) as job:
+        yield job
+
+
+# --- never backwards -----------------------------------------------------------------------------
+
+LATER_STATES = {"changed": {"f": b"2"}, "removed": {}, "now a directory": {"f/g": b"2"}}
+
+
+@pytest.mark.parametrize("later", LATER_STATES.values(), ids=LATER_STATES)
+@pytest.mark.parametrize("then", ["nothing", "restart", "removal of the part"])
+def test_an_older_snapshot_of_the_parent_does_not_take_a_part_back(open_cache, later, then):
+    cache = open_cache()
+    outer = Scanned("/d", {"sub/f": b"1", "sub/same": b"s"})
+    outer.get(cache)
+    inner = Scanned("/d/sub", later | {"same": b"s"})
+    copy = inner.get(cache)
+    if then == "restart":
+        cache = open_cache()
+    elif then == "removal of the part":
+        found = cache.trees.lookup(inner.source, ME, (), scanned_after_s=0)
+        cache.all_directories[0].evictor.take_directories_away([found.directory_id], time.time())
+    before = content(copy)
+
+    assert not outer.is_hit(cache)
+    with pytest.raises(SourceChanged, match="later state"):
+        outer.get(cache)
+    assert content(copy) == before
+
+
+def test_an_older_snapshot_leaves_what_later_requests_added(open_cache):
+    cache, outer = open_cache(), Scanned("/d", {"top": b"1", "sub/f": b"1"})
+    Scanned("/d/sub", {"f": b"1", "added": b"2"}).get(cache)
+    store(cache, b"/d/new/single", b"3")
+
+    copy = outer.get(cache)
+
+    assert content(copy) == {"top": b"1", "sub/f": b"1", "sub/added": b"2", "new/single": b"3"}
+
+
+def test_an_older_snapshot_does_not_replace_a_later_one_of_the_same_directory(open_cache):
+    cache, old = open_cache(), Scanned("/d", {"f": b"1"})
+    Scanned("/d", {"f": b"2"}).get(cache)
+
+    with pytest.raises(SourceChanged):
+        old.get(cache)
+    assert cache.trees.lookup(old.source, ME, (), digest=b"", scanned_s=old.scanned_s)
+
+
+@pytest.mark.parametrize("overtaken_by", ["directory", "file", "removal"])
+def test_a_running_build_does_not_overwrite_a_later_answer(open_cache, overtaken_by):
+    cache, slow = open_cache(), Scanned("/d", {"sub/f": b"1"})
+    build = slow.begin(cache)
+    later = {} if overtaken_by == "removal" else {"f": b"2"}
+    if overtaken_by == "file":
+        copy = store(cache, b"/d/sub/f", b"2").parent
+    else:
+        copy = Scanned("/d/sub", later).get(cache)
+
+    with pytest.raises(SourceChanged):
+        slow.fill(cache, build)
+    build.abort()
+    assert content(copy) == later
+
+
+def test_a_slow_download_does_not_replace_a_later_state_of_its_directory(open_cache):
+    cache = open_cache()
+    partial = cache.begin(version_of(b"/d/f", b"1"), choose_chunk_size(1))
+    copy = Scanned("/d", {"f": b"2"}).get(cache)
+
+    partial.write_chunk(0, b"1", blake3(b"1").digest())
+    partial.publish([ME])
+
+    assert content(copy) == {"f": b"2"}
+
+
+def test_a_link_in_place_of_an_outdated_sibling_is_not_taken_back(open_cache):
+    cache, tree = open_cache(), Scanned("/d", {"f": b"1"})
+    path = tree.get(cache) / "f"
+
+    cache.trees.unlink_outdated(bytes(path), [path.stat().st_ino], ME)
+
+    with pytest.raises(SourceChanged):
+        tree.get(cache)
+    assert path.readlink() == Path("/d/f")
+
+
+def test_a_file_that_is_cached_singly_during_a_build_joins_the_copy(open_cache):
+    cache, tree = open_cache(), Scanned("/d", {"a": b"1", "b": b"2"})
+    build = tree.begin(cache)
+    store(cache, b"/d/a", b"1")
+    tree.fill(cache, build)
+    build.commit()
+
+    assert is_exact_hit(cache, tree)
+
+
+# --- never absent or partial ---------------------------------------------------------------------
+
+
+def random_files(rng):
+    files = {"shared/x": rng.randbytes(2)}
+    for name in "abc":
+        big = rng.randbytes(1) * (MIB + 1)
+        files |= rng.choice(
+            [
+                {},
+                {name: rng.randbytes(3)},
+                {name: big},
+                {f"{name}/x": rng.choice([big, b"x"])},
+                {name: Link(b"shared")},
+                {name: Link(b"shared/x")},
+            ]
+        )
+    target = f"target{rng.randrange(3)}"
+    return files | {target: b"t", "current": Link(target.encode())}
+
+
+def read(path):
+    try:
+        return None if path.is_dir() else path.read_bytes()
+    except OSError:
+        return "missing"
+
+
+def write_source(root, files):
+    shutil.rmtree(root, ignore_errors=True)
+    for name, data in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        if isinstance(data, Link):
+            (root / name).symlink_to(data.decode())
+        else:
+            (root / name).write_bytes(data)
+
+
+def test_a_name_is_whole_after_every_system_call_of_an_update(open_cache, tmp_path, monkeypatch):
+    cache, rng, source = open_cache(), random.Random(3), tmp_path / "source"
+    names = ["current", *"abc", "a/x", "b/x", "c/x"]
+    copy, allowed, seen = tmp_path / f"cache/me{source}", {}, []
+
+    def observed(call):
+        def wrapper(*arguments, **options):
+            result = call(*arguments, **options)
+            seen.extend(name for name in allowed if read(copy / name) not in allowed[name])
+            return result
+
+        return wrapper
+
+    for name in ("rename", "unlink", "rmdir", "mkdir", "write", "pwrite", "symlink", "link"):
+        monkeypatch.setattr(os, name, observed(getattr(os, name)))
+    monkeypatch.setattr(disk_calls, "_renameat2", observed(disk_calls._renameat2))
+    for _ in range(20):
+        before = {name: read(copy / name) for name in names}
+        files = random_files(rng)
+        allowed.clear()
+        write_source(source, files)
+        linked = [read(copy / "shared/x"), files["shared/x"]]
+        states = {name: [before[name], read(source / name), *linked] for name in names}
+        allowed.update({name: each for name, each in states.items() if "missing" not in each[:2]})
+
+        assert content(Tree(str(source), files).get(cache)) == files
+        assert seen == []
+    assert [each.name for each in (tmp_path / "cache/me").iterdir()] == [source.parts[1]]
+
+
+def test_an_update_that_is_given_up_removes_nothing_and_the_next_one_finishes_it(open_cache):
+    files = {"grows": b"1", "gone": b"1", "large": bytes(2 * MIB)}
+    copy = Tree("/d", files).get(cache := open_cache(room_mib=8))
+    cache.look_after()
+    Tree("/d", {"grows": b"2" * 2 * MIB, "large": b"2" * 2 * MIB}).begin(cache)
+    cache = open_cache(room_mib=8, killed=True)
+
+    with job_in(copy), pytest.raises(NoSpace):
+        store(cache, b"/other", bytes(7 * MIB))
+    assert content(copy) == files
+    assert content(Tree("/d", {"new": b"3"}).get(cache)) == {"new": b"3"}
+
+
+def test_a_large_file_makes_room_for_its_successor_only_if_no_job_uses_the_copy(open_cache):
+    cache, new = open_cache(room_mib=5), Tree("/d", {"f": b"2" * 3 * MIB})
+    copy = Tree("/d", {"f": b"1" * (3 * MIB + 1)}).get(cache)
+
+    with job_in(copy), pytest.raises(NoSpace):
+        new.get(cache)
+    assert content(new.get(cache)) == {"f": b"2" * 3 * MIB}
+
+
+# --- exact means exact ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("route", ["file", "parent", "part", "list", "alias"])
+def test_what_any_route_has_added_goes_when_the_source_loses_it(open_cache, route):
+    cache, tree = open_cache(), Tree("/d/sub", {"a": b"1"})
+    copy = tree.get(cache)
+    (copy / "result").write_bytes(b"job")
+    (copy / "link").symlink_to(copy / "a")
+    if route == "file":
+        store(cache, b"/d/sub/new/extra", b"2")
+    elif route == "parent":
+        Tree("/d", {"sub/a": b"1", "sub/new/extra": b"2"}).get(cache)
+    elif route == "part":
+        Tree("/d/sub/new", {"extra": b"2"}).get(cache)
+    elif route == "list":
+        Tree("/d", {"sub/new/extra": b"2"}, selection=b"s").get(cache)
+    else:
+        (copy / "new").mkdir(0o700)
+        replace_link(bytes(copy / "new/extra"), bytes(copy / "a"))
+
+    assert not is_exact_hit(cache, tree)
+    tree.get(cache)
+    assert sorted(os.listdir(copy)) == ["a", "link", "result"] and tree.needed == []
+    assert is_exact_hit(cache, tree)
+
+
+def test_directories_and_links_have_the_times_of_the_source(open_cache):
+    cache = open_cache()
+    extra = [
+        Entry(b"empty", Kind.DIRECTORY, mtime_ns=2 * 10**18),
+        Entry(b"link", Kind.SYMLINK, mtime_ns=10**18, target=b"empty"),
+    ]
+    tree = Tree("/d", {"a": b"1"}, extra=extra)
+    tree.source = replace(tree.source, mtime_ns=15 * 10**17)
+    copy = tree.get(cache)
+    paths = (copy / "link", copy, copy / "empty")
+    assert [path.lstat().st_mtime_ns // 10**17 for path in paths] == [10, 15, 20]
+
+    (copy / "empty/added").touch()
+
+    assert is_exact_hit(cache, tree) and (copy / "empty").stat().st_mtime_ns == 2 * 10**18
+
+
+def test_a_change_beside_the_files_of_a_pack_does_not_need_the_pack(open_cache):
+    cache, later = open_cache(), Tree("/d", {"a": b"1", "link": Link(b"a")})
+    Tree("/d", {"a": b"1"}).get(cache)
+
+    assert content(later.get(cache)) == {"a": b"1", "link": b"a"} and later.needed == []
+
+
+@pytest.mark.parametrize("mode", [0o500, 0])
+def test_a_jobs_chmod_of_a_directory_does_not_keep_a_deleted_file(open_cache, mode):
+    cache = open_cache()
+    copy = Tree("/d", {"sub/a": b"1", "sub/gone": b"2"}).get(cache)
+    (copy / "sub").chmod(mode)
+
+    assert content(Tree("/d", {"sub/a": b"1"}).get(cache)) == {"sub/a": b"1"}
+
+
+# --- in use means kept ---------------------------------------------------------------------------
+
+
+def test_a_later_version_of_a_file_stays_as_long_as_its_directory(open_cache):
+    copy = Tree("/d", {"f": b"1"}).get(cache := open_cache(room_mib=5))
+    for data in (b"2" * 2 * MIB, b"3" * 2 * MIB, b"4" * 2 * MIB):
+        store(cache, b"/d/f", data)
+    cache = open_cache(room_mib=5)
+
+    with job_in(copy), pytest.raises(NoSpace):
+        store(cache, b"/other", bytes(4 * MIB))
+    assert content(copy) == {"f": data}
+
+
+def test_a_listed_directory_stays_when_the_last_single_copy_in_it_goes(open_cache):
+    cache = open_cache(room_mib=3)
+    copy = Tree("/d", {}, extra=[Entry(b"empty", Kind.DIRECTORY)]).get(cache)
+    store(cache, b"/d/empty/new", bytes(2 * MIB))
+
+    with job_in(copy):
+        store(cache, b"/other", bytes(2 * MIB))
+
+    assert os.listdir(copy / "empty") == []
+
+
+def test_a_narrower_view_keeps_the_names_under_a_job_but_not_their_content(open_cache, tmp_path):
+    cache, source, files = open_cache(), tmp_path / "source", {"group/f": b"1"}
+    write_source(source, files)
+    copy = Tree(str(source), files).get(cache)
+    narrow = Tree(str(source), {}, extra=[Entry(b"group", Kind.ORIGINAL, target=b"denied")])
+
+    with job_in(copy / "group") as job:
+        narrow.get(cache)
+        assert Path(f"/proc/{job.pid}/cwd/f").readlink() == source / "group/f"
+    assert (narrow.get(cache) / "group").readlink() == source / "group"
+
+
+def test_a_single_file_does_not_hide_the_others_behind_a_link_to_the_original(open_cache):
+    cache = open_cache()
+    copy = Tree("/d", {}, extra=[Entry(b"x", Kind.ORIGINAL, target=b"denied")]).get(cache)
+
+    with job_in(copy):
+        with pytest.raises(KeyError):
+            store(cache, b"/d/x/f", b"1")
+        with pytest.raises(CacheDirUnusable, match="a job uses"):
+            cache.lookup(version_of(b"/d/x/f", b"1"), ME)
+        assert (copy / "x").is_symlink()
+    assert store(cache, b"/d/x/f", b"1").read_bytes() == b"1"
+
+
+# --- one job cannot spoil the next ---------------------------------------------------------------
+
+
+def test_an_edit_that_restores_size_mode_and_times_is_noticed(open_cache):
+    cache, tree = open_cache(), Tree("/d", {"a": b"1"})
+    path = tree.get(cache) / "a"
+    before = path.stat()
+    time.sleep(0.02)  # one tick of the file system's clock
+    path.chmod(0o644), path.chmod(0o444)
+    assert tree.is_hit(cache)
+
+    time.sleep(0.02)
+    path.chmod(0o644), path.write_bytes(b"2"), path.chmod(0o444)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    assert cache.lookup(version_of(b"/d/a", b"1"), ME) is None and not tree.is_hit(cache)
+    assert content(tree.get(cache)) == {"a": b"1"}
