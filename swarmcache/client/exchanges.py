@@ -341,8 +341,12 @@ class Exchanges:
         timeout_s: float | None = None,
         on_progress: Callable[[Progress], None] | None = None,
         trees: Mapping[bytes, bytes] | None = None,
+        *,
+        stream: bool = False,
     ) -> None:
+        """``stream``: no job gets the paths, so ``cache.min_age`` need not keep the copies."""
         self._connections = connections
+        self._stream = stream
         self._trees = trees or {}
         self._names = current_names()
         self._waiting: Iterator[tuple[int, bytes]] = enumerate(paths)
@@ -607,7 +611,7 @@ class Exchanges:
             self._give_up([exchange], self._fault)
             return
         tree = self._trees.get(exchange.asked)
-        line = get_line(exchange.source.real_path, self._wait_s(), tree)
+        line = get_line(exchange.source.real_path, self._wait_s(), tree, stream=self._stream)
         try:
             exchange.connection, exchange.reused = self._connections.send(line, exchange.source.fd)
         except NoDescriptor as error:

@@ -34,6 +34,14 @@ _HOLD = 1  # the number of a connection's only hold
 _FAILURES = (SourceUnreadable, DaemonUnavailable, BadMessage, OSError)
 
 
+def daemon_is_busy(client: Client) -> bool:
+    """Whether a transfer or a sync may be keeping space that will soon be evictable."""
+    with suppress(DaemonRefused, *_FAILURES):
+        node = client.status()["node"]
+        return bool(node["syncing"] or node["uploads"] or node["downloads"])
+    return False
+
+
 class _Request:
     """A streaming ``get`` of one file. Raises one of ``_FAILURES``."""
 
@@ -171,18 +179,12 @@ class FileStream:
         give_up_s = min(time.monotonic() + BUSY_MAX_S, end_s or math.inf)
         idle_attempts = 0
         while True:
-            idle_attempts = 0 if self._daemon_is_busy() else idle_attempts + 1
+            idle_attempts = 0 if daemon_is_busy(self._client) else idle_attempts + 1
             answer = self._get(name, end_s)
             hopeless = idle_attempts == IDLE_ATTEMPTS_MAX or time.monotonic() >= give_up_s
             if hopeless or not self._refused:
                 return answer
             time.sleep(BUSY_POLL_S)
-
-    def _daemon_is_busy(self) -> bool:
-        with suppress(DaemonRefused, *_FAILURES):
-            node = self._client.status()["node"]
-            return bool(node["syncing"] or node["uploads"] or node["downloads"])
-        return False
 
     def _get(self, name: bytes, end_s: float | None) -> Answer | None:
         """Wait for the copy and make it the current file. None if it is not cached and held."""

@@ -205,16 +205,15 @@ def _extracted(
     limit_bytes: int | None,
     on_progress: Callable[[Progress], None] | None,
 ) -> Iterator[Answer]:
-    from swarmcache.client.archives.get import get_extracted
+    from swarmcache.client.archives.get import extract_archive
 
     end_s = None if timeout_s is None else time.monotonic() + timeout_s
     for asked in map(os.fsencode, names):
         left_s = time_left_s(end_s, time.monotonic())
         try:
-            yield get_extracted(client, asked, left_s, on_progress, limit_bytes)
+            yield extract_archive(client, asked, left_s, on_progress, limit_bytes)
         except (NotCached, SourceUnreadable) as error:
-            reason = str(error).removeprefix(f"{os.fsdecode(asked)!r}: ")
-            yield Answer(asked, asked, usable=False, reason=reason)
+            yield Answer(asked, asked, usable=False, reason=str(error))
 
 
 def _print_answer(answer: Answer, end: bytes) -> None:

@@ -340,11 +340,11 @@ class ForgetOn(Request, tag="forget"):
     force: bool | msgspec.UnsetType = msgspec.UNSET
 
 
-class OpenPrivate(Request, tag="open_private"):
-    """Find the user's private directory ``name``, or create it and reserve ``size_bytes``.
+class OpenExtraction(Request, tag="open_private"):
+    """Find the user's extraction for ``name``, or create one and reserve ``size_bytes``.
 
-    Waits while another client fills it. Reply: ``PrivateDirectory``. Unless that is complete, the
-    client fills it, and it is removed if the connection closes before ``CommitPrivate``.
+    Waits while another client fills it. Reply: ``ExtractionAt``. Unless that is complete, the
+    client fills it, and it is removed if the connection closes before ``CommitExtraction``.
     ``source``: the real path of the file that it is made from.
     """
 
@@ -353,21 +353,21 @@ class OpenPrivate(Request, tag="open_private"):
     source: Path | msgspec.UnsetType = msgspec.UNSET
 
 
-class GrowPrivate(Request, tag="grow_private"):
+class GrowExtraction(Request, tag="grow_private"):
     """Raise the reservation to these totals. After ``Failed`` the former one still holds."""
 
     size_bytes: Count
     inodes: Count
 
 
-class CommitPrivate(Request, tag="commit_private"):
+class CommitExtraction(Request, tag="commit_private"):
     """Complete the directory or, with ``abort``, remove it."""
 
     abort: bool = False
 
 
-class PrivateDirectory(Struct, tag_field="answer", tag="private_directory"):
-    """Final: the reply to each request about a private directory."""
+class ExtractionAt(Struct, tag_field="answer", tag="private_directory"):
+    """Final: the reply to each request about an extraction."""
 
     path: bytes
     complete: bool = False
@@ -628,8 +628,8 @@ AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | CheckMounts | S
 AboutPlaces = LocationsOf | PackLocationsOf | CopyPathOf | DirectoryPathOf | RoomFor
 AboutWriting = WriteSlot | SlotHeard | OfferReplica
 AboutNodes = ReplicasOn | ForgetOn
-AboutPrivate = OpenPrivate | GrowPrivate | CommitPrivate
-AboutDirectories = GetTree | AboutPrivate
+AboutExtraction = OpenExtraction | GrowExtraction | CommitExtraction
+AboutDirectories = GetTree | AboutExtraction
 AnyRequest = (
     AboutFiles
     | AboutCache
@@ -644,8 +644,8 @@ OfPlaces = Notice | Locations | CopyPath | Room | Working | End | Failed
 OfWriting = Slot | NoSlot | Working | End | Failed
 OfNodes = NodeReplicas | NodeForgot | NodeSilent | Working | End | Failed
 OfPrefetch = Placed | NodeSilent | Notice | Transferred | Working | End | Failed
-OfPrivate = PrivateDirectory | Working | Failed
-Answer = OfPrivate | OfNodes | OfPrefetch | OfFiles | CachedFile | Outcome | OfPlaces | OfWriting
+OfExtraction = ExtractionAt | Working | Failed
+Answer = OfExtraction | OfNodes | OfPrefetch | OfFiles | CachedFile | Outcome | OfPlaces | OfWriting
 
 AboutFile = CachedFile | Outcome
 OfCache = AboutFile | Working | End | Failed
@@ -656,7 +656,7 @@ _answers: msgspec.json.Decoder[OfCache] = msgspec.json.Decoder(OfCache)
 _place_answers: msgspec.json.Decoder[OfPlaces] = msgspec.json.Decoder(OfPlaces)
 _node_answers: msgspec.json.Decoder[OfNodes] = msgspec.json.Decoder(OfNodes)
 _prefetch_answers: msgspec.json.Decoder[OfPrefetch] = msgspec.json.Decoder(OfPrefetch)
-_private_answers: msgspec.json.Decoder[OfPrivate] = msgspec.json.Decoder(OfPrivate)
+_extraction_answers: msgspec.json.Decoder[OfExtraction] = msgspec.json.Decoder(OfExtraction)
 _encoder = msgspec.json.Encoder()
 
 
@@ -685,9 +685,9 @@ def decode_prefetch_answer(line: bytes) -> OfPrefetch:
     return _decode(_prefetch_answers, line, "an answer")
 
 
-def decode_private_answer(line: bytes) -> OfPrivate:
-    """Decode a reply about a private directory. Raises BadMessage."""
-    return _decode(_private_answers, line, "an answer")
+def decode_extraction_answer(line: bytes) -> OfExtraction:
+    """Decode a reply about an extraction. Raises BadMessage."""
+    return _decode(_extraction_answers, line, "an answer")
 
 
 def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> Decoded:
@@ -698,7 +698,7 @@ def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> D
 
 
 def encode_request(
-    request: AboutCache | AboutPrivate | AboutPlaces | AboutNodes | OfferReplica | PrefetchTo,
+    request: AboutCache | AboutExtraction | AboutPlaces | AboutNodes | OfferReplica | PrefetchTo,
 ) -> bytes:
     return _encoder.encode(request) + b"\n"
 

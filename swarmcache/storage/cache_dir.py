@@ -376,6 +376,7 @@ class CacheDir:
             self._uses.flush(self.index.touch)
             self.index.shorten_log()
         self.registry.flush()
+        self.evictor.remove_abandoned()
 
     def list_objects(self) -> Iterator[None]:
         """Reconcile the index with the disk, right after start-up. Slow. Raises LocalError.

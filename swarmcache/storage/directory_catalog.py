@@ -17,6 +17,7 @@ from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import Surveyed
 from swarmcache.storage.cache_listing import YOUNG_HINT, Forgotten
 from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.extraction import verify_extraction
 from swarmcache.storage.directories.record import (
     CachedDirectory,
     LargeFile,
@@ -128,6 +129,8 @@ class Selected:
     def verify(self, page: SmallFiles) -> bool:
         """Hash the files of a segment. If one is corrupt, the next ``get`` rewrites them."""
         disk, record = self.directory.registry, self.record
+        if record.scope is Scope.EXTRACTION:
+            return verify_extraction(disk, self.cached)
         with disk.visiting(record.user, f"verify {os.fsdecode(record.root)}") as files:
             if CopyCheck(disk, record, self.cached.listing, files).has_checksum(page.segment):
                 return True
@@ -154,7 +157,7 @@ class Selected:
                     )
                 else:
                     disk.remove(cached)
-                    parts = filter(None, [*record.pack_ids, record.snapshot_id])  # none if private
+                    parts = filter(None, [*record.pack_ids, record.snapshot_id])
                     self.directory.evictor.take_away(parts, float("inf"), time.time())
         finally:
             disk.release(cached)

@@ -25,6 +25,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
 from swarmcache.storage.cache_index import Replica
+from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import ONE_FILE, Demand
@@ -73,6 +74,7 @@ class Evictor:
         self._links = links
         self._account = store.partials.account
         self._registry = registry
+        self.directories = DirectoryEviction(registry)
         self._index = store.index
         self._uses = store.uses
         self._min_age_s = min_age_s
@@ -110,7 +112,7 @@ class Evictor:
             newest_s = self._newest_s()
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
         count = self.hooks.count_elsewhere
-        return Search(self._store, self._registry, newest_s, idle_s, overhead_bytes, count)
+        return Search(self._store, self.directories, newest_s, idle_s, overhead_bytes, count)
 
     def yielded_bytes(self, demand: Demand) -> int:
         """What other users would give up for ``demand``, beyond ``spare_bytes``: an upper bound.
@@ -149,7 +151,7 @@ class Evictor:
     def pinned_bytes(self) -> int:
         """The size of all that is pinned. Slow. Raises LocalError."""
         directories_bytes = sum(
-            each.stored_bytes for each in self._registry.summaries() if each.pinned
+            each.stored_bytes for each in self.directories.summaries() if each.pinned
         )
         return Kept(*self._index.kept(self._newest_s())).pinned_bytes + directories_bytes
 
@@ -308,14 +310,16 @@ class Evictor:
                 removed += self._evict(going, newest_s, even_pinned=even_pinned)
         return removed
 
+    def remove_abandoned(self) -> None:
+        """Remove the extractions that no request will get again. Raises LocalError."""
+        self.directories.remove_abandoned(self._newest_s())
+
     def take_directories_away(
         self, directory_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False
     ) -> list[bytes]:
         """``take_away`` for cached directories; returns the ids of those that went."""
-        in_use = self._registry.in_use(directory_ids)
-        self._registry.touch(in_use)
+        idle = self.directories.without_used(directory_ids)
         with self._pass_lock:
-            idle = [each for each in directory_ids if each not in in_use]
             return [
                 each
                 for each in idle
@@ -335,7 +339,7 @@ class Evictor:
 
         ``own_only``: members that other users have too only lose their link.
         """
-        evicted = self._registry.evict(directory_id, newest_s, even_pinned=even_pinned)
+        evicted = self.directories.evict(directory_id, newest_s, even_pinned=even_pinned)
         if evicted is None:
             return 0
         cached, members = evicted

@@ -20,7 +20,7 @@ from typing import TypeVar
 from swarmcache.core.eviction import Candidate, choose_victims
 from swarmcache.core.shares import Shares, choose_fairly
 from swarmcache.errors import NoSpace
-from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import ONE_FILE
@@ -87,7 +87,7 @@ class Search:
     def __init__(
         self,
         store: ReplicaStore,
-        registry: Registry,
+        directories: DirectoryEviction,
         newest_s: float,
         idle_s: float,
         overhead_bytes: int = 0,
@@ -95,7 +95,7 @@ class Search:
     ) -> None:
         self._store = store
         self._index = store.index
-        self._registry = registry
+        self._directories = directories
         self.newest_s = newest_s
         self.idle_s = idle_s
         self._overhead_bytes = overhead_bytes
@@ -192,7 +192,7 @@ class Search:
             for some in in_slices(asked):
                 with self._store.unused(some) as found:
                     unused |= found
-            unused -= self._registry.in_use(asked)
+            unused -= set(asked).difference(self._directories.without_used(asked))
             in_use = [version_id for version_id in asked if version_id not in unused]
             if not in_use:
                 return victims
@@ -204,14 +204,13 @@ class Search:
                     queue.offered.pop(version_id, None)
             # Marking them as used keeps them out of the next searches.
             self.note_use(dict.fromkeys(in_use, time.time()))
-            self._registry.touch(in_use)
 
     # --- candidates, least recently used first ------------------------------------------------
 
     def directories(self, kept: Kept, user: str | None = None) -> list[Candidate]:
         """The old cached directories, or a user's idle ones. Adds what it examines to ``kept``."""
         found = []
-        for cached in sorted(self._registry.summaries(), key=lambda each: each.used_s):
+        for cached in sorted(self._directories.summaries(), key=lambda each: each.used_s):
             if user not in (None, cached.user):
                 continue
             if cached.pinned:

@@ -16,7 +16,7 @@ import pytest
 
 import swarmcache
 from swarmcache.client.archives.formats import zstd
-from swarmcache.protocol.local import OpenPrivate, decode_private_answer, encode_request
+from swarmcache.protocol.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
@@ -200,22 +200,80 @@ def test_an_unpacked_archive_is_evicted_whole_but_not_while_in_use(client, tmp_p
     assert not top.exists()
 
 
-def test_a_removed_file_is_restored_and_an_added_one_is_left_alone(client, tmp_path):
-    archive = zeros(tmp_path, MIB)
-    top = Path(client.extract(archive))
-    (top / "d/added").touch()
+def test_an_archive_is_accepted_if_only_its_content_fits(local, tmp_path):
+    limit_bytes = UNCOUNTED_MAX_BYTES + ROOM_BYTES
+    node = local.start_daemon("tight", f"[cache]\nmax_usage = {limit_bytes}\nmin_free = 0")
+    contents = [os.urandom(MIB // 3) * 3 if n % 2 else bytes(MIB) for n in range(6)]
+    files = [member(str(number), content) for number, content in enumerate(contents)]
+    archive = saved(tmp_path, gzip.compress(tar(*files), 1))
+
+    with swarmcache.Client(node.socket) as client:
+        answer = client.extract(archive)
+
+    assert [Path(answer, str(number)).read_bytes() for number in range(6)] == contents
+    assert "from the original path" in answer.reason
+
+
+def test_directories_and_links_keep_the_times_of_the_archive(client, tmp_path):
+    directories = [member(name, kind=tarfile.DIRTYPE) for name in (".", "d")]
+    top = Path(client.extract(saved(tmp_path, tar(*directories, member("d/f"), link("d/l", "f")))))
+
+    assert [(top / name).lstat().st_mtime for name in (".", "d", "d/l")] == [MTIME_S] * 3
+
+
+def overwrite_keeping_the_status(top):
+    (top / "d/a").chmod(0o644)
+    (top / "d/a").write_bytes(b"x")
+    (top / "d/a").chmod(0o444)
+    os.utime(top / "d/a", (MTIME_S, MTIME_S))
+
+
+def swap_directories(top):
+    for old, new in (("d", "x"), ("e", "d"), ("x", "e")):
+        (top / old).rename(top / new)
+
+
+EDITS = {
+    "remove": lambda top: (top / "d/a").unlink(),
+    "replace": lambda top: (top / "added").replace(top / "d/a"),
+    "overwrite": overwrite_keeping_the_status,
+    "swap": swap_directories,
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_after_an_edit_the_next_job_gets_a_new_directory(node, client, tmp_path, edit):
+    archive = saved(tmp_path, tar(member("d/a", b"d"), member("e/a", b"e"), member("keep", b"k")))
+    old = Path(client.extract(archive))
+    (old / "added").touch()
     assert client.extract(archive).hit
+    node.wait_until_idle()
 
-    (top / "d/0").unlink()
+    with open(old / "keep", "rb"):
+        EDITS[edit](old)
+        new = Path(client.extract(archive))
 
-    assert Path(client.extract(archive), "d/0").stat().st_size == MIB
+        assert (new / "d/a").read_bytes() == b"d"
+        assert new.name[:-32] == old.name[:-32] and new != old
+        assert (old / "keep").read_bytes() == b"k"
+    assert Path(client.extract(archive)) == new
+
+
+def test_verify_notices_an_edit(node, client, tmp_path):
+    top = Path(client.extract(saved(tmp_path, tar(member("d/a", b"d")))))
+    assert node.run("verify", top).returncode == 0
+
+    overwrite_keeping_the_status(top)
+    done = node.run("verify", top)
+
+    assert (done.returncode, b"was changed" in done.stdout + done.stderr) == (1, True)
 
 
 def test_the_directory_of_a_client_that_dies_is_removed(node):
     with socket.socket(socket.AF_UNIX) as sock, sock.makefile("rb") as replies:
         sock.connect(str(node.socket))
-        sock.sendall(encode_request(OpenPrivate(b"unfinished", 1)))
-        directory = Path(os.fsdecode(decode_private_answer(replies.readline()).path))
+        sock.sendall(encode_request(OpenExtraction(b"unfinished", 1)))
+        directory = Path(os.fsdecode(decode_extraction_answer(replies.readline()).path))
         (directory / "file").touch()
 
     wait_until(lambda: not directory.exists(), 30, "the directory is removed")

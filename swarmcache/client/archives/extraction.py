@@ -1,4 +1,4 @@
-"""Gets an archive through the swarm, and unpacks it into a private directory of the cache.
+"""Gets an archive through the swarm, and unpacks it into a new directory of the cache.
 
 The client unpacks, with the user's rights. The daemon reserves the space, lets one client at a time
 fill a directory, and removes it if that client does not commit.
@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import IO
 
 from swarmcache.client import open_files
 from swarmcache.client.archives.formats import DECODE_ERRORS, read_members
-from swarmcache.client.archives.names import directory_name
+from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.archives.unpack import Unpacker, disk_bytes
 from swarmcache.client.calls import check_cancelled
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.exchanges import Answer, Progress
+from swarmcache.client.exchanges import Answer, Exchanges, Progress
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection, reason_of
 from swarmcache.client.source import Source, is_same
+from swarmcache.client.streaming import BUSY_MAX_S, BUSY_POLL_S, daemon_is_busy
 from swarmcache.clock import now_s
 from swarmcache.errors import (
     ArchiveRefused,
@@ -30,12 +32,12 @@ from swarmcache.errors import (
     SwarmcacheError,
 )
 from swarmcache.protocol.local import (
-    AboutPrivate,
-    CommitPrivate,
+    AboutExtraction,
+    CommitExtraction,
+    ExtractionAt,
     Failed,
-    GrowPrivate,
-    PrivateDirectory,
-    decode_private_answer,
+    GrowExtraction,
+    decode_extraction_answer,
     encode_request,
 )
 
@@ -79,13 +81,22 @@ class Extraction:
         self._on_progress = on_progress
         usual_bytes = max(LIMIT_MIN_BYTES, RATIO_MAX * source.size_bytes)
         self._limit_bytes = usual_bytes if limit_bytes is None else limit_bytes
-        self._reserved = GrowPrivate(source.size_bytes, 1)
+        self._reserved = GrowExtraction(source.size_bytes, 1)
         self._connection: Connection
+        self._copy_fd: int | None = None  # set while the archive is read from the cache
+        self._why_original = ""
 
     def run(self, connection: Connection, name: bytes, replies: Iterator[bytes]) -> Answer:
-        """Continue after ``OpenPrivate`` was sent for ``name``. Raises SwarmcacheError, OSError."""
+        """Continue after ``OpenExtraction`` for ``name``. Raises SwarmcacheError, OSError."""
         self._connection = connection
-        directory = self._receive(replies)
+        try:
+            directory = self._receive(replies)
+        except DaemonRefused as error:
+            if _is_too_old(self._client):
+                raise DaemonRefused(
+                    "the daemon is too old for that", remedy="upgrade it"
+                ) from error
+            raise
         if not os.access(directory.path, os.R_OK | os.X_OK):
             raise ArchiveRefused(f"cannot access {os.fsdecode(directory.path)!r}")
         if directory.complete:
@@ -94,27 +105,51 @@ class Extraction:
             archive, unpacker = self._fill(os.fsdecode(directory.path), name)
         except Exception:
             with suppress(SwarmcacheError):  # so that nothing is left when the caller is told
-                self._ask(CommitPrivate(abort=True), timed=False)
+                self._ask(CommitExtraction(abort=True), timed=False)
             raise
-        answer = archive.at(self._ask(CommitPrivate(), timed=False).path)
+        answer = archive.at(self._ask(CommitExtraction(), timed=False).path)
         answer.cached, answer.hit, answer.size_bytes = True, False, unpacker.size_bytes
-        if not archive.cached:
-            answer.reason = f"unpacked from the original path: {archive.reason}"
+        if self._why_original:
+            answer.reason = f"unpacked from the original path: {self._why_original}"
         return answer
 
     def _fill(self, directory: str, name: bytes) -> tuple[Answer, Unpacker]:
         left_s = None if self._end_s == math.inf else max(0.0, self._end_s - now_s())
-        archive = self._client.get(self._asked, left_s, self._on_progress)
+        connections = self._client.connections
+        (archive,) = Exchanges(
+            connections, [self._asked], left_s, self._on_progress, stream=True
+        ).run()
+        self._why_original = "" if archive.cached else archive.reason
         try:
             with ExitStack() as stack:
-                fd = open_files.track(os.open(archive, os.O_RDONLY))  # it is then not evicted
+                # A daemon that restarts meanwhile leaves the directory until this attempt ends.
+                stack.callback(open_files.close, open_files.track(os.open(directory, os.O_RDONLY)))
+                fd = open_files.track(self._open(archive))
                 stack.callback(open_files.close, fd)
                 with open(fd, "rb", closefd=False) as file:
                     unpacker = self._unpack(file, directory, archive)
         finally:  # an archive that is being written also looks corrupt
-            if not is_same(self._asked, self._source) or name != directory_name(self._source):
+            if not is_same(self._asked, self._source) or name != extraction_name(self._source):
                 raise SourceChanged("it keeps changing")
         return archive, unpacker
+
+    def _open(self, archive: Answer) -> int:
+        """Open the archive's copy, which is then not evicted, or else the original."""
+        if archive.cached:
+            try:
+                self._copy_fd = os.open(archive, os.O_RDONLY)
+            except FileNotFoundError:
+                self._why_original = "its copy was evicted"
+            else:
+                return self._copy_fd
+        return os.open(self._asked, os.O_RDONLY)
+
+    def _leave_copy(self, fd: int) -> None:
+        """Go on reading from the original, so that the copy can be evicted."""
+        os.lseek(self._source.fd, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
+        os.dup2(self._source.fd, fd, inheritable=False)
+        self._copy_fd = None
+        self._why_original = "the cache has no room for the archive beside its content"
 
     def _unpack(self, file: IO[bytes], directory: str, archive: Answer) -> Unpacker:
         progress = UnpackProgress(0, self._asked, dict.fromkeys(Progress.__slots__, 0))
@@ -148,31 +183,38 @@ class Extraction:
             )
         if size_bytes <= self._reserved.size_bytes and inodes <= self._reserved.inodes:
             return
-        for wanted in self._reservations(size_bytes, inodes):
-            try:
-                self._ask(wanted)
-            except DaemonRefused:
-                if (wanted.size_bytes, wanted.inodes) == (size_bytes, inodes):
-                    raise
-            else:
-                self._reserved = wanted
-                return
-
-    def _reservations(self, size_bytes: int, inodes: int) -> Iterator[GrowPrivate]:
-        """With a margin first, then exactly."""
         ahead_bytes = min(int(size_bytes * AHEAD_SHARE), AHEAD_MAX_BYTES)
-        yield GrowPrivate(
-            max(self._reserved.size_bytes, size_bytes + ahead_bytes),
-            max(self._reserved.inodes, inodes + int(inodes * AHEAD_SHARE) + 16),
-        )
-        yield GrowPrivate(size_bytes, inodes)
+        with suppress(DaemonRefused):
+            return self._grow(size_bytes + ahead_bytes, inodes + int(inodes * AHEAD_SHARE) + 16)
+        # An upload or a sync of the archive's copy delays its eviction.
+        give_up_s = 0.0
+        while True:
+            busy = now_s() < give_up_s and daemon_is_busy(self._client)
+            try:
+                return self._grow(size_bytes, inodes)
+            except DaemonRefused:
+                if self._copy_fd is not None:
+                    self._leave_copy(self._copy_fd)
+                    give_up_s = now_s() + BUSY_MAX_S
+                elif busy:
+                    time.sleep(BUSY_POLL_S)
+                    self._check_time()
+                else:
+                    raise
+
+    def _grow(self, size_bytes: int, inodes: int) -> None:
+        """Raises DaemonRefused if there is no room."""
+        reserved = self._reserved
+        wanted = GrowExtraction(max(reserved.size_bytes, size_bytes), max(reserved.inodes, inodes))
+        self._ask(wanted)
+        self._reserved = wanted
 
     def _check_time(self) -> None:
         check_cancelled()
         if now_s() > self._end_s:
             raise DaemonUnavailable("it was not unpacked in time")
 
-    def _ask(self, request: AboutPrivate, *, timed: bool = True) -> PrivateDirectory:
+    def _ask(self, request: AboutExtraction, *, timed: bool = True) -> ExtractionAt:
         """Raises DaemonUnavailable, DaemonRefused, BadMessage."""
         try:
             self._connection.send(encode_request(request))
@@ -180,15 +222,20 @@ class Extraction:
             raise DaemonUnavailable(f"the daemon went away: {reason_of(error)}") from error
         return self._receive(self._connection.lines(REPLY_MAX_BYTES), timed=timed)
 
-    def _receive(self, lines: Iterator[bytes], *, timed: bool = True) -> PrivateDirectory:
+    def _receive(self, lines: Iterator[bytes], *, timed: bool = True) -> ExtractionAt:
         for line in lines:
-            match decode_private_answer(line):
-                case PrivateDirectory() as directory:
+            match decode_extraction_answer(line):
+                case ExtractionAt() as directory:
                     return directory
-                case Failed(reason=reason) if reason.startswith("not a request"):
-                    raise DaemonRefused("the daemon is too old for that", remedy="upgrade it")
                 case Failed(reason=reason):
                     raise DaemonRefused(reason)
                 case _ if timed:
                     self._check_time()
         raise AssertionError("the lines never end")
+
+
+def _is_too_old(client: Client) -> bool:
+    """A daemon of 0.2.0 refuses the request like any invalid one."""
+    with suppress(SwarmcacheError):
+        return str(client.status()["node"].get("version")).startswith("0.2.")
+    return False

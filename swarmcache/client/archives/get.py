@@ -9,7 +9,7 @@ import os
 from binascii import b2a_base64
 from itertools import chain
 
-from swarmcache.client.archives.names import directory_name
+from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, path_of, reason_of
@@ -38,6 +38,20 @@ def get_extracted(
     limit_bytes: int | None = None,
 ) -> Answer:
     """Return the directory with an archive's content. Raises SourceUnreadable, NotCached."""
+    try:
+        return extract_archive(client, asked, timeout_s, on_progress, limit_bytes)
+    except (SourceUnreadable, NotCached) as error:
+        raise type(error)(f"{os.fsdecode(asked)!r}: {error}") from error
+
+
+def extract_archive(
+    client: Client,
+    asked: bytes,
+    timeout_s: float | None,
+    on_progress: Callable[[Progress], None] | None,
+    limit_bytes: int | None,
+) -> Answer:
+    """``get_extracted`` for a caller that names the archive in its own message."""
     end_s = float("inf") if timeout_s is None else now_s() + timeout_s
 
     def extract(report: Callable[[Progress], None] | None) -> Answer:
@@ -46,7 +60,7 @@ def get_extracted(
     try:
         return call(extract, [asked], timeout_s, on_progress)
     except TimedOut as error:
-        raise NotCached(f"{os.fsdecode(asked)!r}: cannot extract it: {error}") from error
+        raise NotCached(f"cannot extract it: {error}") from error
 
 
 def _find_or_extract(
@@ -57,8 +71,8 @@ def _find_or_extract(
     limit_bytes: int | None,
 ) -> Answer:
     def attempt(source: Source) -> Answer:
-        name = directory_name(source)
-        line = open_private_line(name, source.size_bytes, source.real_path)
+        name = extraction_name(source)
+        line = open_extraction_line(name, source.size_bytes, source.real_path)
         connection, _ = client.connections.send(line)
         try:
             lines = connection.lines(REPLY_MAX_BYTES)
@@ -85,23 +99,23 @@ def _find_or_extract(
         except SourceUnreadable as error:
             if is_denied(error):
                 give_up_copies(client.connections, [asked], end_s - now_s())
-            raise SourceUnreadable(f"{os.fsdecode(asked)!r}: {error}") from error
+            raise
         except SourceChanged as error:
             reason = str(error)
         except (SwarmcacheError, OSError) as error:
             reason = reason_of(error) if isinstance(error, OSError) else str(error)
             break
-    raise NotCached(f"{os.fsdecode(asked)!r}: cannot extract it: {reason}")
+    raise NotCached(f"cannot extract it: {reason}")
 
 
-def open_private_line(name: bytes, size_bytes: int, source: bytes) -> bytes:
-    """Encode an ``OpenPrivate`` request."""
+def open_extraction_line(name: bytes, size_bytes: int, source: bytes) -> bytes:
+    """Encode an ``OpenExtraction`` request."""
     fields = (b2a_base64(name, newline=False), size_bytes, b2a_base64(source, newline=False))
     return b'{"op":"open_private","name":"%s","size_bytes":%d,"source":"%s"}\n' % fields
 
 
 def parse_complete(line: bytes) -> bytes | None:
-    """The path of a complete ``PrivateDirectory``; None for other replies. Raises BadMessage."""
+    """The path of a complete ``ExtractionAt``; None for other replies. Raises BadMessage."""
     if line.startswith(_COMPLETE_STARTS) and line.endswith(_COMPLETE_ENDS):
         return path_of(line[len(_COMPLETE_STARTS) : -len(_COMPLETE_ENDS)])
     return None

@@ -1,4 +1,4 @@
-"""The name of the private directory that holds an unpacked archive."""
+"""The name under which the daemon knows the extraction of an archive."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from swarmcache.client.source import Source
 NAME_MAX_BYTES = 128
 
 
-def directory_name(source: Source) -> bytes:
-    """Names the archive's version. The directory is the user's alone, so the client may choose."""
+def extraction_name(source: Source) -> bytes:
+    """Names the archive's version. The extraction is the user's alone, so the client may choose."""
     version = repr((source.version, os.fstat(source.fd).st_ctime_ns)).encode()
     stem = os.path.basename(source.real_path).lstrip(b".")[:NAME_MAX_BYTES]
     return b"%s-%s" % (stem, blake3(version).hexdigest(16).encode())

@@ -18,6 +18,7 @@ from swarmcache.errors import ArchiveRefused
 
 BLOCK_BYTES = 4096
 LINKS_FOLLOWED_MAX = 40  # as in Linux
+_IMPOSSIBLE_TIME = (OverflowError, ValueError)
 
 
 def disk_bytes(size_bytes: int) -> int:
@@ -42,6 +43,7 @@ class Unpacker:
         self._on_written = on_written
         self._directories = {""}
         self._links: dict[str, str] = {}
+        self._mtimes_s: dict[str, float] = {}  # of directories and symbolic links
 
     def unpack(self, members: Iterable[Member]) -> None:
         """Raises ArchiveRefused, OSError, and the errors of reading the members."""
@@ -52,11 +54,17 @@ class Unpacker:
                 raise ArchiveRefused(f"its link {name!r} leads outside, to {target!r}")
         for name, target in self._links.items():
             os.symlink(target, self._path(name))
+        for name, mtime_s in self._mtimes_s.items():  # last, since each new entry changes one
+            if name in self._links or name in self._directories:
+                with suppress(PermissionError, *_IMPOSSIBLE_TIME):  # the daemon may own the top
+                    os.utime(self._path(name), (mtime_s, mtime_s), follow_symlinks=False)
 
     def _add(self, member: Member) -> None:
         name = _relative(member.name)
         if member.kind is Kind.SPECIAL or member.size_bytes < 0:
             raise ArchiveRefused(f"its member {name!r} is a device, FIFO or other special file")
+        if member.kind is not Kind.FILE:
+            self._mtimes_s[name] = member.mtime_s
         if member.kind is Kind.DIRECTORY:
             self._make_directories(name)
             return
@@ -126,7 +134,7 @@ class Unpacker:
                     self._on_written(len(piece))
                     while piece:
                         piece = piece[os.write(fd, piece) :]
-            with suppress(OverflowError, ValueError):  # an impossible time
+            with suppress(*_IMPOSSIBLE_TIME):
                 os.utime(fd, (member.mtime_s, member.mtime_s))
         finally:
             os.close(fd)

@@ -25,6 +25,7 @@ from swarmcache.storage.directories.record import is_within
 from swarmcache.storage.directory_catalog import Selected, SmallFiles, select
 
 CORRUPT = "a file stored with it is corrupt or missing; the next get of the directory restores it"
+CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"
 PIN_LIMIT = "pins may take at most half of the cache"
 _PAGE_MAX = 256
 
@@ -232,7 +233,7 @@ class DirectoryCommand:
     # --- verify ---------------------------------------------------------------------------------
 
     async def _verify(self, number: int, each: Selected) -> None:
-        if not each.record.digest:
+        if not (each.record.digest or each.record.complete):
             self._connection.send(Outcome(each.path, True, "it has no checksums to compare with"))
             return
         context = self._context
@@ -241,7 +242,7 @@ class DirectoryCommand:
                 intact = await context.loop.run_in_executor(
                     context.threads.digest, each.verify, page
                 )
-                note = "" if intact else CORRUPT
+                note = "" if intact else CORRUPT if each.record.digest else CHANGED
                 self._connection.send(
                     *(
                         Outcome(path, intact, note, size, int(not intact))

@@ -1,11 +1,12 @@
-"""Handles the requests for private directories, which a client fills, as with ``get --extract``.
+"""Handles the requests for extractions: the directories that ``get --extract`` fills.
 
-Invariant: one client at a time fills a directory, and it is removed unless that client commits.
+Invariant: one client at a time unpacks an archive, and its directory is removed unless it commits.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,7 +16,7 @@ from weakref import WeakValueDictionary
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.errors import LocalError, UsageError
-from swarmcache.protocol.local import CommitPrivate, GrowPrivate, OpenPrivate, PrivateDirectory
+from swarmcache.protocol.local import CommitExtraction, ExtractionAt, GrowExtraction, OpenExtraction
 from swarmcache.storage.directories.extraction import ExtractionBuild, Extractions
 
 Result = TypeVar("Result")
@@ -34,26 +35,24 @@ class _Session:
 class ExtractionHandler:
     def __init__(self, context: Context) -> None:
         self._context = context
+        self._extractions = Extractions(context.cache.trees)
         self._sessions: dict[LocalConnection, _Session] = {}
         self._locks: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
         self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
 
     async def open(
-        self, connection: LocalConnection, request: OpenPrivate, _: list[int]
-    ) -> list[PrivateDirectory]:
+        self, connection: LocalConnection, request: OpenExtraction, _: list[int]
+    ) -> list[ExtractionAt]:
         if connection in self._sessions:
-            raise UsageError("this connection already has a private directory open")
-        extractions, user, name = (
-            Extractions(self._context.cache.trees),
-            connection.user,
-            request.name,
-        )
+            raise UsageError("this connection already has an extraction open")
+        extractions, user, name = self._extractions, connection.user, request.name
+        asked_s = time.monotonic()
         lock = self._locks.setdefault((user.uid, name), asyncio.Lock())
         await lock.acquire()
         try:
-            path = await self._context.on_disk(extractions.lookup, user, name)
+            path = await self._context.on_disk(extractions.lookup, user, name, asked_s)
             if path is not None:
-                return [PrivateDirectory(path, complete=True)]
+                return [ExtractionAt(path, complete=True)]
             size_bytes, source = request.size_bytes, request.source or b""
             build = await self._run(
                 connection, extractions.begin, user, name, size_bytes, 1, source
@@ -66,33 +65,33 @@ class ExtractionHandler:
             connection.on_closed[self] = lambda: self._context.spawn(self._end(connection))
         else:
             await self._end(connection)
-        return [PrivateDirectory(build.path)]
+        return [ExtractionAt(build.path)]
 
     async def grow(
-        self, connection: LocalConnection, request: GrowPrivate, _: list[int]
-    ) -> list[PrivateDirectory]:
+        self, connection: LocalConnection, request: GrowExtraction, _: list[int]
+    ) -> list[ExtractionAt]:
         session = self._session(connection)
         more_bytes = max(0, request.size_bytes - session.size_bytes)
         more_inodes = max(0, request.inodes - session.inodes)
         await self._run(connection, session.build.grow, more_bytes, more_inodes)
         session.size_bytes += more_bytes
         session.inodes += more_inodes
-        return [PrivateDirectory(session.build.path)]
+        return [ExtractionAt(session.build.path)]
 
     async def commit(
-        self, connection: LocalConnection, request: CommitPrivate, _: list[int]
-    ) -> list[PrivateDirectory]:
+        self, connection: LocalConnection, request: CommitExtraction, _: list[int]
+    ) -> list[ExtractionAt]:
         build = self._session(connection).build
         try:
             if not request.abort:
                 await self._run(connection, build.commit)
         finally:
             await self._end(connection)
-        return [PrivateDirectory(build.path, complete=not request.abort)]
+        return [ExtractionAt(build.path, complete=not request.abort)]
 
     def _session(self, connection: LocalConnection) -> _Session:
         if connection not in self._sessions:
-            raise UsageError("this connection has no private directory open")
+            raise UsageError("this connection has no extraction open")
         return self._sessions[connection]
 
     async def _end(self, connection: LocalConnection) -> None:

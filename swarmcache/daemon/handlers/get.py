@@ -119,18 +119,18 @@ class GetHandler:
 
     def _examine(self, connection: LocalConnection, get: Get, fd: int) -> Hit | Miss:
         """Runs in a thread."""
-        user = connection.user
+        user, streamed = connection.user, get.stream is True
         source = self._source(connection, fd)
-        if get.stream is True:
+        if streamed:
             self._cache.stream(source.version.version_id)
-        path = self._look_up(source, user)[1] if get.hold is None else None
+        path = self._look_up(source, user, streamed)[1] if get.hold is None else None
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
         if not stored and not is_current(fd, source.version, connection.credentials):
             # The attribute cache was stale.
             source = self._source(connection, fd)
-            if get.stream is True:
+            if streamed:
                 self._cache.stream(source.version.version_id)
-            path = self._look_up(source, user)[1] if get.hold is None else None
+            path = self._look_up(source, user, streamed)[1] if get.hold is None else None
         if path is not None:
             return Hit(path, source.version.size_bytes)
         if get.tree is not None:

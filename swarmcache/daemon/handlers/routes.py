@@ -48,10 +48,10 @@ def build_dispatcher(
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.AboutNodes, AdminHandler(context).handle)
     dispatcher.route_async(local.PrefetchTo, PrefetchHandler(context, transfers, trees).handle)
-    private = ExtractionHandler(context)
-    dispatcher.route_async(local.OpenPrivate, private.open)
-    dispatcher.route_async(local.GrowPrivate, private.grow)
-    dispatcher.route_async(local.CommitPrivate, private.commit)
+    extractions = ExtractionHandler(context)
+    dispatcher.route_async(local.OpenExtraction, extractions.open)
+    dispatcher.route_async(local.GrowExtraction, extractions.grow)
+    dispatcher.route_async(local.CommitExtraction, extractions.commit)
     return dispatcher
 
 

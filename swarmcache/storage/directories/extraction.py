@@ -1,31 +1,97 @@
-"""Copies that a user fills, such as an unpacked archive. They have no snapshot and no checksums."""
+"""Extractions: directories that a client fills once, from an archive. They have no snapshot.
+
+Invariant: an extraction is never written after its commit. Each attempt gets a directory with a new
+name, so a client that outlives its attempt cannot write into that of another. One that a job has
+changed is superseded, not repaired: it stays as it is for the jobs that use it.
+
+The user owns the files, so an edit cannot be prevented. It is noticed by the ctime, which no
+program can set.
+"""
 
 from __future__ import annotations
 
+import math
 import os
+import re
+import secrets
+import stat
 import time
 import zlib
-from contextlib import ExitStack
+from array import array
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from copy import copy
+from weakref import WeakKeyDictionary
 
 from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.directories.admission import Allowance
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.record import CachedDirectory, Record, Scope
+from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.user_tree import User
 
 EXTRACTIONS_ROOT = b"/.swarmcache-private"
 NAME_MAX_BYTES = 255
+_VERSION = re.compile(rb"-[0-9a-f]{32}\Z")  # ends the names that clients choose
 
 
-def extraction_record(user: User, name: bytes, source: bytes = b"") -> Record:
-    """Raises LocalError for a name that is not a single path component."""
-    if b"/" in name or not is_safe_name(name) or len(name) > NAME_MAX_BYTES:
-        raise LocalError(f"{os.fsdecode(name)!r} cannot be the name of a directory")
-    return Record(user, EXTRACTIONS_ROOT + b"/" + name, Scope.EXTRACTION, source=source)
+class Extractions:
+    """The extractions of a node. Thread-safe. All calls block and raise LocalError.
+
+    A ``name`` is chosen by the client, and stands for one version of an archive.
+    """
+
+    def __init__(self, store: DirectoryStore) -> None:
+        self._store = store
+        # When the last check that found it unchanged began, by the monotonic clock.
+        self._checked_s: WeakKeyDictionary[CachedDirectory, float] = WeakKeyDictionary()
+
+    def lookup(self, user: User, name: bytes, asked_s: float = math.inf) -> bytes | None:
+        """The path of an unchanged extraction; counts as a use.
+
+        A check that began after ``asked_s`` is not repeated, so the tasks of a job share one.
+        """
+        _check_name(name)
+        for disk in self._store.disks():
+            for cached in disk.all():
+                if _is_named(cached.record, user, name) and disk.note_used(cached):
+                    if self._checked_s.get(cached, -math.inf) < asked_s:
+                        began_s = time.monotonic()
+                        if not verify_extraction(disk, cached):
+                            continue
+                        self._checked_s[cached] = began_s
+                    if disk.note_used(cached):
+                        return disk.copy_path(cached.record)
+        return None
+
+    def begin(
+        self, user: User, name: bytes, size_bytes: int, inodes: int, source: bytes = b""
+    ) -> ExtractionBuild:
+        """Reserve the room for a new directory that the user fills. Raises NoSpace."""
+        _check_name(name)
+        suffix = b"-" + secrets.token_hex(16).encode()
+        stem = _VERSION.sub(b"", name)[: NAME_MAX_BYTES - len(suffix)]
+        root = EXTRACTIONS_ROOT + b"/" + stem + suffix
+        blank = Record(user, root, Scope.EXTRACTION, source=source, archive=name)
+        refusal: NoSpace | None = None
+        for may_evict in (False, True):
+            for directory in self._store.places(blank):
+                cached = directory.registry.acquire(copy(blank))
+                try:
+                    with ExitStack() as stack, directory.gate.visit():
+                        stack.callback(directory.registry.release, cached)
+                        build = ExtractionBuild(
+                            directory, cached, size_bytes, inodes, may_evict=may_evict
+                        )
+                        stack.pop_all()
+                        return build
+                except NoSpace as error:
+                    refusal = error
+        assert refusal is not None, "no disk was tried"
+        raise refusal
 
 
 class ExtractionBuild:
@@ -40,22 +106,21 @@ class ExtractionBuild:
         *,
         may_evict: bool,
     ) -> None:
-        """Takes over a busy copy unless it raises. Its former content is removed."""
+        """Takes over a new, busy copy unless it raises."""
         self._directory = directory
         self._disk = disk = directory.registry
         self._cached = cached
         self._record = record = cached.record
         self._ended = False
         self.path = disk.copy_path(record)
-        self.directory_id = record.directory_id
         self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
         try:
             record.created_s = time.time()
             disk.invalidate(cached)
             with disk.visiting(record.user, f"create {os.fsdecode(self.path)}") as files:
-                disk.remover.erase(files, record.user, record.root)
-                record.stored_bytes = record.inodes = 0
-                files.directory(record.root, make=True)
+                fd = files.directory(record.root, make=True)
+                if os.geteuid() == 0:  # only its owner can give it the archive's time
+                    os.fchown(fd, record.user.uid, -1)
         except BaseException:
             self._allowance.close()
             raise
@@ -73,28 +138,32 @@ class ExtractionBuild:
     def commit(self) -> bytes:
         """Charge what the user has written. Raises NoSpace if that exceeds the limits."""
         disk, record = self._disk, self._record
-        stamps, size_bytes, inodes = {b"": 0}, 0, 1
-        contents: dict[bytes, list[int]] = {}
-        with disk.visiting(record.user, f"measure {os.fsdecode(self.path)}") as files:
-            for path, is_dir in files.walk(record.root, lambda _: True):
-                if (status := files.status(path)) is not None:
-                    size_bytes += 512 * status.st_blocks // (1 if is_dir else status.st_nlink)
+        shown = os.fsdecode(self.path)
+        size_bytes = inodes = 0
+        marks: dict[bytes, bytes] = {}
+        with disk.visiting(record.user, f"measure {shown}") as files:
+            if not is_directory(files.status(record.root)):
+                raise LocalError(f"{shown} was removed while it was written")
+            pending = [b""]
+            while pending:
+                directory, found = pending.pop(), array("I")
+                for base, status in _entries(record, files, directory):
+                    below = stat.S_ISDIR(status.st_mode)
+                    size_bytes += 512 * status.st_blocks // (1 if below else status.st_nlink or 1)
                     inodes += 1
-                    name = path[len(record.root) + 1 :]
-                    parent, _, base = name.rpartition(b"/")
-                    contents.setdefault(parent, []).append(zlib.crc32(base))
-                    if is_dir:
-                        stamps[name] = 0
+                    found.append(_mark(base, status))
+                    if below and base:
+                        pending.append(os.path.join(directory, base))
+                marks[directory] = found.tobytes()
             excess_bytes = size_bytes - record.stored_bytes - self._allowance.size_bytes
             if excess_bytes > 0:
                 self.grow(excess_bytes, 0)
-            record.stamps, record.contents = stamps, contents
-            if not _has_all_names(record, files):
-                raise LocalError(f"{os.fsdecode(self.path)} was removed while it was written")
-        with disk.lock:
-            record.stored_bytes = record.size_bytes = size_bytes
-            record.inodes = record.files = inodes
-            record.complete, record.used_s = True, time.time()
+            with disk.lock:
+                record.stored_bytes = record.size_bytes = size_bytes
+                record.inodes = record.files = inodes
+                record.marks, record.complete, record.used_s = marks, True, time.time()
+            # The time of use tells a restarted daemon that a job may have the path.
+            disk.save(self._cached)
         self._end()
         return self.path
 
@@ -112,55 +181,69 @@ class ExtractionBuild:
         self._disk.release(self._cached)
 
 
-def _has_all_names(record: Record, files: UserFiles) -> bool:
-    for name in record.stamps:
-        path = record.path_of(name)
-        present = {
-            zlib.crc32(os.path.basename(each)) for each, _ in files.walk(path, lambda _: False)
-        }
-        if not is_directory(files.status(path)) or set(record.contents.get(name, ())) - present:
-            return False
-    return True
+def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
+    """Whether all that was unpacked is unchanged. If not, the extraction is superseded.
+
+    This takes one ``stat`` for each entry. Raises LocalError.
+    """
+    record = cached.record
+    with disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
+        disk.replicas.root.check_mounted()
+        if not record.marks:
+            record.marks, cached.saved = _first_marks(record, files), False
+        if record.marks and all(
+            set(array("I", marks)) <= {_mark(*each) for each in _entries(record, files, directory)}
+            for directory, marks in record.marks.items()
+        ):
+            return True
+        record.superseded = True
+        with suppress(NoSpace):  # the change is noticed again after a restart
+            disk.invalidate(cached)
+    return False
 
 
-class Extractions:
-    """The extractions of a node. Thread-safe. All calls block and raise LocalError."""
+def _first_marks(record: Record, files: UserFiles) -> dict[bytes, bytes]:
+    """The marks of an extraction of 0.3.0, which recorded only names; none if one is missing."""
+    marks = {}
+    for directory in record.stamps:
+        names = set(record.contents.get(directory, ()))
+        found = [
+            (base, status)
+            for base, status in _entries(record, files, directory)
+            if not base or zlib.crc32(base) in names
+        ]
+        if names - {zlib.crc32(base) for base, _ in found} or not (found or directory):
+            return {}
+        marks[directory] = array("I", (_mark(*each) for each in found)).tobytes()
+    return marks
 
-    def __init__(self, store: DirectoryStore) -> None:
-        self._store = store
 
-    def lookup(self, user: User, name: bytes) -> bytes | None:
-        """The path of a committed extraction; counts as a use."""
-        found = self._store.find(extraction_record(user, name).directory_id)
-        if found is None or not found[0].note_used(found[1]):
-            return None
-        disk, record = found[0], found[1].record
-        with disk.visiting(user, f"check {os.fsdecode(record.root)}") as files:
-            disk.replicas.root.check_mounted()
-            intact = _has_all_names(record, files)
-        return disk.copy_path(record) if intact and disk.note_used(found[1]) else None
+def _entries(
+    record: Record, files: UserFiles, directory: bytes
+) -> Iterator[tuple[bytes, os.stat_result]]:
+    """The names in a directory with their status. The top directory also lists itself, as ""."""
+    top = record.path_of(directory)
+    paths = [path for path, _ in files.walk(top, lambda _: False)]
+    for path in paths if directory else [top, *paths]:
+        if (status := files.status(path)) is not None:
+            yield path[len(top) + 1 :], status
 
-    def begin(
-        self, user: User, name: bytes, size_bytes: int, inodes: int, source: bytes = b""
-    ) -> ExtractionBuild:
-        """Reserve the room for a directory that the user fills. Raises NoSpace.
 
-        Waits for another build of the same name, and replaces its result.
-        """
-        blank = extraction_record(user, name, source)
-        refusal: NoSpace | None = None
-        for may_evict in (False, True):
-            for directory in self._store.places(blank):
-                cached = directory.registry.acquire(copy(blank))
-                try:
-                    with ExitStack() as stack, directory.gate.visit():
-                        stack.callback(directory.registry.release, cached)
-                        build = ExtractionBuild(
-                            directory, cached, size_bytes, inodes, may_evict=may_evict
-                        )
-                        stack.pop_all()
-                        return build
-                except NoSpace as error:
-                    refusal = error
-        assert refusal is not None, "no disk was tried"
-        raise refusal
+def _mark(base: bytes, status: os.stat_result) -> int:
+    """Changes when an entry is edited or replaced, but not when a job adds to a directory."""
+    fields = b"/%d %d" % (status.st_ino, status.st_mode)
+    if not stat.S_ISDIR(status.st_mode):
+        fields += b" %d %d %d" % (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return zlib.crc32(base + fields)
+
+
+def _is_named(record: Record, user: User, name: bytes) -> bool:
+    """In 0.3.0 the directory itself has the name."""
+    if record.scope is not Scope.EXTRACTION or record.user != user:
+        return False
+    return name in (record.archive, os.path.basename(record.root))
+
+
+def _check_name(name: bytes) -> None:
+    if b"/" in name or not is_safe_name(name) or len(name) > NAME_MAX_BYTES:
+        raise LocalError(f"{os.fsdecode(name)!r} cannot be the name of a directory")

@@ -47,6 +47,8 @@ class Record(Struct, omit_defaults=True):
     scope: Scope
     selection: bytes = b""
     source: bytes = b""  # of an extraction: the real path of the file that it was made from
+    archive: bytes = b""  # of an extraction: the client's name for that version of the file
+    superseded: bool = False  # of an extraction: a job has changed it
     created_s: float = 0.0
     used_s: float = 0.0  # 0 until the first commit
     pinned_by: list[int] = []
@@ -80,7 +82,9 @@ class Record(Struct, omit_defaults=True):
     guests: list[bytes] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
     stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck._stamp``
-    contents: dict[bytes, list[int]] = {}  # of an extraction: CRC-32 of the names, by directory
+    # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
+    marks: dict[bytes, bytes] = {}
+    contents: dict[bytes, list[int]] = {}  # what 0.3.0 has instead: the CRC-32 of each name
 
     stored_bytes: int = 0  # without the members
     inodes: int = 0

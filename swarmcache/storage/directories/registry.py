@@ -11,8 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
-import math
 import os
 import threading
 import time
@@ -31,7 +29,6 @@ from swarmcache.storage.directories.record import (
     CachedDirectory,
     Listing,
     Record,
-    Scope,
     is_within,
     with_ancestors,
 )
@@ -45,23 +42,8 @@ from swarmcache.storage.space import INODES_PER_COPY
 from swarmcache.storage.user_links import UserLinks
 from swarmcache.storage.user_tree import User
 
-log = logging.getLogger(__name__)
-
 # A time of last use is written to the disk when it differs by this much.
 USE_SAVED_S = 60.0
-
-
-@dataclass(frozen=True, slots=True)
-class Summary:
-    """A copy as the evictor sees it. ``copies``: how many single copies its inodes count as."""
-
-    directory_id: bytes
-    stored_bytes: int
-    copies: int
-    used_s: float
-    user: str = ""
-    pinned: bool = False
-    held: bool = False
 
 
 @dataclass
@@ -238,7 +220,7 @@ class Registry:
                 raise
 
     def flush(self) -> None:
-        """Make committed copies durable, save the records, and remove abandoned extractions."""
+        """Make committed copies durable, and save the records."""
         self.packs.free_memory()
         written = {
             cached: cached.generation for cached in self.all() if cached.ready and not cached.synced
@@ -258,14 +240,6 @@ class Registry:
             if not cached.saved:
                 with suppress(NoSpace):  # tried again next time
                     self.save(cached)
-        abandoned = [
-            cached.record.directory_id
-            for cached in self.all()
-            if cached.record.scope is Scope.EXTRACTION
-            and not (cached.record.complete or cached.busy)
-        ]
-        for directory_id in set(abandoned) - self.in_use(abandoned):
-            self.evict(directory_id, math.inf)
 
     # --- removal ------------------------------------------------------------------------------
 
@@ -304,25 +278,6 @@ class Registry:
         records = [cached.record for cached in self.all()]
         return [(each.user.name, copies_for(each.inodes), each.stored_bytes) for each in records]
 
-    def summaries(self) -> list[Summary]:
-        now_s = time.time()
-        summaries = []
-        for directory_id, cached in list(self._by_id.items()):
-            record = cached.record
-            record.used_s = min(record.used_s, now_s)  # the clock may have been set back
-            summaries.append(
-                Summary(
-                    directory_id,
-                    record.stored_bytes + record.large_bytes,
-                    copies_for(record.inodes) + len(cached.kept),
-                    record.used_s,
-                    record.user.name,
-                    pinned=bool(record.pinned_by),
-                    held=self.is_held(cached),
-                )
-            )
-        return summaries
-
     def in_use(self, directory_ids: Iterable[bytes], *, to_evict: bool = True) -> set[bytes]:
         """The copies among these that a process uses. ``to_evict``: count every sign of use."""
         cached_dirs = {
@@ -342,36 +297,6 @@ class Registry:
         if self.copy_path(cached.record) in used or any(each.copy in used for each in members):
             return True
         return to_evict and not self._all_unused([each.version_id for each in members])
-
-    def touch(self, directory_ids: Iterable[bytes]) -> None:
-        for cached in filter(None, map(self.get, directory_ids)):
-            cached.record.used_s, cached.saved = time.time(), False
-
-    def evict(
-        self, directory_id: bytes, newest_s: float, *, even_pinned: bool = False
-    ) -> tuple[Summary, list[bytes]] | None:
-        """Remove a copy unless it is pinned, held or was used after ``newest_s``.
-
-        Returns what it took without its members, and the members, which the caller evicts.
-        """
-        with self.lock:
-            cached = self._by_id.get(directory_id)
-            if cached is None or self.is_held(cached):
-                return None
-            record = cached.record
-            if (record.pinned_by and not even_pinned) or record.used_s > newest_s:
-                return None
-            cached.busy = True
-        try:
-            members = list(cached.kept)
-            self.remove(cached)
-        finally:
-            self.release(cached)
-        log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
-        # The downloads of a build that never completed were not handed out, so min_age is void.
-        used_s = record.used_s or cached.aborted_s
-        copies = copies_for(record.inodes)
-        return Summary(directory_id, record.stored_bytes, copies, used_s, record.user.name), members
 
     def _all_unused(self, version_ids: Sequence[bytes]) -> bool:
         """Leases also reveal the processes that are hidden in /proc."""

@@ -9,14 +9,14 @@ import typer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.client.archives.get import open_private_line, parse_complete
+from swarmcache.client.archives.get import open_extraction_line, parse_complete
 from swarmcache.client.directories import options
 from swarmcache.client.local_socket import plain_socket_setting
 from swarmcache.commands import get_command
 from swarmcache.commands.get import prepare_get
 from swarmcache.commands.get_parser import OPTIONS, parse_get
 from swarmcache.protocol import directories as trees
-from swarmcache.protocol.local import OpenPrivate, PrivateDirectory, decode_request, encode_answer
+from swarmcache.protocol.local import ExtractionAt, OpenExtraction, decode_request, encode_answer
 
 COMMAND = typer.main.get_command(get_command.app)
 VALUES = ["a", "", "5", "0.5", "-1", "nan", "inf", "1_0", "./a//b/", "a/../b", "//a", "a=b", "--"]
@@ -89,8 +89,8 @@ def test_the_socket_setting_is_found_as_toml_finds_it_or_declined(lines, start):
 
 @given(st.binary(min_size=1, max_size=20).filter(lambda name: b"\0" not in name), st.booleans())
 def test_the_codec_for_an_unpacked_archive_agrees_with_the_protocol(name, complete):
-    assert decode_request(open_private_line(name, 7, b"/a")) == OpenPrivate(name, 7, b"/a")
-    line = encode_answer(PrivateDirectory(b"/" + name, complete)).rstrip()
+    assert decode_request(open_extraction_line(name, 7, b"/a")) == OpenExtraction(name, 7, b"/a")
+    line = encode_answer(ExtractionAt(b"/" + name, complete)).rstrip()
     assert parse_complete(line) == (b"/" + name if complete else None)
 
 

@@ -1,0 +1,123 @@
+"""Where a cached directory or an extraction is evicted: for space, for its age, or by ``forget``.
+
+``protection.py`` says what keeps one. ``victims.py`` chooses among the rest and the replicas, and
+``Evictor`` goes on to the large files that an evicted directory no longer holds.
+
+Invariant: pins, holds and the time of the last use are checked under the lock that makes a copy
+busy, so a copy that was handed out since it was chosen stays.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.registry import Registry, copies_for
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A copy as the evictor sees it. ``copies``: how many single copies its inodes count as."""
+
+    directory_id: bytes
+    stored_bytes: int
+    copies: int
+    used_s: float
+    user: str = ""
+    pinned: bool = False
+    held: bool = False
+
+
+class DirectoryEviction:
+    """For one cache directory. Thread-safe. Methods that touch the disk raise LocalError."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+
+    def summaries(self) -> list[Summary]:
+        """All copies, with their large files."""
+        now_s = time.time()
+        summaries = []
+        for cached in self._registry.all():
+            record = cached.record
+            record.used_s = min(record.used_s, now_s)  # the clock may have been set back
+            summaries.append(
+                Summary(
+                    record.directory_id,
+                    record.stored_bytes + record.large_bytes,
+                    copies_for(record.inodes) + len(cached.kept),
+                    record.used_s,
+                    record.user.name,
+                    pinned=bool(record.pinned_by),
+                    held=self._registry.is_held(cached),
+                )
+            )
+        return summaries
+
+    def without_used(self, directory_ids: Collection[bytes]) -> list[bytes]:
+        """Those that no process uses. The others count as used now, so searches skip them."""
+        in_use = self._registry.in_use(directory_ids)
+        self._touch(in_use)
+        return [each for each in directory_ids if each not in in_use]
+
+    def _touch(self, directory_ids: Iterable[bytes]) -> None:
+        for cached in filter(None, map(self._registry.get, directory_ids)):
+            cached.record.used_s, cached.saved = time.time(), False
+
+    def evict(
+        self, directory_id: bytes, newest_s: float, *, even_pinned: bool = False
+    ) -> tuple[Summary, list[bytes]] | None:
+        """Remove a copy unless it is pinned, held or was used after ``newest_s``.
+
+        Returns what it took without its large files, and their version ids.
+        """
+        cached = self._claim(directory_id, newest_s, even_pinned=even_pinned)
+        if cached is None:
+            return None
+        record = cached.record
+        try:
+            large_files = list(cached.kept)
+            self._registry.remove(cached)
+        finally:
+            self._registry.release(cached)
+        log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
+        # The downloads of a build that never completed were not handed out, so min_age is void.
+        used_s = record.used_s or cached.aborted_s
+        copies = copies_for(record.inodes)
+        summary = Summary(directory_id, record.stored_bytes, copies, used_s, record.user.name)
+        return summary, large_files
+
+    def _claim(
+        self, directory_id: bytes, newest_s: float, *, even_pinned: bool
+    ) -> CachedDirectory | None:
+        """Make a copy busy, unless something protects it now."""
+        with self._registry.lock:
+            cached = self._registry.get(directory_id)
+            if cached is None or self._registry.is_held(cached):
+                return None
+            if (cached.record.pinned_by and not even_pinned) or cached.record.used_s > newest_s:
+                return None
+            cached.busy = True
+            return cached
+
+    def remove_abandoned(self, newest_s: float) -> None:
+        """Remove the idle extractions that were superseded or never committed.
+
+        One that was committed but not synced before a crash is not answered again. A job may have
+        its path, so it is left to eviction.
+        """
+        abandoned = [
+            record.directory_id
+            for cached in self._registry.all()
+            if (record := cached.record).scope is Scope.EXTRACTION and not cached.busy
+            if (record.superseded or not record.used_s) and not record.complete
+            if record.used_s <= newest_s and not record.pinned_by
+        ]
+        for directory_id in set(abandoned) - self._registry.in_use(abandoned):
+            self.evict(directory_id, newest_s)

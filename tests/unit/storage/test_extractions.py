@@ -1,0 +1,103 @@
+"""Extractions across crashes, edits and releases."""
+
+import os
+import subprocess
+import time
+import zlib
+from pathlib import Path
+
+import pytest
+
+from swarmcache.storage.directories.extraction import Extractions
+from tests.support.directory_caches import ME, reopening
+
+
+@pytest.fixture
+def reopen(tmp_path):
+    with reopening(tmp_path / "cache") as reopen:
+        yield reopen
+
+
+def extracted(cache):
+    build = Extractions(cache.trees).begin(ME, b"archive", 4096, 3)
+    path = Path(os.fsdecode(build.path))
+    (path / "sub").mkdir()
+    (path / "sub/a").write_bytes(b"a")
+    build.commit()
+    return path
+
+
+def lookup(cache, name=b"archive"):
+    found = Extractions(cache.trees).lookup(ME, name)
+    return found and Path(os.fsdecode(found))
+
+
+def test_a_printed_extraction_survives_a_crash_but_is_not_answered_unless_it_was_synced(reopen):
+    path = extracted(reopen())
+
+    cache = reopen(killed=True)
+    cache.look_after()
+
+    assert (path / "sub/a").read_bytes() == b"a"
+    assert lookup(cache) is None
+
+
+def test_an_attempt_from_before_a_crash_shares_no_directory_with_a_later_one(reopen):
+    first = Path(os.fsdecode(Extractions(reopen().trees).begin(ME, b"archive", 4096, 3).path))
+
+    cache = reopen(killed=True)
+    second = extracted(cache)
+    cache.look_after()
+
+    assert first != second and not first.exists()
+    assert lookup(cache) == second
+
+
+def test_a_superseded_extraction_goes_when_it_is_no_longer_in_use(reopen):
+    cache = reopen()
+    old = extracted(cache)
+    (old / "sub/a").unlink()
+
+    with user_of(old):
+        assert lookup(cache) is None
+        new = extracted(cache)
+        cache.look_after()
+        assert (old / "sub").is_dir()
+    cache = reopen()
+    cache.look_after()
+
+    assert not old.exists() and lookup(cache) == new
+
+
+def user_of(path):
+    """A process whose working directory is a path."""
+    return subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=path)
+
+
+def test_requests_that_wait_share_a_check_that_began_after_them(reopen):
+    cache = reopen()
+    path, extractions, asked_s = extracted(cache), Extractions(cache.trees), time.monotonic()
+    assert extractions.lookup(ME, b"archive", asked_s)
+    (path / "sub/a").unlink()
+
+    assert extractions.lookup(ME, b"archive", asked_s)
+    assert extractions.lookup(ME, b"archive", time.monotonic()) is None
+
+
+@pytest.mark.parametrize("removed_before", [False, True])
+def test_an_extraction_of_0_3_0_is_a_hit_until_it_is_edited(reopen, removed_before):
+    cache = reopen()
+    path = extracted(cache)
+    (record,) = (each.record for disk in cache.trees.disks() for each in disk.all())
+    record.archive, record.marks, record.stamps = b"", {}, {b"": 1, b"sub": 2}
+    record.contents = {b"": [zlib.crc32(b"sub")], b"sub": [zlib.crc32(b"a")]}
+    cache = reopen()
+    name = os.fsencode(path.name)
+
+    if removed_before:
+        (path / "sub/a").unlink()
+    else:
+        assert lookup(cache, name) == path
+        (path / "sub/a").write_bytes(b"edited")
+
+    assert lookup(cache, name) is None
