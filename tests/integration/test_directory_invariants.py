@@ -94,6 +94,7 @@ class Site:
         self.path, self.daemons, self.uid = path, daemons, uid
         self.server = path / "server"
         self.counts = Counter()
+        self.story = []  # of the current example
         self.padding = [self.server / "padding" / str(number) for number in range(LIST_PATHS)]
         self.padding[0].parent.mkdir(parents=True)
         for file in self.padding:
@@ -112,6 +113,8 @@ class Node(RuleBasedStateMachine):
     def __init__(self, site):
         super().__init__()
         site.counts["examples"] += 1
+        site.story.clear()
+        self.tell = lambda *words: site.story.append(" ".join(map(str, words)))
         self.site, self.name = site, str(site.counts["examples"])
         self.source = EditedTree(site.server / self.name)
         self.daemon = site.daemons.start_daemon(self.name, site.settings)
@@ -160,6 +163,7 @@ class Node(RuleBasedStateMachine):
         self.site.counts["steps"] += 1
         for method, *arguments in changes:
             getattr(self.source, method)(*arguments)
+            self.tell(f"tick {self.source.tick}:", method, *map(repr, arguments))
         lasting = self.model.lasting(self.entries)
         uses = list(self.uses)
         relied_on = [path for use in uses for path in self.model.relied_on(use)]
@@ -180,6 +184,7 @@ class Node(RuleBasedStateMachine):
     def _start(self, job, request):
         paths = [self.source.path / name for name in request.names]
         self.asked += 1
+        self.tell(f"job {self.jobs.index(job)}:", request)
         if request.how == "list":
             paths += self.site.padding
         job.start(jobs.request, request.how, paths, STALE_S if request.stale else None)
@@ -244,6 +249,7 @@ class Node(RuleBasedStateMachine):
         with self._step(changes):
             self._start(self.jobs[1], request)
             time.sleep(after_ms / 1000)
+            self.tell(f"kill job 1 after {after_ms} ms")
             self.jobs[1].kill()
             self.jobs[1] = self._job()
             self._ask(request)
@@ -255,6 +261,7 @@ class Node(RuleBasedStateMachine):
         with self._step(changes):
             self._start(self.jobs[1], request)
             time.sleep(after_ms / 1000)
+            self.tell(f"kill the daemon after {after_ms} ms")
             self.daemon.kill()
             self.daemon = self.site.daemons.start_daemon(self.name, self.site.settings)
             self._check_together([request], [self.jobs[1].result()], killed=True)
@@ -286,6 +293,7 @@ class Node(RuleBasedStateMachine):
 
     def _use(self, how, path, name):
         """Start a process that uses a path, and return the function that ends it."""
+        self.tell(f"use {path!r} by {how}")
         if how == "hold":
             job = self._job()
             assert job.call(jobs.hold, self.source.path / name)
@@ -304,6 +312,7 @@ class Node(RuleBasedStateMachine):
         return lambda: (process.kill(), process.wait())
 
     def _end(self, use):
+        self.tell(f"end the use of {use.path!r}")
         self.uses.remove(use)
         use.end()
 
@@ -326,7 +335,7 @@ class Node(RuleBasedStateMachine):
             file = join(os.path.dirname(file), f"{ADDED}-{number}") if how == "add" else file
             if how == "add" and request.how == "env":
                 return  # a layer has only what it derives from the copy
-            self.reader.call(jobs.edit, file, how)
+            self.tell(f"a job tries to {how} {file!r}:", self.reader.call(jobs.edit, file, how))
             self.model.touched.add(file)
             self.entries = self.reader.call(jobs.read, self.model.copy)
         with self._step():
@@ -339,6 +348,7 @@ class Node(RuleBasedStateMachine):
 
     def _evict(self):
         """Ask for the largest file that the cache accepts, and remove it again."""
+        self.tell("evict")
         filler = self.site.server / "filler"
         with self._step(read=False):
             self.daemon.wait_until_idle()
@@ -366,7 +376,11 @@ def test_copies_keep_the_invariants(root: Path, uid):
         number = random.getrandbits(32) if LONG_S else SEED
         while True:
             print(f"INVARIANTS_SEED={number}")
-            run_state_machine_as_test(seed(number)(lambda: Node(site)), settings=RUN)
+            try:
+                run_state_machine_as_test(seed(number)(lambda: Node(site)), settings=RUN)
+            except model.Violation as error:
+                print(*site.story, sep="\n")
+                raise AssertionError(str(error)) from None
             if time.monotonic() >= end_s:
                 break
             number = random.getrandbits(32)

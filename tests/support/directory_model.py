@@ -25,9 +25,13 @@ ADDED = "added-by-a-job"
 LAYER = ".swarmcache-env"
 
 
+class Violation(BaseException):
+    """Not an ``Exception``, which Hypothesis would replay and, after a race, report as flaky."""
+
+
 def require(condition, invariant, path, what):
     if not condition:
-        raise AssertionError(f"invariant {invariant} ({INVARIANTS[invariant]}): {path!r} {what}")
+        raise Violation(f"invariant {invariant} ({INVARIANTS[invariant]}): {path!r} {what}")
 
 
 def is_edited(content):

@@ -114,6 +114,7 @@ class EditedTree:
         self._write(path / "tree/sub/b", LARGE_BYTES)
         (path / "tree/b").symlink_to("sub/t")
         self._install_python()
+        self._record()
         self.pack()
 
     def _install_python(self):
