@@ -43,7 +43,7 @@ def delayed_box(nodes: int, rate_mbit: int, round_trip_ms: float) -> Iterator[Bo
 
 def start_swarmcache(box: Box) -> Cluster:
     """Start the tracker and the daemons with default settings, and wait until all are connected."""
-    cluster = Cluster(box)
+    cluster = Cluster(box, forked=False)
     cluster.start()
     for node in box.nodes:
         wait_until(partial(_is_connected, cluster, node), START_MAX_S, f"{node.name} to connect")

@@ -280,8 +280,23 @@ class _Keeper:
         env: Mapping[str, str] | None = None,
         stdout: int = subprocess.DEVNULL,
         stderr: int | None = None,
+        forked: bool = False,
     ) -> subprocess.Popen[bytes]:
         """Start a process in the namespaces. The returned PID is its own, not a wrapper's."""
+        if forked:
+            from tests.support.fork_server import Forked  # the file server cannot import `tests`
+
+            return Forked(
+                arguments,
+                stdin=subprocess.DEVNULL,
+                stdout=stdout,
+                stderr=stderr,
+                cwd=directory,
+                env=env,
+                user=uid or None,
+                start_new_session=True,
+                namespaces=f"/proc/{self.pid}/ns",
+            )
         identity = [f"--setuid={uid}", f"--setgid={uid}"] if uid else []
         _children_into(Path(f"/proc/{self.pid}/ns/pid_for_children"))
         try:
@@ -415,12 +430,13 @@ class Host:
         directory: Path = Path("/"),
         log: str = "",
         gate: Gate | None = None,
+        forked: bool = False,
     ) -> Process:
         """Start a process on this host, in a new session.
 
         `env` is added to this process' environment. `uid` is its user and group. `log` names its
         output files below `logs`; the default is the program's name. With a `gate`, the program
-        starts when that is opened.
+        starts when that is opened. `forked`: it comes from `fork_server.py`.
         """
         command = [os.fsdecode(argument) for argument in arguments]
         stem = log or os.path.basename(command[0])
@@ -436,6 +452,7 @@ class Host:
                 env={**os.environ, **(env or {})},
                 stdout=out.fileno(),
                 stderr=err.fileno(),
+                forked=forked,
             )
         process = Process(popen, path, command)
         self._processes.append(process)
@@ -916,16 +933,21 @@ class Cluster:
         paths = [cluster.paths(get, timeout_s=60) for get in gets]
 
     `settings` are dotted configuration keys, for the tracker and the daemons. `tracker` and
-    `daemons` (by host name) are the most recently started processes.
+    `daemons` (by host name) are the most recently started processes. With `forked`, root's servers
+    and commands other than `get` come from `fork_server.py`, which saves a second of CPU time each.
     """
 
     PROGRAM = (os.fspath(Path(sys.executable).with_name("swarmcache")),)  # the installed script
+    _FORKED_PROGRAM = ("-c", "from swarmcache.cli import run; run()")
     SOCKET = Path("/run/swarmcache/daemon.sock")
     TRACKER_PORT = 7380
     DAEMON_PORT = 7381
 
-    def __init__(self, box: Box, settings: Mapping[str, object] | None = None) -> None:
+    def __init__(
+        self, box: Box, settings: Mapping[str, object] | None = None, *, forked: bool = True
+    ) -> None:
         self.box = box
+        self._forked = forked
         self._settings = dict(settings or {})
         self.secret_file = box.directory / "secret"
         self.secret_file.touch(mode=0o600)
@@ -1014,12 +1036,15 @@ class Cluster:
         wrapper: Sequence[str] = (),
     ) -> Process:
         settings = setting_variables(self._settings)
+        plain = program == self.PROGRAM and not (uid or gate or wrapper)
+        forked = self._forked and plain and arguments[0] != "get"
         return host.start(
-            [*wrapper, sys.executable, *program, *arguments],
+            [*wrapper, sys.executable, *(self._FORKED_PROGRAM if forked else program), *arguments],
             env={"PYTHONPATH": str(REPOSITORY), **settings, **(env or {})},
             uid=uid,
             log=f"swarmcache-{os.fsdecode(arguments[0])}",
             gate=gate,
+            forked=forked,
         )
 
 

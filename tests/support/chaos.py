@@ -25,7 +25,6 @@ import shutil
 import signal
 import socket
 import stat
-import subprocess
 import sys
 import tempfile
 import time
@@ -52,7 +51,7 @@ from tests.support.cache_checks import missing, strays
 from tests.support.changing_sources import Sources, digest_at, digest_of
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import REPOSITORY
-from tests.support.fork_server import NO_CERTIFICATES
+from tests.support.fork_server import Forked
 
 NODES = 3
 JOBS_MAX = 10
@@ -171,9 +170,7 @@ class Server:
         with self.log.open("ab") as stderr:
             command = [*COMMAND, *self._arguments]
             # A new session: when ours ends, the kernel sends SIGHUP to its stopped processes.
-            self.process = subprocess.Popen(
-                command, stderr=stderr, env=NO_CERTIFICATES, start_new_session=True
-            )
+            self.process = Forked(command, stderr=stderr, env={}, start_new_session=True)
         self.began_s = time.monotonic()
         self.faulty = False
 

@@ -21,8 +21,9 @@ from typing import Any
 
 import swarmcache
 from swarmcache.client.daemon_client import Client
+from tests.support import fork_server
 from tests.support.box import wait_until
-from tests.support.fork_server import NO_CERTIFICATES, ForkedServer
+from tests.support.fork_server import NO_CERTIFICATES, Forked
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
 COMMAND = [
@@ -69,9 +70,13 @@ class Server:
         if held is not None:
             passing = f'export LISTEN_PID=$$ LISTEN_FDS=1; exec "$@" 3<&{held.fileno()}'
             command = ["/bin/bash", "-c", passing, "bash", *command]
-        with open(log, "wb") as stderr:
+        log.write_bytes(b"")
+        with open(log, "ab") as stderr:
             if command is COMMAND:
-                self.process = ForkedServer(arguments, log)
+                null = subprocess.DEVNULL
+                self.process = Forked(
+                    [*command, *arguments], stdin=null, stdout=null, stderr=stderr, env={}
+                )
             else:
                 self.process = subprocess.Popen(
                     [*command, *arguments], stderr=stderr, env=NO_CERTIFICATES, pass_fds=fds
@@ -141,9 +146,11 @@ class LocalNode(Server):
     ) -> subprocess.CompletedProcess[bytes]:
         """Run a command as the current user, or as ``uid``."""
         command, *rest = arguments
-        program = COMMAND if uid is None else [*COMMAND_AS, str(uid)]
-        return subprocess.run(
-            [*program, command, f"--socket={self.socket}", *rest],
+        # A real ``get`` imports little, and what it needs beyond that on demand.
+        run = subprocess.run if command == "get" and uid is None else fork_server.run
+        return run(
+            [*COMMAND, command, f"--socket={self.socket}", *rest],
+            user=uid,
             capture_output=True,
             check=False,
             cwd="/",
