@@ -92,25 +92,29 @@ bench-packages: box-packages
 	    || { apt-get update -qq && $(APT_INSTALL) $(BENCH_PACKAGES) >/dev/null; } \
 	    || echo "could not install $(BENCH_PACKAGES); some benchmarks will be skipped"
 
-# Three stamp files, each on top of the one before: the product, the dev extra, the cluster extra.
-.venv/.product: pyproject.toml
+.venv/.pip:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo "Python 3.11 or later is needed; select it with: make PYTHON=python3.11"; exit 1; }
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null \
 	    || { echo "this Python lacks ensurepip; on Debian: apt-get install python3-venv"; exit 1; }
-	$(PYTHON) -m venv .venv
+	test -x .venv/bin/pip || $(PYTHON) -m venv .venv
 # The launchers that an old pip writes import "re", which takes longer than a cache hit.
 	$(PIP_INSTALL) --upgrade pip
+	touch $@
+
+# Three stamp files, each of which includes the one before: the product, the dev extra, the cluster
+# extra. Each takes one run of pip.
+.venv/.product: pyproject.toml | .venv/.pip
 	$(PIP_INSTALL) --editable .
 	touch $@
 
-.venv/.ready: .venv/.product
+.venv/.ready: pyproject.toml | .venv/.pip
 	$(PIP_INSTALL) --editable '.[dev]'
-	touch $@
+	touch .venv/.product $@
 
-.venv/.cluster: .venv/.ready
+.venv/.cluster: pyproject.toml | .venv/.pip
 	$(PIP_INSTALL) --editable '.[dev,cluster]'
-	touch $@
+	touch .venv/.product .venv/.ready $@
 
 clean: ## remove the virtual environment and everything generated
 	rm -rf .venv build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
