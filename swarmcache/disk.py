@@ -49,8 +49,9 @@ from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.evictor import EvictionHooks
 from swarmcache.storage.file_batch import FileBatch
-from swarmcache.storage.in_use import FileId, OpenFiles
+from swarmcache.storage.in_use import OpenFiles
 from swarmcache.storage.partial import Partial
+from swarmcache.storage.process_scan import FileId
 from swarmcache.storage.replica_checks import no_pause
 from swarmcache.storage.replica_store import Damaged
 from swarmcache.storage.space import UserLimits

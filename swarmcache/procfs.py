@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
+
+_ESCAPED = re.compile(rb"\\([0-7]{3})")
+# After the address, rights, offset and device of a mapping: its inode and path.
+_MAPPED = re.compile(rb":[0-9a-f]+ ([1-9][0-9]*) +(.*)")
 
 
 class MountInfo(NamedTuple):
@@ -25,6 +30,36 @@ def parse_mountinfo(text: bytes) -> Iterator[MountInfo]:
         before, _, after = line.partition(b" - ")
         mount_id, _, device, root, point = before.split(b" ")[:5]
         yield MountInfo(int(mount_id), device, root, point, *after.split(b" ")[:3])
+
+
+def read_mountinfo(process: str = "/proc/self") -> list[MountInfo]:
+    """Raises OSError."""
+    with open(f"{process}/mountinfo", "rb") as file:
+        return list(parse_mountinfo(file.read()))
+
+
+def unescaped(field: bytes) -> bytes:
+    """A path of a ``MountInfo`` without its octal escapes."""
+    return _ESCAPED.sub(lambda match: bytes([int(match[1], 8)]), field)
+
+
+def process_ids() -> list[int]:
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
+def mapped_files(process: str) -> Iterator[tuple[int, bytes]]:
+    """The inodes and paths of the files that a process maps. Raises OSError."""
+    with open(f"{process}/maps", "rb") as file:
+        found = set(_MAPPED.findall(file.read()))
+    for inode, path in found:
+        yield int(inode), path
+        if b"\\012" in path:  # a newline is escaped, but a backslash is not
+            yield int(inode), path.replace(b"\\012", b"\n")
+
+
+def words_of(process: str) -> list[bytes]:
+    """The arguments and the environment variables with which a process started."""
+    return (_read(f"{process}/cmdline") + b"\0" + _read(f"{process}/environ")).split(b"\0")
 
 
 def mount_id_of(fd: int | str, process: str = "/proc/self") -> int:
@@ -57,9 +92,9 @@ def read_process(pid: int) -> Process | None:
 
 
 def processes_of(uid: int) -> Iterator[Process]:
-    for name in filter(str.isdigit, os.listdir("/proc")):
+    for pid in process_ids():
         with suppress(OSError):
-            if os.stat(f"/proc/{name}").st_uid == uid and (process := read_process(int(name))):
+            if os.stat(f"/proc/{pid}").st_uid == uid and (process := read_process(pid)):
                 yield process
 
 

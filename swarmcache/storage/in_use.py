@@ -6,9 +6,7 @@ descriptor. A process that opens the file during the lease blocks until its rele
 the whole file, even if it was unlinked. So a file can be unlinked under a lease without a race.
 
 Some file systems have no leases, and kernels before 5.3 refuse them on files with several names in
-use, as all cached files are. The fallback scans /proc, which shows only the processes that this one
-may inspect (all, for root) and only as they were a moment ago. A stat there can block forever on a
-hung file server, so only descriptors on the cache's own mounts are examined.
+use, as all cached files are. The fallback scans /proc (``process_scan.py``).
 
 A lease blocks other opens and fails non-blocking ones. That is not acceptable for a mere listing,
 so ``OpenFiles`` always scans /proc.
@@ -27,15 +25,14 @@ import math
 import os
 import secrets
 import signal
-import stat
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
-from swarmcache.procfs import mount_id_of, parse_mountinfo
+from swarmcache.procfs import mount_id_of, read_mountinfo
 from swarmcache.storage.disk_calls import is_full, unlink_if_there
+from swarmcache.storage.process_scan import FileId, FileSystem, Scan, scan_processes
 
 log = logging.getLogger(__name__)
 
@@ -44,11 +41,6 @@ FILES_MAX = 64  # files per check; each needs an open file descriptor
 # O_NONBLOCK: do not wait for another process's lease. O_NOATIME: a check is not a use.
 _ASK = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOATIME
 _NOT_OFFERED = (errno.EINVAL, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
-# EINVAL: the mountinfo of a zombie process.
-_GONE = (errno.ENOENT, errno.ESRCH, errno.EINVAL, errno.EACCES, errno.EPERM)
-
-FileId = tuple[int, int]  # device and inode
-FileSystem = bytes  # major:minor as in mountinfo; on Btrfs it differs from st_dev
 
 
 class UseCheck:
@@ -93,11 +85,8 @@ class UseCheck:
             with suppress(FileNotFoundError):
                 status = os.stat(name, dir_fd=directory_fd, follow_symlinks=False)
                 files[name] = (status.st_dev, status.st_ino)
-        opened, mapped = _files_in_use({self.file_system})
-        # Mappings are compared by inode alone, because Btrfs reports a different device there than
-        # in ``stat``. A false match only spares a file.
-        in_use = {name for name, file in files.items() if file in opened or file[1] in mapped}
-        return set(names) - in_use
+        scan = scan_processes({self.file_system}, identify=True)
+        return set(names) - {name for name, file in files.items() if _is_seen(file, scan)}
 
 
 def may_be_written(name: str, directory_fd: int) -> bool:
@@ -130,17 +119,23 @@ class OpenFiles:
         """``file_systems``: the file systems whose files will be queried."""
         self._file_systems = frozenset(file_systems)
         self._lock = threading.Lock()
-        self._seen: tuple[set[FileId], set[int]] = (set(), set())
+        self._seen = Scan()
         self._seen_s = -math.inf
 
     def among(self, files: Iterable[FileId]) -> set[FileId]:
         """Those of the files that are in use, as far as this process may see. Raises OSError."""
         with self._lock:
             if time.monotonic() > self._seen_s + SEEN_MAX_S:
-                self._seen = _files_in_use(self._file_systems, but=os.getpid())
+                self._seen = scan_processes(self._file_systems, but=os.getpid(), identify=True)
                 self._seen_s = time.monotonic()
-            opened, mapped = self._seen
-        return {file for file in files if file in opened or file[1] in mapped}
+            scan = self._seen
+        return {file for file in files if _is_seen(file, scan)}
+
+
+def _is_seen(file: FileId, scan: Scan) -> bool:
+    """Mappings are compared by inode alone, because Btrfs reports another device there than in
+    ``stat``. A false match only spares a file."""
+    return file in scan.opened or file[1] in scan.mapped
 
 
 def _leased(stack: ExitStack, name: str, directory_fd: int) -> bool:
@@ -185,76 +180,9 @@ def _try_lease(directory_fd: int) -> bool:
 
 def file_system_of(fd: int) -> FileSystem:
     """The file system of an open file. Raises OSError."""
-    mounts = dict(_mounts_in(Path("/proc/self/mountinfo")))
+    mounts = {each.mount_id: each.device for each in read_mountinfo()}
     try:
         return mounts[mount_id_of(fd)]
     except KeyError:  # lazily unmounted; st_dev is the same on most file systems
         device = os.fstat(fd).st_dev
         return b"%d:%d" % (os.major(device), os.minor(device))
-
-
-def _files_in_use(
-    file_systems: Set[FileSystem], but: int | None = None
-) -> tuple[set[FileId], set[int]]:
-    """The files that processes (except ``but``) have open there, and the inodes that they map."""
-    processes = [each for each in os.listdir("/proc") if each.isdigit() and each != str(but)]
-    mounts = _mounts_of(file_systems, processes)
-    opened: set[FileId] = set()
-    mapped: set[int] = set()
-    for process in processes:
-        with _gone_or_hidden():
-            opened.update(_open_in(f"/proc/{process}", mounts))
-        with _gone_or_hidden():
-            mapped.update(_mapped_in(Path(f"/proc/{process}/maps")))
-    return opened, mapped
-
-
-def _mounts_of(file_systems: Set[FileSystem], processes: Iterable[str]) -> set[int]:
-    """The mount ids of the file systems, in every mount namespace and chroot."""
-    mounts: set[int] = set()
-    examined: set[tuple[str, str]] = set()
-    for process in processes:
-        with _gone_or_hidden():
-            view = os.readlink(f"/proc/{process}/ns/mnt"), os.readlink(f"/proc/{process}/root")
-            if view not in examined:
-                table = list(_mounts_in(Path(f"/proc/{process}/mountinfo")))
-                mounts.update(mount for mount, each in table if each in file_systems)
-                if table:  # kernel threads of Linux 7 have an empty table, also under "/"
-                    examined.add(view)
-    return mounts
-
-
-def _mounts_in(mountinfo: Path) -> list[tuple[int, FileSystem]]:
-    return [(each.mount_id, each.device) for each in parse_mountinfo(mountinfo.read_bytes())]
-
-
-def _open_in(process: str, mounts: Set[int]) -> Iterator[FileId]:
-    for name in os.listdir(f"{process}/fd"):
-        try:
-            if mount_id_of(name, process) not in mounts:
-                continue
-            status = os.stat(f"{process}/fd/{name}")
-        except OSError as error:
-            # Closed, hidden, or on a failing disk. That disk is not the cache's, since the caller
-            # has just examined its files.
-            log.debug("cannot see what %s/fd/%s is: %s", process, name, error)
-            continue
-        if stat.S_ISREG(status.st_mode):
-            yield status.st_dev, status.st_ino
-
-
-def _mapped_in(maps: Path) -> Iterator[int]:
-    for line in maps.read_bytes().splitlines():
-        inode = int(line.split(maxsplit=5)[4])  # address, rights, offset, device, inode, path
-        if inode:
-            yield inode
-
-
-@contextmanager
-def _gone_or_hidden() -> Iterator[None]:
-    """Ignore processes that have exited or that this one may not inspect."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in _GONE:
-            raise

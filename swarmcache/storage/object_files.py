@@ -20,8 +20,8 @@ from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
-from swarmcache.storage.in_use import FileId
 from swarmcache.storage.manifest_files import SUFFIX, decode_manifest, manifest_in
+from swarmcache.storage.process_scan import FileId
 from swarmcache.storage.quiet_read import digest_quietly, open_quietly
 
 READ_ONLY = 0o444

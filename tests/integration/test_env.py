@@ -132,6 +132,19 @@ def test_the_layer_follows_changes_and_is_repaired(client, source):
     assert client.env(layer, strict=True) == first
 
 
+def test_the_modes_in_the_layer_are_repaired(client, source):
+    layer = Path(client.env(source, strict=True))
+    modes = {
+        name: (layer / name).stat().st_mode & 0o700 for name in ("bin/tool", "pyvenv.cfg", "bin")
+    }
+    for name, mode in zip(modes, (0o644, 0o200, 0o600), strict=True):
+        (layer / name).chmod(mode)
+
+    client.env(source, strict=True)
+
+    assert {name: (layer / name).stat().st_mode & 0o700 for name in modes} == modes
+
+
 def test_the_layer_is_removed_with_the_copy(node, client, source):
     layer = Path(client.env(source, strict=True))
 

@@ -16,15 +16,15 @@ from contextlib import suppress
 import msgspec
 
 from swarmcache.client.directories.scan import SYSTEM_PREFIXES
-from swarmcache.client.environments.layer import LAYER_NAME, Derived, Layer, Link, Text, read
+from swarmcache.client.environments.layer import Derived, Layer, Link, Text, read
 from swarmcache.client.environments.prefixes import Relocation
 from swarmcache.client.exchanges import Answer
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.source import lexists, real_path_of
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
+from swarmcache.protocol.layers import BASE_NAME, LAYER_NAME
 
 HEAD_BYTES = 4096  # a file is binary if these contain a NUL
-BASE_NAME = b".base"  # in the layer of a venv: the Python installation that it was made from
 
 _CONFIG = b"pyvenv.cfg"
 # Files outside ``bin`` in which pip and uv record the path of an environment.

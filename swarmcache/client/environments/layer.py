@@ -17,7 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
-LAYER_NAME = b".swarmcache-env"
+from swarmcache.protocol.layers import LAYER_NAME
+
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
 MTIME_OFFSET_NS = 2_000_000_000
 
@@ -69,6 +70,7 @@ class Layer:
         """Create or update the layer. Raises OSError."""
         with suppress(FileExistsError):
             os.mkdir(self.path, 0o700)
+        _make_accessible(self.path)
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)  # all tasks of a job call this at once
@@ -80,16 +82,17 @@ class Layer:
     def _write_directory(self, name: bytes) -> None:
         directory = os.path.join(self.path, name)
         wanted = {**self._mirror(name), **self._directories[name]}
+        _make_accessible(directory)
         present = set(os.listdir(directory))
         if os.path.basename(name) == _BYTECODE:  # Python maintains what is there
             wanted = {base: entry for base, entry in wanted.items() if base not in present}
-        else:
-            for base in present - wanted.keys() - {_BYTECODE}:
-                _remove(os.path.join(directory, base))
+            present = set()
         for base, entry in wanted.items():
             path = os.path.join(directory, base)
             if not _is_current(path, entry):
                 _put(path, entry)
+        for base in present - wanted.keys() - {_BYTECODE}:
+            _remove(os.path.join(directory, base))
 
     def _mirror(self, name: bytes) -> dict[bytes, Link]:
         """The links that stand for the entries of one directory of the copy."""
@@ -119,10 +122,24 @@ def _is_current(path: bytes, entry: Override | None) -> bool:
         case Link():
             return stat.S_ISLNK(found.st_mode) and os.readlink(path) == entry.target
         case Text():
-            return stat.S_ISREG(found.st_mode) and read(path) == entry.content
+            return _is_file(found, 0) and read(path) == entry.content
         case Derived():
-            mtime_ns = _derived_mtime_ns(os.stat(entry.path))
-            return stat.S_ISREG(found.st_mode) and found.st_mtime_ns == mtime_ns
+            original = os.stat(entry.path)
+            mtime_ns = _derived_mtime_ns(original)
+            return _is_file(found, original.st_mode) and found.st_mtime_ns == mtime_ns
+
+
+def _is_file(found: os.stat_result, mode: int) -> bool:
+    """Whether its owner can read a file, and can execute it exactly if ``mode`` allows that."""
+    wanted = stat.S_IRUSR | mode & stat.S_IXUSR
+    return stat.S_ISREG(found.st_mode) and found.st_mode & (stat.S_IRUSR | stat.S_IXUSR) == wanted
+
+
+def _make_accessible(directory: bytes) -> None:
+    """Undo a job's ``chmod`` of a directory."""
+    mode = os.lstat(directory).st_mode
+    if stat.S_ISDIR(mode) and mode & stat.S_IRWXU != stat.S_IRWXU:
+        os.chmod(directory, stat.S_IMODE(mode) | stat.S_IRWXU)
 
 
 def _derived_mtime_ns(original: os.stat_result) -> int:

@@ -39,11 +39,13 @@ class DirectoryEviction:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
+        self._protection = registry.protection
 
     def summaries(self) -> list[Summary]:
         """All copies, with their large files."""
         now_s = time.time()
         summaries = []
+        pins, held = self._protection.pins(), self._protection.held()
         for cached in self._registry.all():
             record = cached.record
             record.used_s = min(record.used_s, now_s)  # the clock may have been set back
@@ -54,15 +56,15 @@ class DirectoryEviction:
                     copies_for(record.inodes) + len(cached.kept),
                     record.used_s,
                     record.user.name,
-                    pinned=bool(record.pinned_by),
-                    held=self._registry.is_held(cached),
+                    pinned=record.directory_id in pins,
+                    held=record.directory_id in held,
                 )
             )
         return summaries
 
     def without_used(self, directory_ids: Collection[bytes]) -> list[bytes]:
         """Those that no process uses. The others count as used now, so searches skip them."""
-        in_use = self._registry.in_use(directory_ids)
+        in_use = self._protection.in_use(directory_ids)
         self._touch(in_use)
         return [each for each in directory_ids if each not in in_use]
 
@@ -97,9 +99,13 @@ class DirectoryEviction:
         self, directory_id: bytes, newest_s: float, *, even_pinned: bool
     ) -> CachedDirectory | None:
         """Make a copy busy, unless something protects it now."""
+        if directory_id in self._protection.held():
+            return None
+        if not even_pinned and directory_id in self._protection.pins():
+            return None
         with self._registry.lock:
             cached = self._registry.get(directory_id)
-            if cached is None or self._registry.is_held(cached):
+            if cached is None or self._protection.is_held(cached):
                 return None
             if (cached.record.pinned_by and not even_pinned) or cached.record.used_s > newest_s:
                 return None
@@ -119,5 +125,5 @@ class DirectoryEviction:
             if (record.superseded or not record.used_s) and not record.complete
             if record.used_s <= newest_s and not record.pinned_by
         ]
-        for directory_id in set(abandoned) - self._registry.in_use(abandoned):
+        for directory_id in set(abandoned) - self._protection.in_use(abandoned):
             self.evict(directory_id, newest_s)

@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.chunk_sources import ChunkSource
-from swarmcache.storage.directories.open_paths import paths_in_use
 from swarmcache.storage.directories.owners import Owners
 from swarmcache.storage.directories.packs import Packs
+from swarmcache.storage.directories.protection import Protection
 from swarmcache.storage.directories.record import (
     CachedDirectory,
     Listing,
@@ -36,7 +36,6 @@ from swarmcache.storage.directories.record_files import RecordFiles
 from swarmcache.storage.directories.removal import Remover
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.disk_calls import disk_errors, sync_file_system
-from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import INODES_PER_COPY
 from swarmcache.storage.user_links import UserLinks
@@ -60,6 +59,9 @@ class LargeFileHolds:
         removed = [disk for disk in self.disks if disk not in disks]
         with self.lock:
             self.disks = list(disks)
+            for disk in disks:
+                disk.protection.disks = [each.protection for each in disks]
+                disk.protection.holders = self.counts
             for disk in added:
                 disk.holds = self
                 for version_id in self.counts:
@@ -104,6 +106,9 @@ class Registry:
         self._saving = threading.Lock()  # taken before ``lock``
         self._by_id: dict[bytes, CachedDirectory] = {}
         self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
+        self.protection = Protection(replicas, self.lock, self._by_id)
+        self.in_use, self.is_held = self.protection.in_use, self.protection.is_held
+        self.held_paths = self.protection.held_paths
         self.packs = Packs(replicas)
         for record in sorted(self.records.load(), key=lambda each: each.used_s):
             self._add(cached := CachedDirectory(record, self.records.listing(record)))
@@ -278,43 +283,6 @@ class Registry:
         records = [cached.record for cached in self.all()]
         return [(each.user.name, copies_for(each.inodes), each.stored_bytes) for each in records]
 
-    def in_use(self, directory_ids: Iterable[bytes], *, to_evict: bool = True) -> set[bytes]:
-        """The copies among these that a process uses. ``to_evict``: count every sign of use."""
-        cached_dirs = {
-            each: cached for each in directory_ids if (cached := self._by_id.get(each)) is not None
-        }
-        if not cached_dirs:
-            return set()
-        with disk_errors("find out which directories are in use"):
-            file_system = self.replicas.use_check.file_system
-            used = paths_in_use(self.replicas.root.path, file_system, named=to_evict)
-        return {
-            each for each, cached in cached_dirs.items() if self._is_used(cached, used, to_evict)
-        }
-
-    def _is_used(self, cached: CachedDirectory, used: set[bytes], to_evict: bool) -> bool:
-        members = list(cached.record.large_files.values())
-        if self.copy_path(cached.record) in used or any(each.copy in used for each in members):
-            return True
-        return to_evict and not self._all_unused([each.version_id for each in members])
-
-    def _all_unused(self, version_ids: Sequence[bytes]) -> bool:
-        """Leases also reveal the processes that are hidden in /proc."""
-        shared = self.holds.counts  # a member of another copy stays, in use or not
-        version_ids = [each for each in version_ids if shared[each] < 2]
-        for start in range(0, len(version_ids), FILES_MAX):
-            some = version_ids[start : start + FILES_MAX]
-            with self.replicas.unused(some) as unused:
-                if unused != set(some):
-                    return False
-        return True
-
-    def is_held(self, cached: CachedDirectory) -> bool:
-        """Whether it is being built, or a client holds it or one of its small files."""
-        with self.lock:
-            paths = self.held_paths(cached)
-            return cached.busy or self.replicas.uses.held(cached.record.directory_id) or bool(paths)
-
     def is_held_for(self, user: str, version_id: bytes) -> bool:
         """Whether a replica is held by anything but the copies of other users."""
         with self.holds.lock:
@@ -324,13 +292,6 @@ class Registry:
             return any(
                 each.record.user.name == user and version_id in each.kept for each in cached_dirs
             )
-
-    def held_paths(self, cached: CachedDirectory) -> list[bytes]:
-        """The real paths of its small files that clients hold."""
-        held = self.replicas.uses.held
-        with self.lock:
-            cached.held_files = {key: path for key, path in cached.held_files.items() if held(key)}
-            return list(cached.held_files.values())
 
     def open_pack(self, version_id: bytes) -> ChunkSource | None:
         """Assemble a pack from a copy. If that fails, its files are rewritten by the next build."""

@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.storage import in_use
-from swarmcache.storage.in_use import FileSystem, OpenFiles, UseCheck, file_system_of
+from swarmcache.storage.in_use import OpenFiles, UseCheck, file_system_of
+from swarmcache.storage.process_scan import FileSystem
 from tests.support.box import SFTP_SERVER, require, wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.loop_disks import loop_disk

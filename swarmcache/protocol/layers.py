@@ -1,0 +1,6 @@
+"""Where the client puts the layer of an environment, and where the daemon finds its base Python."""
+
+LAYER_NAME = b".swarmcache-env"  # in the copy of an environment
+BASE_NAME = b".base"  # in the layer of a venv: the Python installation that it was made from
+# The directories of a copy in which the layer has links to other copies.
+LINKING_DIRECTORIES = (LAYER_NAME + b"/bin", LAYER_NAME + b"/" + BASE_NAME)
