@@ -30,7 +30,9 @@ from swarmcache.daemon.context import (
     Threads,
     Traffic,
 )
-from swarmcache.daemon.directories.transfers import PackTransfers
+from swarmcache.daemon.directories.driver import Directories
+from swarmcache.daemon.directories.packs import PackTransfers
+from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.gossip import GossipServer
 from swarmcache.daemon.handlers.prefetch import SETTLED_S
 from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting_clients
@@ -48,7 +50,7 @@ from swarmcache.daemon.source_reader import SourceReader
 from swarmcache.daemon.status_meter import StatusMeter
 from swarmcache.daemon.tracker_session import TrackerClient
 from swarmcache.daemon.transfers import DiskEffect, Transfers
-from swarmcache.disk import Cache, UserLimits, together
+from swarmcache.disk import Cache, ChunkSource, UserLimits, together
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.http import serving_on
 from swarmcache.net.link import client_session
@@ -146,9 +148,12 @@ class Daemon:
         def on_unreadable(version_id: bytes) -> None:
             loop.call_soon_threadsafe(lambda: self._maintenance.check_unreadable(version_id))
 
+        def open_source(version_id: bytes) -> ChunkSource | None:
+            return self._packs.open_source(version_id)
+
         self._chunk_server = ChunkServer(
             self._keyring,
-            cache.open_source,
+            open_source,
             read_files=cache.read_files,
             uploads_max=transfer.uploads_max,
             upload_rate_max_bytes_per_s=transfer.upload_rate_max_bytes_per_s,
@@ -193,9 +198,9 @@ class Daemon:
     def _build_parts(self, reader: SourceReader, stack: AsyncExitStack) -> None:
         context = self._context
         self._transfers = Transfers(context)
-        self._pack_transfers = PackTransfers(context, self._transfers)
         self._maintenance = Maintenance(context, self._transfers)
         self._io = ChunkIO(context, self._transfers, reader)
+        self._packs = PackTransfers(context, self._io)
         stack.push_async_callback(asyncio.to_thread, self._io.close)
         stack.callback(context.state.stop_reading)
         stack.callback(self._driver.stop)
@@ -224,8 +229,9 @@ class Daemon:
         self, listener: socket.socket, udp_socket: socket.socket | None, stack: AsyncExitStack
     ) -> None:
         context = self._context
+        directories = Directories(context, SnapshotTransfers(context, self._transfers), self._packs)
         dispatcher = build_dispatcher(
-            context, self._transfers, self._maintenance, self._status, self._pack_transfers
+            context, self._transfers, self._maintenance, self._status, directories
         )
         await stack.enter_async_context(serving_on(listener, context.rpc.application, 1024))
         stack.push_async_callback(self._peers.close)
@@ -298,10 +304,10 @@ class Daemon:
                 self._peers.carry_out(effect)
             case events.SendToTracker():
                 self._tracker.send(effect.message)
+            case _ if self._packs.carry_out(effect):
+                pass
             case events.FetchChunk():
                 self._io.fetch_chunk(effect)
-            case events.ReadRange() if self._pack_transfers.is_pack(effect.version_id):
-                self._pack_transfers.read(effect)
             case events.ReadRange():
                 self._io.read_range(effect)
             case events.FetchFiles():

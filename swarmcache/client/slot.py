@@ -1,4 +1,4 @@
-"""The client side of a write slot.
+"""The client side of a slot, for a write or a scan.
 
 The daemon repeatedly sends a deadline until which the client may write, and the client acknowledges
 each one. The client checks its own clock before every block, so after a suspension it notices that
@@ -40,7 +40,7 @@ _ACK = b'{"op":"slot_heard"}\n'
 _ACK_BUSY = b'{"op":"slot_heard","busy_s":%.3f}\n'
 
 
-class WriteSlot:
+class Slot:
     """One slot of a directory's file server, from ``begin`` until ``close``.
 
     ``file_server``: its name, once the daemon has sent it. ``silent``: the daemon accepts requests

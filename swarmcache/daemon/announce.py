@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from itertools import islice
+from itertools import chain, islice
 
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.tracker_session import TrackerClient
@@ -41,7 +41,7 @@ class Announcer:
 
     async def _send_pages(self, link: Link) -> None:
         link.send(encode(Replicas([], more=True)))
-        replicas = self._context.cache.replicas()
+        replicas = chain(self._context.packs.ids(), self._context.cache.replicas())
         while page := await self._context.on_disk(lambda: [*islice(replicas, ANNOUNCED_AT_ONCE)]):
             link.send(encode(Replicas(page, more=True)))
             await self._tracker.barrier(link)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from functools import lru_cache
@@ -29,6 +29,7 @@ from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
 from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, threads_per_stream
 from swarmcache.net.link import address_of
 from swarmcache.protocol.data import ChunkRequest
+from swarmcache.protocol.directories import EntryUnreadable
 from swarmcache.runtime.executor import ThreadPool
 
 log = logging.getLogger(__name__)
@@ -40,6 +41,17 @@ SOURCE_ERRORS = errors.SourceChanged | errors.SourceFailed | errors.LeaseExpired
 @lru_cache(1024)  # parsing an address for every chunk shows in profiles
 def _host_of(node: str) -> str:
     return address_of(node).host
+
+
+def read_failure(effect: events.ReadRange, error: BaseException) -> events.RangeReadFailed:
+    """The event for a read that has raised an error."""
+    lease = (effect.version_id, effect.lease_id)
+    if not isinstance(error, SwarmcacheError):
+        log.error("cannot read a range", exc_info=error)
+        return events.RangeReadFailed(*lease, f"internal error: {error}")
+    changed = isinstance(error, errors.SourceChanged)
+    unreadable = isinstance(error, EntryUnreadable)
+    return events.RangeReadFailed(*lease, str(error), changed, unreadable)
 
 
 class ChunkIO:
@@ -75,7 +87,7 @@ class ChunkIO:
         if older is not None and (holder := older.holder(effect.chunk, effect.digest)):
             self._context.spawn(self._reuse_chunk(older, holder, partial, effect))
         else:
-            self._fetch_from_peer(partial, effect)
+            self._fetch_into(partial, effect)
 
     async def _reuse_chunk(
         self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
@@ -89,13 +101,19 @@ class ChunkIO:
         except LocalError as error:
             log.info("cannot take a chunk from an older copy: %s", error)
         older.manifests.pop(holder, None)  # not tried again
-        self._fetch_from_peer(partial, effect)
+        self._fetch_into(partial, effect)
 
-    def _fetch_from_peer(self, partial: Partial, effect: events.FetchChunk) -> None:
+    def _fetch_into(self, partial: Partial, effect: events.FetchChunk) -> None:
         def write(data: memoryview) -> None:
             if not partial.has(effect.chunk):  # a duplicate may arrive after publication
                 partial.write_chunk(effect.chunk, data, effect.digest)
 
+        self.fetch_from_peer(effect, write)
+
+    def fetch_from_peer(
+        self, effect: events.FetchChunk, write: Callable[[memoryview], None], *, keeps: bool = False
+    ) -> None:
+        """``write`` and ``keeps`` are those of ``ChunkFetcher.fetch``."""
         try:
             future = self._fetcher.fetch(
                 (_host_of(effect.address.node), effect.address.data_port),
@@ -106,6 +124,7 @@ class ChunkIO:
                 write,
                 effect.deadline_s,
                 effect.stall_s,
+                keeps=keeps,
             )
         except BadMessage as error:
             node = effect.address.node
@@ -203,17 +222,13 @@ class ChunkIO:
             read_bytes, elapsed_s = future.result()
             self._context.traffic.read_bytes += read_bytes
             submit(events.RangeReadDone(*lease, read_bytes, elapsed_s))
-        elif isinstance(error, SwarmcacheError):
-            if not isinstance(error, SOURCE_ERRORS):
-                submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
-            if isinstance(error, errors.SourceFailed):
-                failed = bind(self._transfers.read_failed, effect.version_id, source, str(error))
-                self._context.loop.call_soon_threadsafe(failed)
-            changed = isinstance(error, errors.SourceChanged)
-            submit(events.RangeReadFailed(*lease, str(error), changed))
-        else:
-            log.error("cannot read a range", exc_info=error)
-            submit(events.RangeReadFailed(*lease, f"internal error: {error}"))
+            return
+        if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
+            submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
+        if isinstance(error, errors.SourceFailed):
+            failed = bind(self._transfers.read_failed, effect.version_id, source, str(error))
+            self._context.loop.call_soon_threadsafe(failed)
+        submit(read_failure(effect, error))
 
     # --- batches of small files from peers ------------------------------------------------------
 

@@ -22,6 +22,7 @@ from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.gossip import GossipServer
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.outcomes import Outcomes
+from swarmcache.daemon.pack_memory import PackMemory
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.source import SourceExaminer, SourceFile
 from swarmcache.daemon.source_waits import SourceWaits
@@ -99,9 +100,11 @@ class Context:
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     _hits_lock: threading.Lock = field(default_factory=threading.Lock)
     outcomes: Outcomes = field(init=False)
+    packs: PackMemory = field(init=False)
 
     def __post_init__(self) -> None:
         self.outcomes = Outcomes(self.submit_from_thread)
+        self.packs = PackMemory(self.cache, self.submit)
 
     def count_hits(self, count: int, size_bytes: int) -> None:
         """Thread-safe."""
@@ -127,6 +130,22 @@ class Context:
     ) -> Result:
         """Call a function that may block on the mount of ``fd``, in a thread of that user."""
         return await self.threads.examine.run(uid, self.examiner.place(fd), function, *args)
+
+    async def on_directory(
+        self, uid: int, root: bytes, function: Callable[..., Result], *args: object
+    ) -> Result:
+        """Call a function that works on a user's copy of a directory, in a thread.
+
+        If this is cancelled, it waits until the call has ended.
+        """
+        call = self.threads.directories.submit(uid, root, function, *args)
+        future = asyncio.wrap_future(call)
+        try:
+            return await asyncio.shield(future)
+        except asyncio.CancelledError:
+            if not call.cancel():
+                await asyncio.gather(future, return_exceptions=True)
+            raise
 
     async def examine(self, connection: LocalConnection, fd: int) -> SourceFile:
         """Identify the source behind a client's file descriptor. Raises SwarmcacheError."""

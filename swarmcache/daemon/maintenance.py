@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import TypeVar
 
-from swarmcache.core.node.events import DiskMeasured, ReplicaDropped, ReplicasLost, WriteFailed
+from swarmcache.core.node.events import DiskMeasured, ReplicasLost, WriteFailed
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.disk_health import DiskWatch
 from swarmcache.daemon.replicas_elsewhere import ReplicasElsewhere
@@ -81,7 +81,7 @@ class Maintenance:
 
         def report() -> None:
             for version_id in version_ids:
-                self._submit(ReplicaDropped(version_id))
+                self._context.packs.dropped(version_id)
             reported.set_result(None)
 
         self._context.loop.call_soon_threadsafe(report)
@@ -193,6 +193,6 @@ class Maintenance:
     def _repair_damaged(self) -> None:
         """Withdraw quarantined copies from the tracker, and download them again."""
         for version_id, damaged in self._cache.take_damaged().items():
-            self._submit(ReplicaDropped(version_id))
+            self._context.packs.dropped(version_id)
             if damaged is not None:
                 self._transfers.repair(damaged)

@@ -28,6 +28,7 @@ from swarmcache.daemon.scrub import Stopped
 from swarmcache.daemon.source import SourceFile
 from swarmcache.disk import Partial, User
 from swarmcache.errors import DiskFailed, LocalError
+from swarmcache.storage.directories.packs import is_pack
 from swarmcache.storage.replica_store import Damaged
 
 log = logging.getLogger(__name__)
@@ -160,7 +161,7 @@ class Transfers:
         """Fetch the corrupt chunks of a copy from peers, and restore its users' links."""
         version = damaged.version
         file_server = self._context.examiner.file_server(version)
-        if file_server is None:
+        if file_server is None or is_pack(version):
             return  # the next request for the file supplies it
         transfer = self._transfers.setdefault(version.version_id, Transfer())
         for user in damaged.users:

@@ -45,6 +45,7 @@ from swarmcache.protocol.data import (
     ChunkRequest,
     FilesRequest,
 )
+from swarmcache.runtime.buffers import own_buffer
 from swarmcache.runtime.executor import SHUTDOWN_S, BulkheadPool
 
 # Receiving is the serial part of a stream. It is one of three passes over the data, of which
@@ -75,6 +76,7 @@ class _Fetch:
     write: Callable[[memoryview], None]
     deadline_s: float
     stall_s: float
+    keeps: bool
     future: Future[float] = field(default_factory=Future)
 
 
@@ -217,13 +219,15 @@ class ChunkFetcher:
         write: Callable[[memoryview], None],
         deadline_s: float,
         stall_s: float,
+        *,
+        keeps: bool = False,
     ) -> Future[float]:
         """Fetch one chunk from a peer's data port. Never blocks; call it from one thread only.
 
         Requests with the same peer, file version and ``stream_number`` share a connection.
-        ``write`` is called once, in a thread, with the verified chunk, and must not keep it. The
-        timeouts start when the previous response has arrived, and exclude waits for a thread and
-        for ``download_rate_max_bytes_per_s``.
+        ``write`` is called once, in a thread, with the verified chunk, which it may keep only with
+        ``keeps``. The timeouts start when the previous response has arrived, and exclude waits for
+        a thread and for ``download_rate_max_bytes_per_s``.
 
         The result is ``ChunkArrived.turnaround_s``. The future fails with PeerUnavailable
         (unreachable, wrong secret, timeout, closed or wrong protocol), PeerBusy,
@@ -233,7 +237,7 @@ class ChunkFetcher:
         stream = self._streams.get(key)
         if stream is None or stream.pipeline.error is not None:
             stream = self._streams[key] = _Stream(_Pipeline(peer, self._pool))
-        fetch = _Fetch(request, length, digest, write, deadline_s, stall_s)
+        fetch = _Fetch(request, length, digest, write, deadline_s, stall_s, keeps)
         stream.pipeline.send(request)
         stream.fetches.append(fetch)
         # A call takes whichever fetch is next, so the order in which threads start is irrelevant.
@@ -301,7 +305,10 @@ class ChunkFetcher:
                 fetch = stream.fetches.popleft()
                 taken.append(fetch)
                 try:
-                    view = stack.enter_context(self._buffers.lend(fetch.length))
+                    if fetch.keeps:
+                        view = own_buffer(fetch.length)
+                    else:
+                        view = stack.enter_context(self._buffers.lend(fetch.length))
                 except OSError as error:
                     stream.pipeline.skip(str(error))
                     raise

@@ -58,6 +58,7 @@ from swarmcache.protocol.data import (
 )
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.runtime.lifecycle import bind
+from swarmcache.storage.chunk_sources import MemorySource
 from swarmcache.units import HostPort
 
 HANDSHAKE_S = 5.0  # two round trips, under heavy load
@@ -487,7 +488,7 @@ class ChunkServer:
             piece_bytes = self._rate.piece_bytes(end - offset)
             self._rate.wait_for(piece_bytes)
             try:
-                sent = os.sendfile(connection.sock.fileno(), source.fd, offset, piece_bytes)
+                sent = _send(connection.sock, source, offset, piece_bytes)
             except OSError as error:
                 if error.errno == errno.EIO:  # from the disk; sockets do not return EIO
                     _log.error("cannot read the copy of %s: %s", version_id.hex(), error)
@@ -526,6 +527,12 @@ class ChunkServer:
             connection.sock.sendall(data[:piece_bytes])
             data = data[piece_bytes:]
         self._on_uploaded(request.digest, length, connection.identity)
+
+
+def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_bytes: int) -> int:
+    if isinstance(source, MemorySource):
+        return sock.send(source.data[offset_bytes : offset_bytes + size_bytes])
+    return os.sendfile(sock.fileno(), source.fd, offset_bytes, size_bytes)
 
 
 @contextmanager

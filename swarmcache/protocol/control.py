@@ -271,6 +271,7 @@ class RangeFailed(Message, tag="range_failed"):
     """Ends a lease early: only the chunks in ``held`` were read. ``reason`` is for display.
 
     ``hung``: reads are still outstanding, as the preceding ``Heartbeat`` has reported.
+    ``unreadable``: the change of the source is that a file of a pack cannot be read.
     """
 
     lease_id: Count
@@ -279,6 +280,7 @@ class RangeFailed(Message, tag="range_failed"):
     reason: Name
     source_changed: bool = False
     hung: bool | msgspec.UnsetType = msgspec.UNSET
+    unreadable: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class WantWrite(Message, tag="want_write"):
@@ -475,10 +477,14 @@ class Query(Message, tag="query"):
 
 
 class Revoked(Message, tag="revoked"):
-    """The source has changed: discard the downloaded chunks of this version."""
+    """The source has changed: discard the downloaded chunks of this version.
+
+    ``unreadable``: as in the ``RangeFailed`` that has caused this.
+    """
 
     version_id: VersionId
     reason: Name
+    unreadable: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Suspected(Message, tag="suspected"):
@@ -700,11 +706,15 @@ class ReplicaPlaced(Message, tag="replica_placed"):
 
 
 class NotPlaced(Message, tag="not_placed"):
-    """The node refuses the replica or failed to fetch it."""
+    """The node refuses the replica or failed to fetch it.
+
+    ``outdated``: the directory has changed since its snapshot was made.
+    """
 
     version_id: VersionId
     reason: Name
     no_space: bool = False
+    outdated: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 ToTracker = (

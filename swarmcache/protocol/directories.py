@@ -17,15 +17,19 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from swarmcache.errors import ReasonCode
+from swarmcache.errors import ReasonCode, SourceChanged
 
 HEADER = struct.Struct("<II")
 FROM_CLIENT_MAX_BYTES = 64 << 10  # of a message, without its payload
 WRITABLE_MAX = 64
-# After one of these errors, the next scan is ``careful``.
+# The errors that make a ``Reply`` ``unreadable``, and so the next scan ``careful``.
 UNREADABLE = (errno.EACCES, errno.EPERM, errno.EIO)
 
 Seconds = Annotated[float, Meta(ge=0)]
+
+
+class EntryUnreadable(SourceChanged):
+    """A file of a directory cannot be read, although the scan took it for readable."""
 
 
 class Message(Struct, tag=True, omit_defaults=True):
@@ -61,7 +65,8 @@ class Alive(Message):
 
 class Reply(Message):
     """The result of a ``Task``. ``changed``: it failed because the source differs from the
-    snapshot. The byte counts are those of ``GetFiles``."""
+    snapshot; ``unreadable``: in that a file cannot be read. The byte counts are those of
+    ``GetFiles``."""
 
     task: int
     error: str = ""
@@ -69,6 +74,7 @@ class Reply(Message):
     changed: bool = False
     from_peers_bytes: int = 0
     from_file_server_bytes: int = 0
+    unreadable: bool = False
 
 
 # --- daemon -> client ----------------------------------------------------------------------------

@@ -38,6 +38,7 @@ from pathlib import Path
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
 from swarmcache.clock import boot_id
+from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
 from swarmcache.storage.cache_index import CacheIndex, Replica
@@ -46,6 +47,7 @@ from swarmcache.storage.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.chunk_sources import ChunkSource
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import is_listed, make_way
+from swarmcache.storage.directories.spare_replicas import SPARE_IDLE_S
 from swarmcache.storage.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.disk_gate import DiskGate
 from swarmcache.storage.evictor import Evictor
@@ -143,7 +145,6 @@ class CacheDir:
     def close(self) -> None:
         """Close the directory, keeping its content. Open chunk sources stay valid."""
         self.partials.close()
-        self.registry.packs.free_memory()
         self.store.sources.uncache_all()
         with self._resources:
             if not self._abandoned:
@@ -428,6 +429,8 @@ class CacheDir:
         file, and LocalError.
         """
         self.root.check_alive()
+        if is_of_a_directory(version):
+            self.registry.packs.spare.note(version.version_id)
         taken_back = self.store.take_back(version.version_id)
         if taken_back is not None:
             chunk_size_bytes = taken_back.chunk_size_bytes
@@ -571,10 +574,12 @@ class CacheDir:
     def keep_limits(self) -> None:
         """Evict until the limits hold again, as far as possible. Slow. Raises LocalError.
 
-        Needed when other programs fill the disk or the limits were lowered.
+        Needed when other programs fill the disk or the limits were lowered. Also removes the
+        idle ``SpareReplicas``.
         """
         if not self.index.complete:
             return  # until then all used space counts as cached
+        self._remove_idle_spares()
         excess_bytes = self.account.excess_bytes()
         if excess_bytes:
             with suppress(NoSpace):  # some are in use; the next call tries again
@@ -582,6 +587,15 @@ class CacheDir:
         if excess_files := self.account.excess_files():
             with suppress(NoSpace):
                 self.evictor.evict_files(excess_files)
+
+    def _remove_idle_spares(self) -> None:
+        """A stored pack stays while a copy lists it but could not assemble the same."""
+        packs = self.registry.packs
+        if spare := {version_id for version_id, _ in packs.spare.sizes()}:
+            for cached in self.registry.all():
+                listed = spare.intersection(cached.record.pack_ids)
+                spare -= {each for each in listed if packs.manifest(each) != self.manifest(each)}
+            self.evictor.take_away(spare, time.time() - SPARE_IDLE_S, time.time())
 
     def _open_replica(self, replica: Replica) -> ChunkSource | None:
         layout = ChunkLayout(replica.stamp.size_bytes, replica.chunk_size_bytes)

@@ -504,6 +504,14 @@ class CacheIndex:
         """Version ids of all replicas that must be hashed before they are served."""
         return self._ids(trusted=False)
 
+    def with_in_path(self, part: bytes) -> Iterator[bytes]:
+        """Version ids of the replicas whose path contains ``part``, read a page at a time."""
+        query = "SELECT rowid, version_id, instr(path, ?) FROM replica WHERE rowid > ?"
+        after = 0
+        while rows := self._rows(f"{query} ORDER BY rowid LIMIT ?", part, after, PAGE_ROWS):
+            yield from (version_id for _, version_id, found in rows if found)
+            after = rows[-1][0]
+
     def listed(self, first_byte: int) -> set[bytes]:
         """The version ids of all rows, trusted or not, that begin with this byte."""
         begin, end = bytes([first_byte]), bytes([first_byte]) + bytes([255]) * 32

@@ -27,11 +27,13 @@ class ChunkSource:
     gains chunks, and loses them all when it is discarded.
     """
 
-    def __init__(self, file: SharedFile, layout: ChunkLayout, has: Callable[[int], bool]) -> None:
+    def __init__(
+        self, file: SharedFile | None, layout: ChunkLayout, has: Callable[[int], bool]
+    ) -> None:
         """Takes over one reference to ``file``."""
-        self._file: SharedFile | None = file
+        self._file = file
         self.on_closed: Callable[[], object] | None = None
-        self.fd = file.fd
+        self.fd = -1 if file is None else file.fd
         self.layout = layout
         self.has = has
 
@@ -40,8 +42,17 @@ class ChunkSource:
         file, self._file = self._file, None
         if file is not None:
             file.release()
-            if self.on_closed is not None:
-                self.on_closed()
+        on_closed, self.on_closed = self.on_closed, None
+        if on_closed is not None:
+            on_closed()
+
+
+class MemorySource(ChunkSource):
+    """A single chunk that is in memory. It has no file descriptor."""
+
+    def __init__(self, data: memoryview, layout: ChunkLayout) -> None:
+        super().__init__(None, layout, lambda chunk: chunk == 0)
+        self.data = data
 
 
 @dataclass(slots=True)

@@ -548,7 +548,7 @@ def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
 
 @pytest.mark.parametrize("times", range(1, 4))
 @pytest.mark.parametrize(
-    "function", [write_slot.WriteSlot.begin, threading.Thread.start, write_slot.WriteSlot.wait]
+    "function", [write_slot.Slot.begin, threading.Thread.start, write_slot.Slot.wait]
 )
 def test_an_interrupted_copy_releases_its_slot(
     tmp_path: Path, function: FunctionType, times: int, monkeypatch: pytest.MonkeyPatch

@@ -119,13 +119,11 @@ def test_prefetched_directory_is_located_and_is_a_hit(cluster, model):
     assert run(cluster.a, "hosts", model)[0]["size_bytes"] == 2 * LARGE + 100
 
 
-def test_a_peer_is_served_from_the_copy_when_the_packs_are_gone(cluster, model):
+def test_a_peer_is_served_although_no_pack_is_stored(cluster, model):
     get(cluster.a, model)
     objects = Path(get(cluster.a, model).as_posix().split(str(model))[0]).parent / ".swarmcache"
     packs = [path for path in objects.glob("objects/*/*") if path.stat().st_size == 105]
-    assert packs
-    for path in packs:
-        path.unlink()
+    assert not packs
     with Client(cluster.b.socket) as client:
         answer = client.get(model, strict=True)
     assert answer.from_file_server_bytes == 0 and contents(answer) == contents(model)

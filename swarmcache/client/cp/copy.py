@@ -43,7 +43,7 @@ from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.daemon_client import Client, Source, open_source
 from swarmcache.client.exchanges import SMALL_MAX_BYTES
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, reason_of
-from swarmcache.client.slot import WriteSlot
+from swarmcache.client.slot import Slot
 from swarmcache.client.source import is_directory, link_target_of
 from swarmcache.clock import now_s
 from swarmcache.errors import (
@@ -246,10 +246,10 @@ class _Run:
         self.cleaned: set[tuple[int, int]] = set()
         self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device
         self._slots = ExitStack()
-        self._slot: WriteSlot | None = None
+        self._slot: Slot | None = None
         self._device = 0
 
-    def slot(self, directory_fd: int) -> WriteSlot:
+    def slot(self, directory_fd: int) -> Slot:
         """Return a slot of the directory's file server. Raises CopyFailed.
 
         Small files share a slot while its turn lasts, so that a thousand of them do not queue a
@@ -261,7 +261,7 @@ class _Run:
             with _errors("ask for a slot"):
                 kept_fd = os.dup(directory_fd)
             self._slots.callback(os.close, kept_fd)
-            self._slot = WriteSlot(self.client.connections, kept_fd, self.fault)
+            self._slot = Slot(self.client.connections, kept_fd, self.fault)
             self._slots.callback(self._slot.close)
             self._slot.begin()
             self._device = device
@@ -349,7 +349,7 @@ class _Copy:
         self.outcome.unsupervised = slot.reason
         return fd
 
-    def _wait(self, slot: WriteSlot) -> None:
+    def _wait(self, slot: Slot) -> None:
         def show() -> None:
             self._progress.waiting_for = slot.file_server or "the file server"
             self._run.on_progress(self._progress)
@@ -372,7 +372,7 @@ class _Copy:
 
     # --- writing --------------------------------------------------------------------------------
 
-    def _write(self, stack: ExitStack, slot: WriteSlot, source: Source, place: _Target) -> int:
+    def _write(self, stack: ExitStack, slot: Slot, source: Source, place: _Target) -> int:
         with _errors("create a temporary file in the destination directory"):
             fd, name = make_beside(place.directory_fd)
         stack.callback(open_files.close, open_files.track(fd))
@@ -444,7 +444,7 @@ class _Copy:
         except OSError as error:
             self.outcome.notes.append(f"cannot remove {name}: {error.strerror}")
 
-    def _copy_bytes(self, slot: WriteSlot, source: Source, fd: int) -> None:
+    def _copy_bytes(self, slot: Slot, source: Source, fd: int) -> None:
         """Copy and hash the source block by block, preserving holes. Raises CopyFailed."""
         found = os.fstat(source.fd)
         sparse = found.st_blocks * 512 < found.st_size
@@ -479,7 +479,7 @@ class _Copy:
         if offset != source.size_bytes or self._is_changed(slot, source, found):
             raise CopyFailed("the source was changed while it was copied")
 
-    def _is_changed(self, slot: WriteSlot, source: Source, found: os.stat_result) -> bool:
+    def _is_changed(self, slot: Slot, source: Source, found: os.stat_result) -> bool:
         """Whether the source may have changed since it had the status ``found``. Raises CopyFailed.
 
         An unlink, rename or new link changes only the ctime, but so does a write followed by a
@@ -498,7 +498,7 @@ class _Copy:
             self._wait(slot)  # raises at the deadline
         return digest.digest() != self._digest.digest()
 
-    def _finish(self, slot: WriteSlot, source: Source, place: _Target, fd: int) -> None:
+    def _finish(self, slot: Slot, source: Source, place: _Target, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
         place.recheck(source)
         self._keep_group(place, fd)
@@ -581,9 +581,7 @@ class _Copy:
         if not isinstance(error, PermissionError):  # its writer is just setting its mode
             self.outcome.notes.append(f"cannot remove {error.filename}: {error.strerror}")
 
-    def _same(
-        self, stack: ExitStack, slot: WriteSlot, source: Source, place: _Target
-    ) -> int | None:
+    def _same(self, stack: ExitStack, slot: Slot, source: Source, place: _Target) -> int | None:
         """Return a descriptor of the destination if it already has the source's content.
 
         Compared only if size and mtime clash, because caches would then mistake the copy for the

@@ -16,11 +16,24 @@ from swarmcache.client.directories.scan import scan_directory, scan_selection
 from swarmcache.client.directories.workers import Workers
 from swarmcache.client.exchanges import Exchanges, Progress
 from swarmcache.client.local_socket import Connections, reason_of
-from swarmcache.client.slot import WriteSlot
+from swarmcache.client.slot import Slot
 from swarmcache.clock import now_s
 from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT, Entry, decode_segment
-from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed, SwarmcacheError
-from swarmcache.protocol.directories import GetFiles, Message, ReadPack, Reply, Scan
+from swarmcache.errors import (
+    LeaseExpired,
+    SourceChanged,
+    SourceFailed,
+    SwarmcacheError,
+)
+from swarmcache.protocol.directories import (
+    UNREADABLE,
+    EntryUnreadable,
+    GetFiles,
+    Message,
+    ReadPack,
+    Reply,
+    Scan,
+)
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
 
@@ -102,6 +115,7 @@ class Agent:
             if isinstance(error, SwarmcacheError):
                 reply.reason_code = error.reason_code
             reply.changed = isinstance(error, SourceChanged)
+            reply.unreadable = isinstance(error, EntryUnreadable)
         with suppress(OSError):  # the session has ended
             self._send(reply, result)
 
@@ -115,7 +129,7 @@ class Agent:
 
     def _scan(self, task: Scan) -> bytes:
         no_slot = "" if task.use_slot else "no tracker"
-        with closing(WriteSlot(self._connections, self._root.fd, no_slot, scan=True)) as slot:
+        with closing(Slot(self._connections, self._root.fd, no_slot, scan=True)) as slot:
             slot.begin()
 
             def gate() -> None:
@@ -163,18 +177,19 @@ class Agent:
         with closing(exchanges):
             for entry, answer in zip(entries, exchanges.run(), strict=True):
                 if not answer.cached:
-                    kind = SourceFailed if self._is_unchanged(entry) else SourceChanged
+                    kind = self._cause_of_failure(entry)
                     reason = f"{os.fsdecode(entry.name)!r} in it: {answer.reason}"
                     raise kind(reason, reason_code=answer.reason_code)
                 reply.from_peers_bytes += answer.from_peers_bytes
                 reply.from_file_server_bytes += answer.from_file_server_bytes
                 self._large_done.add(entry.name)
 
-    def _is_unchanged(self, entry: Entry) -> bool:
-        with suppress(OSError):
+    def _cause_of_failure(self, entry: Entry) -> type[SourceChanged | SourceFailed]:
+        try:
             fd = os.open(entry.real_path(self._root.path), FILE)
             try:
-                return matches(entry, os.fstat(fd))
+                return SourceFailed if matches(entry, os.fstat(fd)) else SourceChanged
             finally:
                 os.close(fd)
-        return False
+        except OSError as error:
+            return EntryUnreadable if error.errno in UNREADABLE else SourceChanged

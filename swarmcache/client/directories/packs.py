@@ -14,11 +14,14 @@ from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.local_socket import reason_of
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
-from swarmcache.protocol.directories import UNREADABLE
+from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
 
 FILES_PER_TASK = 8
 # After these errors a new scan lists the entry differently.
-_OUTDATED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE, *UNREADABLE)
+_OUTDATED: dict[int | None, type[SourceChanged]] = {
+    **dict.fromkeys((errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE), SourceChanged),
+    **dict.fromkeys(UNREADABLE, EntryUnreadable),
+}
 
 
 class Pack:
@@ -66,7 +69,7 @@ def _read_files(
         try:
             unchanged = _read_file(root, entry, buffer[offset : offset + entry.size_bytes])
         except OSError as error:
-            kind = SourceChanged if error.errno in _OUTDATED else SourceFailed
+            kind = _OUTDATED.get(error.errno, SourceFailed)
             raise kind(f"{os.fsdecode(entry.name)!r} in it: {reason_of(error)}") from error
         if not unchanged:
             raise SourceChanged(f"{os.fsdecode(entry.name)!r} in it changed after the scan")

@@ -1,7 +1,7 @@
 """Asks the daemon for the copy of a directory, and serves it until it answers.
 
-See ``protocol/trees.py``. The calling thread only receives, so the daemon's timeouts and progress
-reports work while the file server hangs.
+See ``protocol/directories.py``. The calling thread only receives, so the daemon's timeouts and
+progress reports work while the file server hangs.
 """
 
 from __future__ import annotations

@@ -445,12 +445,13 @@ class RangeReadDone:
 @dataclass(slots=True)
 class RangeReadFailed:
     """The read ended early: the lease expired, an I/O error occurred, or (``source_changed``) the
-    source is no longer this file version."""
+    source is no longer this file version. ``unreadable``: see ``RangeFailed``."""
 
     version_id: bytes
     lease_id: int
     reason: str
     source_changed: bool = False
+    unreadable: bool = False
 
 
 @dataclass(slots=True)
@@ -692,12 +693,13 @@ class AnswerCached:
 
 @dataclass(slots=True)
 class AnswerOriginal:
-    """Reply to this request with the original path."""
+    """Reply to this request with the original path. ``unreadable``: see ``RangeFailed``."""
 
     request: int
     version_id: bytes
     reason: str
     reason_code: str
+    unreadable: bool = False
 
     @property
     def source_changed(self) -> bool:

@@ -485,15 +485,6 @@ class NodeState:
             if fetching is not None and fetching.phase is Phase.BLOCKED:
                 self._reserve(fetching, effects)
 
-    def _answer_original(
-        self, fetching: Fetching, reason: str, reason_code: str, effects: list[NodeEffect]
-    ) -> None:
-        version_id = fetching.version.version_id
-        for request in fetching.requests:
-            del self._requests[request]
-            effects.append(AnswerOriginal(request, version_id, reason, reason_code))
-        fetching.requests.clear()
-
     # --- the cache ------------------------------------------------------------------------------
 
     def _handle_disk(
@@ -658,12 +649,16 @@ class NodeState:
         reason_code: str = ReasonCode.OTHER,
         *,
         keep: bool = False,
+        unreadable: bool = False,
     ) -> None:
         """End a download without a copy; its requests get the original path."""
         fetching = self._fetching.pop(version_id, None)
         if fetching is None:
             return
-        self._answer_original(fetching, reason, reason_code, effects)
+        for request in fetching.requests:
+            del self._requests[request]
+            effects.append(AnswerOriginal(request, version_id, reason, reason_code, unreadable))
+        fetching.requests.clear()
         self._disarm(version_id)
         self._leases.cancel(version_id, reason)
         if fetching.joined:
@@ -751,9 +746,7 @@ class NodeState:
                 answer = Holding(message.version_id, message.query_id, mask_to_bytes(held))
                 self._session.send(answer, effects)
             case Revoked():
-                self._abandon(
-                    message.version_id, message.reason, now_s, effects, ReasonCode.SOURCE_CHANGED
-                )
+                self._source_changed(message, now_s, effects)
             case Suspected():
                 self._swarms.verify(message.version_id, now_s, effects)
             case Refused():
@@ -884,12 +877,18 @@ class NodeState:
             else:
                 held = b"" if event.source_changed else self._held_of(lease)
                 failed = RangeFailed(lease_id, version_id, held, event.reason, event.source_changed)
+                if event.unreadable:
+                    failed.unreadable = True
                 self._session.send(failed, effects)
                 if event.source_changed:
-                    self._abandon(
-                        version_id, event.reason, now_s, effects, ReasonCode.SOURCE_CHANGED
-                    )
+                    self._source_changed(failed, now_s, effects)
         self._end(version_id, effects)
+
+    def _source_changed(
+        self, cause: RangeFailed | Revoked, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        code, unreadable = ReasonCode.SOURCE_CHANGED, cause.unreadable is True
+        self._abandon(cause.version_id, cause.reason, now_s, effects, code, unreadable=unreadable)
 
     def _return_hung_leases(self, now_s: float, effects: list[NodeEffect]) -> None:
         """Free the slots and ranges of the readers that have just become hung."""

@@ -871,7 +871,7 @@ class TrackerState:
                 if member.failures >= READ_FAILURES_MAX:
                     self._retries_at_s.append(now_s + READ_AGAIN_S)
             if message.source_changed:
-                self._swarms.revoke(swarm, message.reason, effects)
+                self._swarms.revoke(swarm, message, effects)
         self._grant(leased.file_server, now_s, effects)
 
     # --- time -----------------------------------------------------------------------------------

@@ -39,6 +39,7 @@ from swarmcache.protocol.control import (
     Missing,
     Peers,
     Query,
+    RangeFailed,
     ReportCorrupt,
     Revoked,
     Suspected,
@@ -352,14 +353,15 @@ class TrackerSwarms:
                 self._introduce(swarm, other, effects, only_new=True)
         self.reclaim(swarm)
 
-    def revoke(self, swarm: Swarm, reason: str, effects: list[TrackerEffect]) -> None:
+    def revoke(self, swarm: Swarm, cause: RangeFailed, effects: list[TrackerEffect]) -> None:
         """The source has changed: make all downloading members discard their chunks.
 
         Replicas stay valid, because all of their chunks were read before the change.
         """
         for name, member in sorted(swarm.members.items()):
             if not member.complete:
-                self._nodes.send(name, Revoked(swarm.version_id, reason), effects)
+                revoked = Revoked(swarm.version_id, cause.reason, cause.unreadable)
+                self._nodes.send(name, revoked, effects)
         self._dissolve(swarm)
 
     def _dissolve(self, swarm: Swarm) -> None:

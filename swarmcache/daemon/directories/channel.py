@@ -1,9 +1,6 @@
-"""The daemon's end of a session: frames, tasks and the client's leases.
+"""The daemon's end of a session: frames and tasks. It drives ``core/directories/grants.py``.
 
-The client is not trusted: every size is bounded, and it gets no reply that it has not asked for.
-
-Invariant: ``read_pack`` returns or raises only when the client has stopped reading, or is silent
-and its last deadline has passed.
+The client is not trusted: every size is bounded, and no payload is accepted that was not asked for.
 """
 
 from __future__ import annotations
@@ -18,13 +15,16 @@ from dataclasses import dataclass
 import msgspec
 
 from swarmcache.clock import now_s
+from swarmcache.core.directories import grants
+from swarmcache.core.directories.grants import SILENCE_MAX_S, client_left
 from swarmcache.core.directories.snapshot import Segment
-from swarmcache.core.node.writes import PIECE_S
-from swarmcache.errors import BadMessage, LeaseExpired, SourceChanged, SourceFailed
+from swarmcache.core.node.state import NodeState
+from swarmcache.errors import BadMessage, SourceChanged, SourceFailed
 from swarmcache.protocol.directories import (
     FROM_CLIENT_MAX_BYTES,
     HEADER,
     Alive,
+    EntryUnreadable,
     FromClient,
     Message,
     Open,
@@ -34,48 +34,47 @@ from swarmcache.protocol.directories import (
     Tick,
     encode_frame,
 )
+from swarmcache.runtime.buffers import own_buffer
+from swarmcache.runtime.driver import Driver
 
-TICK_S = 0.25
-# How far ahead a client may read. A node's lease always has 1.5 s left while the tracker answers.
-GRANT_S = 1.0
-# A client that is silent for this long loses its leases, and after ``SILENCE_MAX_S`` its session.
-UNRESPONSIVE_S = 3.0
-SILENCE_MAX_S = 30.0
 RECEIVE_BYTES = 1 << 20
 ERROR_CHARACTERS_MAX = 512  # it may go to the tracker
 
 
 @dataclass(slots=True)
 class _Pending:
-    reply: asyncio.Future[tuple[Reply, bytes]]
+    """A task without a reply. ``segment``: that of a ``ReadPack``, whose end ``Grants`` decides."""
+
     payload_max_bytes: int
+    ended: asyncio.Future[Exception | None]
+    segment: bytes | None = None
+    result: tuple[Reply, memoryview] | None = None
 
-
-@dataclass(slots=True)
-class PackLease:
-    """``valid_at(time)``: whether the lease lasts until then. ``progressed()`` extends it."""
-
-    valid_at: Callable[[float], bool]
-    progressed: Callable[[], object]
-    granted_until_s: float = -math.inf
+    def end(self, error: Exception | None) -> None:
+        if not self.ended.done():
+            self.ended.set_result(error)
 
 
 class Channel:
-    """``stepped_s``: when ``Alive.steps`` last grew. ``threads``: see ``Task``."""
+    """Call ``open``, run ``serve`` beside the request, and ``close`` in the end.
 
-    def __init__(self, sock: socket.socket) -> None:
-        self.stepped_s = -math.inf
-        self._steps = 0
+    ``threads``: see ``Task``. ``progress`` makes each tick. ``on_advance`` is called, and
+    ``advanced_s`` set, when ``Alive.steps`` grows.
+    """
+
+    def __init__(self, sock: socket.socket, state: NodeState) -> None:
         self.threads = 1
+        self.progress: Callable[[], Tick] = lambda: Tick({}, "")
+        self.on_advance: Callable[[], object] = lambda: None
+        self.advanced_s = -math.inf
         self._socket = sock
+        self._state = state
         self._loop = asyncio.get_running_loop()
-        self._sending = asyncio.Lock()
+        self._outbox: asyncio.Queue[bytes] = asyncio.Queue()
         self._numbers = itertools.count()
         self._pending: dict[int, _Pending] = {}
-        self._leases: dict[int, PackLease] = {}
-        self._cancelled: list[int] = []
-        self._heard_s = now_s()
-        self._clock_ahead_s = -math.inf  # a lower bound for the client's clock minus this one
+        self._submit: Callable[[grants.GrantEvent], None] = lambda _: None  # until it is open
+        self._silent = asyncio.Event()
         self._client_left = False
         self._ended = False
 
@@ -85,133 +84,118 @@ class Channel:
             message, payload_bytes = await self._receive()
         if not isinstance(message, Open) or payload_bytes:
             raise BadMessage("the session does not begin with an open message")
-        self._clock_ahead_s = message.clock_s - now_s()
+        machine = grants.Grants(self._state.may_read, message.clock_s, now_s())
+        driver: Driver[grants.GrantEvent, grants.GrantEffect] = Driver(
+            machine, self._carry_out, grants.TickDue()
+        )
+        self._submit = driver.handle
+        self._submit(grants.ClientHeard())
         return message
 
-    def end(self) -> None:
-        """No more replies will be read."""
-        self._ended = True
-        for pending in self._pending.values():
-            pending.reply.cancel()
-
-    async def listen(self) -> None:
-        """Receive until the client leaves. Raises BadMessage, OSError."""
-        while True:
-            message, payload_bytes = await self._receive()
-            pending = self._pending.get(message.task) if isinstance(message, Reply) else None
-            if payload_bytes > (pending.payload_max_bytes if pending else 0):
-                raise BadMessage("the client sent more data than was requested")
-            payload = await self._read(payload_bytes)
-            if isinstance(message, Alive):
-                if message.steps != self._steps:
-                    self._steps, self.stepped_s = message.steps, now_s()
-                    # The packs share the client's threads, so one may wait for the others.
-                    for lease in self._leases.values():
-                        lease.progressed()
-                self._clock_ahead_s = max(self._clock_ahead_s, message.clock_s - now_s())
-            elif isinstance(message, Reply) and pending is not None:
-                del self._pending[message.task]
-                if not pending.reply.done():
-                    pending.reply.set_result((message, payload))
-
-    async def tick(self, progress: Callable[[], Tick]) -> None:
-        """Report progress and renew leases until the client is silent. Raises OSError."""
-        while now_s() < self._heard_s + SILENCE_MAX_S:
-            await asyncio.sleep(TICK_S)
-            tick = progress()
-            tick.leases = dict.fromkeys(self._cancelled)
-            self._cancelled.clear()
-            tick.leases |= {task: self._renew(lease) for task, lease in self._leases.items()}
-            await self.send(tick)
-        raise TimeoutError("the client does not answer")
-
-    async def stall(self, limit_s: float) -> None:
-        """Return once the client has made no step for ``limit_s``, counted from now at most."""
-        began_s = now_s()
-        while (end_s := max(began_s, self.stepped_s) + limit_s) > now_s():
-            left_s = end_s - now_s()
-            await asyncio.sleep(left_s)
-
-    async def send(self, message: Message, payload: bytes = b"") -> None:
-        """Raises OSError."""
-        await self._sending.acquire()
-        frame = encode_frame(message, len(payload)) + payload
-        # Shielded, because half a frame would corrupt the stream.
-        await asyncio.shield(self._send_and_unlock(frame))
-
-    async def _send_and_unlock(self, frame: bytes) -> None:
+    async def serve(self) -> None:
+        """Send and receive until the client leaves. Raises a group of BadMessage and OSError."""
         try:
-            async with asyncio.timeout(SILENCE_MAX_S):
-                await self._loop.sock_sendall(self._socket, frame)
-        except OSError:
-            self.end()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._listen())
+                group.create_task(self._send_all())
+                await self._silent.wait()
+                raise TimeoutError("the client does not answer")
         finally:
-            self._sending.release()
+            self._end()
 
-    async def close(self) -> None:
-        """Close the socket once no frame is being sent."""
-        self.end()
-        self._socket.shutdown(socket.SHUT_RDWR)
-        async with self._sending:
-            self._socket.close()
+    async def send_last(self, message: Message, payload: bytes) -> None:
+        """Return when the message has been sent."""
+        self._send(message, payload)
+        self._end()
+        await self._outbox.join()
+
+    def close(self) -> None:
+        """Call it when ``serve`` has ended."""
+        self._end()
+        with self._socket:
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    # --- tasks ----------------------------------------------------------------------------------
 
     def next_task(self) -> int:
         return next(self._numbers)
 
     async def run(
         self, task: Task, payload: bytes = b"", reply_max_bytes: int = 0
-    ) -> tuple[Reply, bytes]:
+    ) -> tuple[Reply, memoryview]:
         """Have the client carry out a task. Raises SourceChanged, SourceFailed."""
         if self._ended:
-            raise SourceFailed("the client has left")
-        future: asyncio.Future[tuple[Reply, bytes]] = self._loop.create_future()
-        self._pending[task.task] = _Pending(future, reply_max_bytes)
-        try:
-            await self.send(task, payload)
-            await asyncio.wait([future])
-        finally:
-            future.cancel()  # a late reply is read and dropped
-        if future.cancelled():
-            raise SourceFailed("the client has left")
-        reply, data = future.result()
-        if reply.error:
-            kind = SourceChanged if reply.changed else SourceFailed
-            raise kind(reply.error[:ERROR_CHARACTERS_MAX], reason_code=reply.reason_code)
-        return reply, data
+            raise client_left()
+        pending = self._pending[task.task] = _Pending(reply_max_bytes, self._loop.create_future())
+        self._send(task, payload)
+        return await _result(pending)
 
-    async def read_pack(self, segment: Segment, lease: PackLease) -> bytes:
+    async def read_pack(self, segment: Segment, lease_id: int) -> memoryview:
         """Have the client read a pack. Raises SourceChanged, SourceFailed, LeaseExpired."""
-        number = self.next_task()
-        task = ReadPack(number, self.threads, self._renew(lease))
-        reading = asyncio.ensure_future(self.run(task, segment.data, segment.pack_bytes))
-        self._leases[number] = lease
-        try:
-            while not (await asyncio.wait([reading], timeout=TICK_S))[0]:
-                if now_s() > self._heard_s + UNRESPONSIVE_S:
-                    raise LeaseExpired("the client fell silent before it had read the pack")
-                if not lease.valid_at(now_s()):  # it replies once its reads have returned
-                    self._cancel(number)
-            _, pack = reading.result()
-        finally:
-            reading.cancel()
-            self._cancel(number)
-            if number in self._pending and not self._client_left:
-                await asyncio.sleep(lease.granted_until_s + PIECE_S - now_s())
+        task, ended = self.next_task(), self._loop.create_future()
+        pending = self._pending[task] = _Pending(segment.pack_bytes, ended, segment.data)
+        self._submit(grants.ReadWanted(task, lease_id))
+        _, pack = await _result(pending)
         if len(pack) != segment.pack_bytes:
             raise SourceFailed("the client sent a pack of the wrong size")
         return pack
 
-    def _cancel(self, task: int) -> None:
-        """End a lease, and tell the client if it is still reading."""
-        if self._leases.pop(task, None) is not None and task in self._pending:
-            self._cancelled.append(task)
+    def _carry_out(self, effect: grants.GrantEffect) -> None:
+        match effect:
+            case grants.StartRead(task=task):
+                segment = self._pending[task].segment or b""
+                self._send(ReadPack(task, self.threads, effect.until_s), segment)
+            case grants.SendTick():
+                tick = self.progress()
+                tick.leases = effect.leases
+                self._send(tick)
+            case grants.NoteProgress():
+                self.advanced_s = now_s()
+                for lease_id in effect.lease_ids:
+                    self._state.read_progressed(lease_id, self.advanced_s)
+                self.on_advance()
+            case grants.ReadEnded():
+                self._pending[effect.task].end(effect.error)
+            case grants.CloseSession():
+                self._silent.set()
 
-    def _renew(self, lease: PackLease) -> float:
-        """Extend the grant as far as the lease allows; return it on the client's clock."""
-        until_s = now_s() + GRANT_S
-        if lease.valid_at(until_s):
-            lease.granted_until_s = until_s
-        return lease.granted_until_s + self._clock_ahead_s
+    def _end(self) -> None:
+        self._ended = True
+        self._submit(grants.SessionEnded(self._client_left))
+        for pending in self._pending.values():
+            if pending.segment is None:
+                pending.end(client_left())
+
+    # --- frames ---------------------------------------------------------------------------------
+
+    def _send(self, message: Message, payload: bytes = b"") -> None:
+        self._outbox.put_nowait(encode_frame(message, len(payload)) + payload)
+
+    async def _send_all(self) -> None:
+        while True:
+            frame = await self._outbox.get()
+            async with asyncio.timeout(SILENCE_MAX_S):
+                await self._loop.sock_sendall(self._socket, frame)
+            self._outbox.task_done()
+
+    async def _listen(self) -> None:
+        while True:
+            message, payload_bytes = await self._receive()
+            if isinstance(message, Reply) and message.task in self._pending:
+                await self._take_reply(message, payload_bytes)
+            elif payload_bytes:
+                raise BadMessage("the client sent data that was not requested")
+            elif isinstance(message, Alive):
+                self._submit(grants.ClientAlive(message.clock_s, message.steps))
+
+    async def _take_reply(self, reply: Reply, payload_bytes: int) -> None:
+        """A reply that comes too late is read and dropped."""
+        pending = self._pending[reply.task]
+        if payload_bytes > pending.payload_max_bytes:
+            raise BadMessage("the client sent more data than was requested")
+        pending.result = reply, await self._read(payload_bytes)
+        self._submit(grants.ClientReplied(reply.task))
+        self._pending.pop(reply.task).end(None)
 
     async def _receive(self) -> tuple[FromClient, int]:
         message_bytes, payload_bytes = HEADER.unpack(await self._read(HEADER.size))
@@ -219,18 +203,30 @@ class Channel:
             raise BadMessage("the client's message is too long")
         try:
             message = msgspec.msgpack.decode(await self._read(message_bytes), type=FromClient)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise BadMessage(f"invalid message from the client: {error}") from error
         return message, payload_bytes
 
-    async def _read(self, size_bytes: int) -> bytes:
-        parts = []
-        while size_bytes:
-            await asyncio.sleep(0)  # ``sock_recv`` does not yield while there is data
-            parts.append(await self._loop.sock_recv(self._socket, min(size_bytes, RECEIVE_BYTES)))
-            if not parts[-1]:
+    async def _read(self, size_bytes: int) -> memoryview:
+        rest = buffer = own_buffer(size_bytes)
+        while rest:
+            await asyncio.sleep(0)  # ``sock_recv_into`` does not yield while there is data
+            count = await self._loop.sock_recv_into(self._socket, rest[:RECEIVE_BYTES])
+            if not count:
                 self._client_left = True
                 raise ConnectionResetError("the client has left")
-            self._heard_s = now_s()
-            size_bytes -= len(parts[-1])
-        return b"".join(parts)
+            self._submit(grants.ClientHeard())
+            rest = rest[count:]
+        return buffer
+
+
+async def _result(pending: _Pending) -> tuple[Reply, memoryview]:
+    if (error := await pending.ended) is not None:
+        raise error
+    assert pending.result is not None, "a task has ended without a reply"
+    reply, payload = pending.result
+    if reply.error:
+        changed = EntryUnreadable if reply.unreadable else SourceChanged
+        kind = changed if reply.changed else SourceFailed
+        raise kind(reply.error[:ERROR_CHARACTERS_MAX], reason_code=reply.reason_code)
+    return reply, payload

@@ -6,36 +6,33 @@ as ordinary replicas, and are linked when the user's ``get`` here proves that th
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
+from swarmcache.clock import now_s
+from swarmcache.core.directories.events import Scanned
+from swarmcache.core.directories.request import DirectoryRequest, Goal
 from swarmcache.core.directories.snapshot import SNAPSHOT_MAX_BYTES, DirectorySource, Snapshot
-from swarmcache.daemon.context import Context
-from swarmcache.daemon.directories.transfers import PackTransfers
+from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
 from swarmcache.daemon.user_names import user_name
 from swarmcache.disk import User
 from swarmcache.errors import BadMessage, NotCached
 from swarmcache.protocol.control import PlacedTree
-from swarmcache.storage.directories.store import Build
-
-PACKS_IN_FLIGHT = 4
-
-Result = TypeVar("Result")
 
 
 class DirectoryPlacer:
-    """One directory at a time, which bounds the memory and the threads that wait for a build."""
+    """Both ends of the prefetch of a directory."""
 
-    def __init__(self, context: Context, transfers: PackTransfers) -> None:
-        self._context = context
-        self._store = context.cache.trees
-        self._transfers = transfers
-        self._lock = asyncio.Lock()
-        self.done_bytes: dict[bytes, int] = {}  # by the version id of the snapshot
+    def __init__(self, shared: Directories) -> None:
+        self._shared = shared
+        self._context = shared.context
+        self._store = shared.context.cache.trees
+        self._running: dict[bytes, DirectoryRequest] = {}  # by the version id of the snapshot
+
+    def done_bytes(self, version_id: bytes) -> int:
+        """The packs that have arrived for the directory with this snapshot."""
+        request = self._running.get(version_id)
+        return 0 if request is None else request.progress.from_peers_bytes
 
     def offer(
         self, source: DirectorySource, user: User
@@ -58,68 +55,19 @@ class DirectoryPlacer:
 
     async def place(self, version: FileVersion, tree: PlacedTree, file_server: str) -> bool:
         """Returns whether the small files were here already. Raises LocalError."""
-        scanned_s = time.time() - tree.age_s
+        scanned = Scanned(tree.digest, version.size_bytes, now_s() - tree.age_s)
         source = DirectorySource(tree.root, tree.uid, "", tree.identity)
         expected = source.snapshot_version(tree.digest, version.size_bytes)
         if version != expected or version.size_bytes > SNAPSHOT_MAX_BYTES:
             raise NotCached("the request does not name a snapshot of this directory")
-        async with self._lock:
-            user = User(tree.uid, await self._context.on_disk(user_name, tree.uid))
-            writable = self._store.writable_of(source, user)
-            lookup = partial(self._store.lookup, source, user, writable, digest=tree.digest)
-            if await self._in_thread(user, partial(lookup, scanned_after_s=scanned_s)):
-                return True
-            data, _ = await self._transfers.get(version, file_server, user.name)
-            try:
-                snapshot = await self._in_thread(user, partial(Snapshot, data))
-            except BadMessage as error:
-                raise NotCached(str(error)) from error
-            builds: list[Build] = []  # filled in the thread, so a cancellation cannot lose it
-            arguments = (source, user, snapshot, scanned_s, writable)
-            self.done_bytes[version.version_id] = 0
-            try:
-                await self._in_thread(user, lambda: builds.append(self._store.begin(*arguments)))
-                (build,) = builds
-                fill = partial(self._fill, build, source, user, snapshot, file_server, version)
-                indexes = iter(build.segments)
-                try:
-                    async with asyncio.TaskGroup() as group:
-                        for _ in range(PACKS_IN_FLIGHT):
-                            group.create_task(fill(indexes))
-                except ExceptionGroup as errors:
-                    raise errors.exceptions[0] from None
-                await self._in_thread(user, build.stage if build.large_files() else build.commit)
-                return not build.segments
-            finally:
-                del self.done_bytes[version.version_id]
-                for build in builds:
-                    await asyncio.shield(self._in_thread(user, build.abort))
-
-    async def _fill(
-        self,
-        build: Build,
-        source: DirectorySource,
-        user: User,
-        snapshot: Snapshot,
-        file_server: str,
-        version: FileVersion,
-        indexes: Iterator[int],
-    ) -> None:
-        for index in indexes:
-            segment, pack = snapshot.segments[index], b""
-            if segment.pack_bytes:
-                wanted = source.pack_version(segment)
-                pack, _ = await self._transfers.get(wanted, file_server, user.name, is_pack=True)
-            await self._in_thread(user, partial(build.unpack, index, pack))
-            self.done_bytes[version.version_id] += len(pack)
-
-    async def _in_thread(self, user: User, function: Callable[[], Result]) -> Result:
-        """If this is cancelled, it waits until the call has ended."""
-        future = asyncio.wrap_future(
-            self._context.threads.directories.submit(user.uid, self, function)
-        )
+        user = User(tree.uid, await self._context.on_disk(user_name, tree.uid))
+        subject = Subject(source, user, file_server, self._store.writable_of(source, user))
+        driver = RequestDriver(self._shared, subject, Goal(now_s(), offered=scanned))
+        self._running[version.version_id] = driver.machine
         try:
-            return await asyncio.shield(future)
-        except asyncio.CancelledError:
-            await asyncio.gather(future, return_exceptions=True)
-            raise
+            await driver.run()
+        except BadMessage as error:
+            raise NotCached(str(error)) from error
+        finally:
+            self._running.pop(version.version_id, None)
+        return driver.machine.totals.hit

@@ -9,19 +9,16 @@ import asyncio
 import logging
 import os
 import socket
-from collections import defaultdict
 from contextlib import suppress
-from weakref import WeakValueDictionary
 
 from swarmcache.clock import now_s
-from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.channel import Channel
-from swarmcache.daemon.directories.request import CopyLock, DirectoryRequest, UserLimits
-from swarmcache.daemon.directories.transfers import PackTransfers
+from swarmcache.daemon.directories.driver import Directories
+from swarmcache.daemon.directories.get import DirectoryGet
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.source_waits import examine_limit
 from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
-from swarmcache.protocol.directories import Done, Fallback, Open, Tick
+from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import End, Failed, GetTree
 from swarmcache.storage.disk_calls import SharedFile
 
@@ -31,11 +28,9 @@ log = logging.getLogger(__name__)
 class DirectoryHandler:
     """The directory sessions of one daemon."""
 
-    def __init__(self, context: Context, transfers: PackTransfers) -> None:
-        self._context = context
-        self._transfers = transfers
-        self._locks: WeakValueDictionary[tuple[int, bytes], CopyLock] = WeakValueDictionary()
-        self._limits: defaultdict[int, UserLimits] = defaultdict(UserLimits)
+    def __init__(self, shared: Directories) -> None:
+        self._context = shared.context
+        self._shared = shared
 
     def handle(self, connection: LocalConnection, _: GetTree, fds: list[int]) -> None:
         """Begin a session; owns ``fds``."""
@@ -46,31 +41,27 @@ class DirectoryHandler:
             connection.finish(Failed("the second descriptor must be a UNIX stream socket"))
             return
         connection.finish(End())
-        self._context.spawn(self._serve(connection, Channel(sock), directory_fd, session_fd))
+        channel = Channel(sock, self._context.state)
+        self._context.spawn(self._serve(connection, channel, directory_fd, session_fd))
 
     async def _serve(
         self, connection: LocalConnection, channel: Channel, directory_fd: int, session_fd: int
     ) -> None:
         directory = connection.share(directory_fd)
-        requests: list[DirectoryRequest] = []
         try:
             opened = await channel.open()
             began_s = now_s()
             async with asyncio.TaskGroup() as group:
-                listener = group.create_task(channel.listen())
-                ticker = group.create_task(
-                    channel.tick(lambda: requests[0].progress() if requests else Tick({}, ""))
-                )
-                answer = await self._answer(connection, channel, opened, directory, requests)
-                listener.cancel()
-                ticker.cancel()
-            await channel.send(*answer)
-            self._context.outcomes.answered_directory(opened, answer[0], now_s() - began_s)
+                serving = group.create_task(channel.serve())
+                answer, payload = await self._answer(connection, channel, opened, directory)
+                self._context.outcomes.answered_directory(opened, answer, now_s() - began_s)
+                await channel.send_last(answer, payload)
+                serving.cancel()
         except* (OSError, BadMessage) as errors:
             log.info("a directory request of %s ended: %s", connection.user.name, errors.exceptions)
         finally:
             directory.release()
-            await channel.close()
+            channel.close()
             connection.close_files([session_fd])  # the last reference, whose close may block
 
     async def _answer(
@@ -79,7 +70,6 @@ class DirectoryHandler:
         channel: Channel,
         opened: Open,
         file: SharedFile,
-        requests: list[DirectoryRequest],
     ) -> tuple[Done | Fallback, bytes]:
         user = connection.user
         try:
@@ -104,13 +94,7 @@ class DirectoryHandler:
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
-            lock = self._locks.setdefault((user.uid, root), CopyLock())
-            limits = self._limits[user.uid]
-            request = DirectoryRequest(
-                self._context, self._transfers, channel, opened, user, directory, lock, limits
-            )
-            requests.append(request)
-            return await request.run()
+            return await DirectoryGet(self._shared, channel, opened, user, directory).run()
         except SwarmcacheError as error:
             return Fallback(str(error), reason_code=error.reason_code), b""
         except Exception as error:
@@ -135,8 +119,8 @@ def _session_socket(fd: int) -> socket.socket | None:
 class _NeverBlocks(socket.socket):
     """The client shares the ``O_NONBLOCK`` flag, and could clear it to block the event loop."""
 
-    def recv(self, size_bytes: int, flags: int = 0) -> bytes:
-        return super().recv(size_bytes, flags | socket.MSG_DONTWAIT)
+    def recv_into(self, buffer: memoryview) -> int:  # type: ignore[override]
+        return super().recv_into(buffer, 0, socket.MSG_DONTWAIT)
 
     def send(self, data: bytes, flags: int = 0) -> int:  # type: ignore[override]
         return super().send(data, flags | socket.MSG_DONTWAIT)

@@ -24,15 +24,22 @@ from swarmcache.core.node.members import known_nodes
 from swarmcache.core.node.placement import KnownNode, Placement, nodes_of_status, rank
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.prefetch import DirectoryPlacer
-from swarmcache.daemon.directories.transfers import PackTransfers
 from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.handlers.status import done_bytes
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.source import SourceFile
 from swarmcache.daemon.transfers import Transfers
 from swarmcache.disk import User
-from swarmcache.errors import BadMessage, LocalError, NoSpace, NotCached, SwarmcacheError
+from swarmcache.errors import (
+    BadMessage,
+    LocalError,
+    NoSpace,
+    NotCached,
+    SourceChanged,
+    SwarmcacheError,
+)
 from swarmcache.net.rpc import Channel
 from swarmcache.protocol.control import (
     LOCATED_NODES_MAX,
@@ -90,8 +97,8 @@ class WantedFile:
 class PrefetchHandler:
     """Handles the local request and serves the ``prefetch`` RPC."""
 
-    def __init__(self, context: Context, transfers: Transfers, trees: PackTransfers) -> None:
-        self._placer = DirectoryPlacer(context, trees)
+    def __init__(self, context: Context, transfers: Transfers, directories: Directories) -> None:
+        self._placer = DirectoryPlacer(directories)
         self._context = context
         self._cache = context.cache
         self._transfers = transfers
@@ -233,6 +240,8 @@ class PrefetchHandler:
             answer = ReplicaPlaced(version_id, hit, unpacked=wanted.tree is not None)
         except LocalError as error:
             answer = NotPlaced(version_id, str(error)[:1024], isinstance(error, NoSpace))
+            if isinstance(error, SourceChanged):
+                answer.outdated = True
         except Exception as error:
             answer = NotPlaced(version_id, f"internal error: {error}"[:1024])
             raise
@@ -243,9 +252,7 @@ class PrefetchHandler:
     async def _send_progress(self, channel: Channel[PlaceReplica], version_id: bytes) -> None:
         while True:
             fetched_bytes = done_bytes(self._context.state.fetching(version_id))
-            channel.send(
-                Placing(version_id, self._placer.done_bytes.get(version_id, fetched_bytes))
-            )
+            channel.send(Placing(version_id, self._placer.done_bytes(version_id) or fetched_bytes))
             await asyncio.sleep(TARGET_PROGRESS_S)
 
 
@@ -422,7 +429,7 @@ class Prefetch:
                 match message:
                     case Placing():
                         file.done_bytes[node] = min(message.done_bytes, file.size_bytes)
-                    case ReplicaPlaced(unpacked=False) | NotPlaced(no_space=False) if file.tree:
+                    case _ if file.tree and _needs_single_files(message):
                         del waiting[message.version_id]
                         self._connection.send(Placed(file.number, node, per_file=True))
                     case ReplicaPlaced(hit=hit):
@@ -465,3 +472,10 @@ class Prefetch:
             sum_bytes = sum(file.done_bytes.total() for file in self._files.values())
             self._connection.send(Transferred(min(sum_bytes, total_bytes), total_bytes))
             await asyncio.sleep(PROGRESS_S)
+
+
+def _needs_single_files(answer: ReplicaPlaced | NotPlaced) -> bool:
+    """Whether a node that has not taken a directory whole may take its files one by one."""
+    if isinstance(answer, ReplicaPlaced):
+        return not answer.unpacked
+    return not answer.no_space and answer.outdated is not True

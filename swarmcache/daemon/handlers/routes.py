@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.directories.transfers import PackTransfers
+from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers.admin import AdminHandler
 from swarmcache.daemon.handlers.cache import CacheHandler
@@ -28,13 +28,13 @@ def build_dispatcher(
     transfers: Transfers,
     maintenance: Maintenance,
     status: StatusHandler,
-    trees: PackTransfers,
+    directories: Directories,
 ) -> Dispatcher:
     """Create the handlers. Those that serve other nodes also register with ``context.rpc``."""
     get, write = GetHandler(context, transfers), WriteHandler(context, transfers)
     dispatcher = Dispatcher(context.spawn)
     dispatcher.route(local.Get, get.handle)
-    dispatcher.route(local.GetTree, DirectoryHandler(context, trees).handle)
+    dispatcher.route(local.GetTree, DirectoryHandler(directories).handle)
     dispatcher.route(local.HoldDirectory, get.hold_directory)
     dispatcher.route(local.Release, get.release)
     dispatcher.route(local.FellBack, context.outcomes.reported)
@@ -47,7 +47,8 @@ def build_dispatcher(
     dispatcher.route_async(local.AboutCache, CacheHandler(context, transfers, maintenance).handle)
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.AboutNodes, AdminHandler(context).handle)
-    dispatcher.route_async(local.PrefetchTo, PrefetchHandler(context, transfers, trees).handle)
+    prefetch = PrefetchHandler(context, transfers, directories)
+    dispatcher.route_async(local.PrefetchTo, prefetch.handle)
     extractions = ExtractionHandler(context)
     dispatcher.route_async(local.OpenExtraction, extractions.open)
     dispatcher.route_async(local.GrowExtraction, extractions.grow)

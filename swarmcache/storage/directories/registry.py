@@ -226,7 +226,6 @@ class Registry:
 
     def flush(self) -> None:
         """Make committed copies durable, and save the records."""
-        self.packs.free_memory()
         written = {
             cached: cached.generation for cached in self.all() if cached.ready and not cached.synced
         }
@@ -302,7 +301,7 @@ class Registry:
         record = cached.record
         with self.visiting(record.user, "read the files of a pack") as files:
             source = self.packs.open(version_id, files)
-            if source is None and cached.record is record:
+            if source is None and cached.record is record and self.packs.find(version_id):
                 self.invalidate(cached, [index])
         return source
 

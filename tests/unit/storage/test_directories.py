@@ -328,7 +328,7 @@ def test_pack_is_served_from_the_copy_while_its_files_are_intact(open_cache):
     assert list(cache.replicas()) == [pack_id]
     assert cache.manifest(pack_id).digests == (blake3(b"12345").digest(),)
     source = cache.open_source(pack_id)
-    assert os.pread(source.fd, 10, 0) == b"12345"
+    assert source.pack.data == b"12345"
     source.close()
     cache.look_after()
     (copy / "a").chmod(0o644), (copy / "a").write_bytes(b"xx")

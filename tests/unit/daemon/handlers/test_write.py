@@ -23,7 +23,7 @@ from swarmcache.client import slot as write_slot
 from swarmcache.client.cp.copy import CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.local_socket import Connection, parse_answer
-from swarmcache.client.slot import WriteSlot
+from swarmcache.client.slot import Slot
 from swarmcache.clock import now_s
 from swarmcache.config import load
 from swarmcache.core.node.events import (
@@ -77,11 +77,11 @@ class Node:
         self.daemon = local.start_daemon("one", self.settings)
 
     @contextmanager
-    def slot(self) -> Iterator[WriteSlot]:
+    def slot(self) -> Iterator[Slot]:
         """A client that has requested a slot."""
         fd = os.open(self.server, os.O_PATH)
         with Client(os.fsencode(self.daemon.socket)) as client:
-            slot = WriteSlot(client.connections, fd)
+            slot = Slot(client.connections, fd)
             slot.begin()
             try:
                 yield slot
@@ -120,7 +120,7 @@ def mortal(tmp_path: Path) -> Iterator[Node]:
 
 
 def nothing() -> None:
-    """A callback for ``WriteSlot.wait``."""
+    """A callback for ``Slot.wait``."""
 
 
 # --- slots ---------------------------------------------------------------------------------------
@@ -143,7 +143,7 @@ def test_a_slot_is_exclusive_until_it_is_closed(node: Node) -> None:
     wait_until(lambda: node.used() == 0, PATIENCE_S, "the slot to be free")
 
 
-def is_granted(slot: WriteSlot) -> bool:
+def is_granted(slot: Slot) -> bool:
     return now_s() < slot._until_s
 
 

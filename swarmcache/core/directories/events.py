@@ -1,0 +1,262 @@
+"""The events and effects of ``DirectoryRequest``.
+
+An ``Operation`` is an effect that takes time. It ends in the event that its docstring names or in
+``Failed``, unless ``Release`` cancels it. Times are on the daemon's clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from swarmcache.core.directories.revision import Revised, Revision
+from swarmcache.core.directories.snapshot import Entry, Snapshot
+from swarmcache.protocol.control import SnapshotId
+
+
+@dataclass(frozen=True, slots=True)
+class Scanned:
+    """A snapshot, and when its scan began. Without ``data`` it is a replica, here or on peers."""
+
+    digest: bytes
+    size_bytes: int
+    began_s: float
+    data: bytes | None = None
+
+
+class Origin(Enum):
+    """Where a pack came from."""
+
+    THIS_NODE = auto()
+    PEER = auto()
+    FILE_SERVER = auto()
+
+
+# --- events --------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Started:
+    """The first event."""
+
+
+@dataclass(slots=True)
+class CopyReady:
+    """The copy is complete, or staged."""
+
+
+@dataclass(slots=True)
+class CopyMissing:
+    """There is no copy that answers the request."""
+
+
+@dataclass(slots=True)
+class SnapshotFound:
+    """A snapshot that is recent enough."""
+
+    scanned: Scanned
+
+
+@dataclass(slots=True)
+class TurnGranted:
+    """This node scans; under a slot, unless there is no tracker."""
+
+    use_slot: bool
+
+
+@dataclass(slots=True)
+class ScanBegun:
+    """The client has been asked to scan."""
+
+
+@dataclass(slots=True)
+class ClientAdvanced:
+    """The client has completed an operation at the file server, or waits for a slot."""
+
+
+@dataclass(slots=True)
+class SnapshotPublished:
+    """Other nodes can get this snapshot; None if it could not be stored."""
+
+    snapshot: SnapshotId | None
+
+
+@dataclass(slots=True)
+class SnapshotLoaded:
+    revised: Revised
+
+
+@dataclass(slots=True)
+class Planned:
+    """The room is reserved. The copy lacks the small files of these segments, and ``large``."""
+
+    segments: Sequence[int]
+    large: Sequence[Entry]
+
+
+@dataclass(slots=True)
+class SegmentFilled:
+    index: int
+    origin: Origin
+
+
+@dataclass(slots=True)
+class LargeFilesCached:
+    from_peers_bytes: int
+    from_file_server_bytes: int
+
+
+@dataclass(slots=True)
+class Failed:
+    """An operation has failed, or the request is withdrawn. The error's type is the cause."""
+
+    error: Exception
+
+
+@dataclass(slots=True)
+class Released:
+    """Nothing runs and nothing is held."""
+
+
+@dataclass(slots=True)
+class TimePassed:
+    """The time returned by ``wake_at_s`` has been reached."""
+
+
+RequestEvent = (
+    Started
+    | CopyReady
+    | CopyMissing
+    | SnapshotFound
+    | TurnGranted
+    | ScanBegun
+    | ClientAdvanced
+    | SnapshotPublished
+    | SnapshotLoaded
+    | Planned
+    | SegmentFilled
+    | LargeFilesCached
+    | Failed
+    | Released
+    | TimePassed
+)
+
+
+# --- effects -------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Recall:
+    """Look for a copy that was scanned since ``oldest_s``.
+
+    Ends in ``CopyReady``, in ``SnapshotFound`` if it needs a repair, or in ``CopyMissing``.
+    """
+
+    oldest_s: float
+
+
+@dataclass(slots=True)
+class FindSnapshot:
+    """Ask the tracker for a scan since ``oldest_s``. Ends in ``SnapshotFound`` or
+    ``TurnGranted``."""
+
+    oldest_s: float
+
+
+@dataclass(slots=True)
+class ScanSource:
+    """Have the client scan; see ``Scan``. Ends in ``SnapshotFound``, after ``ScanBegun``."""
+
+    use_slot: bool
+    careful: bool
+
+
+@dataclass(slots=True)
+class PublishSnapshot:
+    """Make the snapshot a replica. Ends in ``SnapshotPublished``."""
+
+    scanned: Scanned
+
+
+@dataclass(slots=True)
+class EndTurn:
+    """Give the turn to scan back, with its result if there is one."""
+
+    snapshot: SnapshotId | None
+
+
+@dataclass(slots=True)
+class LookUp:
+    """Exclude other requests from the copy until ``Release``, and compare it with the snapshot.
+
+    Ends in ``CopyReady`` or ``CopyMissing``.
+    """
+
+    scanned: Scanned
+
+
+@dataclass(slots=True)
+class LoadSnapshot:
+    """Get the snapshot's data and apply the revision. Ends in ``SnapshotLoaded``."""
+
+    scanned: Scanned
+    revision: Revision
+
+
+@dataclass(slots=True)
+class BeginBuild:
+    """Ends in ``Planned``."""
+
+    snapshot: Snapshot
+    began_s: float
+
+
+@dataclass(slots=True)
+class FillSegment:
+    """Get a segment's pack and unpack it. Ends in ``SegmentFilled``."""
+
+    snapshot: Snapshot
+    index: int
+
+
+@dataclass(slots=True)
+class GetLargeFiles:
+    """Have the client get these files singly. Ends in ``LargeFilesCached``."""
+
+    entries: Sequence[Entry]
+
+
+@dataclass(slots=True)
+class Commit:
+    """End the build; ``stage``: without its large files. Ends in ``CopyReady``."""
+
+    stage: bool
+
+
+@dataclass(slots=True)
+class Release:
+    """Cancel all operations, withdraw from scans, abort the build and let other requests at the
+    copy. Ends in ``Released``."""
+
+
+@dataclass(slots=True)
+class Answer:
+    """The last effect. Without an ``error`` the request has succeeded."""
+
+    error: Exception | None
+
+
+Operation = (
+    Recall
+    | FindSnapshot
+    | ScanSource
+    | PublishSnapshot
+    | LookUp
+    | LoadSnapshot
+    | BeginBuild
+    | FillSegment
+    | GetLargeFiles
+    | Commit
+)
+RequestEffect = Operation | EndTurn | Release | Answer

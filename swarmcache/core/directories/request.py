@@ -1,0 +1,355 @@
+"""One request for a directory: get a snapshot, then make the copy equal to it.
+
+If a file no longer matches the snapshot, the directory is scanned again; what was copied is kept.
+A prefetch is a request without a client. It is given its snapshot, so it cannot scan again, and it
+leaves the large files to the user's first ``get``.
+
+The daemon (``daemon/directories/driver.py``) and the simulator carry out the effects.
+
+Invariants: a copy is answered only if it equals a snapshot whose scan began after the call did,
+less the staleness that is allowed; there is exactly one ``Answer``, and nothing is held by then.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from swarmcache.core.directories import events as ev
+from swarmcache.core.directories.events import RequestEffect, RequestEvent, Scanned
+from swarmcache.core.directories.pack_budget import PackBudget
+from swarmcache.core.directories.revision import Revised, Revision
+from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
+from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Snapshot
+from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
+from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
+from swarmcache.protocol.directories import Done, EntryUnreadable, Tick
+
+
+class Phase(Enum):
+    """The stages of an attempt, in order. ``RELEASING`` leads to the next one or to the answer."""
+
+    RECALLING = auto()
+    WAITING_FOR_SCAN = auto()
+    SCANNING = auto()
+    PUBLISHING = auto()
+    LOOKING_UP = auto()
+    LOADING = auto()
+    PLANNING = auto()
+    FILLING = auto()
+    COMMITTING = auto()
+    RELEASING = auto()
+    ANSWERED = auto()
+
+
+_BUILDING = (Phase.LOADING, Phase.PLANNING, Phase.FILLING, Phase.COMMITTING)
+
+
+class TimedOut(NotCached):
+    """A deadline of the ``Goal`` has passed. The driver knows what the request waited for."""
+
+
+class ScanHangs(NotCached):
+    """The scan has made no progress for ``FILE_SERVER_WAIT_S``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """What is asked for.
+
+    ``stale_s``: how long before ``called_s`` the scan may have begun. Nothing is built after
+    ``build_until_s``, but until ``until_s`` a complete copy is still found. ``copy``: if false, the
+    snapshot is all that is wanted. ``selection``: of a list of files. ``offered``: the snapshot of
+    a prefetch.
+    """
+
+    called_s: float
+    stale_s: float = 0.0
+    build_until_s: float = math.inf
+    until_s: float = math.inf
+    copy: bool = True
+    selection: bool = False
+    offered: Scanned | None = None
+
+
+class DirectoryRequest:
+    """Call ``handle`` with ``Started`` first. ``stall_s``: the setting ``get.stall``.
+
+    ``progress`` has the figures of the current build, and ``totals`` those of all attempts.
+    """
+
+    def __init__(self, goal: Goal, budget: PackBudget, stall_s: float) -> None:
+        self.goal = goal
+        self.phase = Phase.RECALLING
+        self.progress = Tick({}, "")
+        self.totals = Done(b"", 0, 0, [])
+        self._budget = budget
+        self._turn_timeout_s = turn_timeout_s(stall_s)
+        self._scanned = goal.offered
+        self._revised: Revised | None = None
+        self._outcome: ev.Answer | None = None  # once no further attempt follows
+        # The scan:
+        self._has_turn = self._scan_runs = False
+        self._advanced_s = -math.inf
+        # What failed attempts have taught:
+        self._attempts = 0
+        self._failures = 0  # without those of snapshots from before the call
+        self._careful = False
+        self._failed_digest = b""
+        self._previous: Snapshot | None = None
+        self._no_room: NoSpace | None = None
+        # The build:
+        self._segments: deque[int] = deque()
+        self._filling: dict[int, int] = {}  # the bytes taken from the budget, by segment
+        self._large: list[Entry] = []  # the first ``SEGMENT_ENTRIES_MAX`` have been asked for
+        self._stage = False
+
+    def handle(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
+        """Apply one event and return its effects, in order."""
+        if self.phase is Phase.ANSWERED:
+            return []
+        if self.phase is Phase.RELEASING:
+            return self._handle_releasing(event, now_s)
+        match event:
+            case ev.Started():
+                return self._start()
+            case ev.CopyReady():
+                return self._finish(None)
+            case ev.CopyMissing() if self.phase is Phase.RECALLING:
+                return self._find_snapshot(self.goal.called_s - self.goal.stale_s)
+            case ev.CopyMissing():
+                return self._load()
+            case ev.TurnGranted() | ev.ScanBegun() | ev.ClientAdvanced():
+                return self._handle_scan(event, now_s)
+            case ev.SnapshotFound():
+                return self._snapshot_found(event.scanned)
+            case ev.SnapshotPublished():
+                self._has_turn = False
+                return [ev.EndTurn(event.snapshot), *self._use_snapshot()]
+            case ev.SnapshotLoaded():
+                return self._plan(event.revised)
+            case ev.Planned() | ev.SegmentFilled() | ev.LargeFilesCached():
+                return self._handle_build(event)
+            case ev.Failed():
+                return self._failed(event.error)
+            case ev.TimePassed():
+                return self._handle_time(now_s)
+            case ev.Released():
+                raise AssertionError("nothing was to be released")
+
+    def wake_at_s(self) -> float | None:
+        """When ``TimePassed`` is next due. Ask again after every ``handle``."""
+        if self.phase in (Phase.RELEASING, Phase.ANSWERED):
+            return None
+        at_s = min(self._deadline_s(), self._turn_ends_s(), self._scan_hangs_s())
+        return None if at_s == math.inf else at_s
+
+    def check(self) -> None:
+        """Assert the invariants."""
+        if self.phase in _BUILDING:
+            assert self._scanned is not None, "building without a snapshot"
+        if self.phase is Phase.FILLING:
+            assert self._filling or self._large, "a build waits for nothing"
+            assert self._filling or not self._segments, "a segment would never be filled"
+        elif self.phase is not Phase.RELEASING:
+            assert not self._filling, "memory for packs is not given back"
+        assert self.phase in (Phase.SCANNING, Phase.PUBLISHING) or not self._has_turn
+        assert self._attempts <= SCANS_PER_REQUEST_MAX, "a request scans for ever"
+
+    @property
+    def waits_for_scan(self) -> bool:
+        return self.phase in (Phase.WAITING_FOR_SCAN, Phase.SCANNING, Phase.PUBLISHING)
+
+    # --- the snapshot ---------------------------------------------------------------------------
+
+    def _start(self) -> list[RequestEffect]:
+        goal = self.goal
+        if goal.offered is not None:
+            return self._use_snapshot()
+        if goal.stale_s and goal.copy:
+            return [ev.Recall(goal.called_s - goal.stale_s)]
+        return self._find_snapshot(goal.called_s - goal.stale_s)
+
+    def _find_snapshot(self, oldest_s: float) -> list[RequestEffect]:
+        self.phase = Phase.WAITING_FOR_SCAN
+        return [ev.FindSnapshot(oldest_s)]
+
+    def _handle_scan(
+        self, event: ev.TurnGranted | ev.ScanBegun | ev.ClientAdvanced, now_s: float
+    ) -> list[RequestEffect]:
+        self._advanced_s = now_s
+        if isinstance(event, ev.TurnGranted):
+            self.phase, self._has_turn, self._scan_runs = Phase.SCANNING, True, False
+            return [ev.ScanSource(event.use_slot, self._careful)]
+        self._scan_runs |= isinstance(event, ev.ScanBegun)
+        return []
+
+    def _snapshot_found(self, scanned: Scanned) -> list[RequestEffect]:
+        self._scanned = scanned
+        if self.phase is not Phase.SCANNING:
+            return self._use_snapshot()
+        self.phase = Phase.PUBLISHING
+        return [ev.PublishSnapshot(scanned)]
+
+    def _use_snapshot(self) -> list[RequestEffect]:
+        assert self._scanned is not None
+        if not self.goal.copy:
+            return self._load()
+        self.phase = Phase.LOOKING_UP
+        return [ev.LookUp(self._scanned)]
+
+    def _load(self) -> list[RequestEffect]:
+        assert self._scanned is not None
+        self.phase = Phase.LOADING
+        originals = self._revised.originals if self._revised else {}
+        revision = Revision(
+            originals, self.goal.selection, self._previous, self._failures, bool(self._no_room)
+        )
+        return [ev.LoadSnapshot(self._scanned, revision)]
+
+    # --- the build ------------------------------------------------------------------------------
+
+    def _plan(self, revised: Revised) -> list[RequestEffect]:
+        assert self._scanned is not None
+        if not self.goal.copy:
+            return self._finish(None)
+        if self._no_room and self._revised and revised.originals == self._revised.originals:
+            return self._finish(self._no_room)
+        self._revised, self._previous = revised, revised.scanned
+        self._scanned = replace(self._scanned, data=revised.scanned.data)
+        self.phase = Phase.PLANNING
+        return [ev.BeginBuild(revised.snapshot, self._scanned.began_s)]
+
+    def _handle_build(
+        self, event: ev.Planned | ev.SegmentFilled | ev.LargeFilesCached
+    ) -> list[RequestEffect]:
+        assert self._revised is not None
+        snapshot = self._revised.snapshot
+        effects: list[RequestEffect] = []
+        match event:
+            case ev.Planned():
+                self._planned(snapshot, event)
+            case ev.SegmentFilled():
+                self._budget.give_back(self._filling.pop(event.index))
+                self._count_pack(snapshot, event)
+            case ev.LargeFilesCached():
+                del self._large[:SEGMENT_ENTRIES_MAX]
+                self.totals.hit &= not (event.from_peers_bytes or event.from_file_server_bytes)
+                self.totals.from_peers_bytes += event.from_peers_bytes
+                self.totals.from_file_server_bytes += event.from_file_server_bytes
+        if self._large and not isinstance(event, ev.SegmentFilled):
+            effects.append(ev.GetLargeFiles(self._large[:SEGMENT_ENTRIES_MAX]))
+        while self._segments:
+            size_bytes = snapshot.segments[self._segments[0]].pack_bytes
+            if not self._budget.take(size_bytes, self._filling.values()):
+                break
+            index = self._segments.popleft()
+            self._filling[index] = size_bytes
+            effects.append(ev.FillSegment(snapshot, index))
+        if not (self._filling or self._large):
+            self.phase = Phase.COMMITTING
+            effects.append(ev.Commit(self._stage))
+        return effects
+
+    def _planned(self, snapshot: Snapshot, event: ev.Planned) -> None:
+        self.phase = Phase.FILLING
+        self._segments = deque(event.segments)
+        self._stage = bool(event.large) and self.goal.offered is not None
+        self._large = [] if self._stage else list(event.large)
+        missing = [snapshot.segments[index] for index in event.segments]
+        files = len(event.large) + sum(each.pack_files for each in missing)
+        size_bytes = sum(e.size_bytes for e in event.large) + sum(e.pack_bytes for e in missing)
+        self.progress = Tick({}, "", snapshot.files, snapshot.files - files, snapshot.size_bytes)
+        self.progress.present_bytes = snapshot.size_bytes - size_bytes
+        self.totals.hit &= not any(each.pack_files for each in missing)
+
+    def _count_pack(self, snapshot: Snapshot, event: ev.SegmentFilled) -> None:
+        segment = snapshot.segments[event.index]
+        self.progress.done_files += segment.pack_files
+        if event.origin is ev.Origin.THIS_NODE:
+            self.progress.present_bytes += segment.pack_bytes
+            return
+        for figures in (self.progress, self.totals):
+            if event.origin is ev.Origin.PEER:
+                figures.from_peers_bytes += segment.pack_bytes
+            else:
+                figures.from_file_server_bytes += segment.pack_bytes
+
+    # --- failures and the end -------------------------------------------------------------------
+
+    def _failed(self, error: Exception) -> list[RequestEffect]:
+        if self.phase not in (Phase.LOOKING_UP, *_BUILDING) or not self.goal.copy:
+            return self._finish(error)
+        if self.goal.offered is not None:
+            if isinstance(error, SourceChanged):
+                error = SourceChanged(f"the directory has changed since it was scanned: {error}")
+            return self._finish(error)
+        if isinstance(error, NoSpace) and not self._no_room and self.phase is not Phase.LOADING:
+            self._no_room = error
+            return self._release()
+        if isinstance(error, NotCached) and self.phase is Phase.LOADING:
+            error = SourceChanged(f"no peer sent its snapshot: {error}")
+        return self._scan_again(error) if isinstance(error, SourceChanged) else self._finish(error)
+
+    def _scan_again(self, error: SourceChanged) -> list[RequestEffect]:
+        scanned, self._scanned, self._no_room = self._scanned, None, None
+        assert scanned is not None
+        self._attempts += 1
+        if self._attempts == SCANS_PER_REQUEST_MAX:
+            reason = f"it did not settle in {SCANS_PER_REQUEST_MAX} scans: {error}"
+            return self._finish(NotCached(reason, reason_code=ReasonCode.SOURCE_CHANGED))
+        # Clients and trackers of 0.3.0 do not say that a file is unreadable. It shows when a
+        # snapshot fails again although the source is unchanged.
+        self._careful |= isinstance(error, EntryUnreadable) or scanned.digest == self._failed_digest
+        self._failed_digest = scanned.digest
+        if self.goal.stale_s and scanned.began_s < self.goal.called_s:
+            self._previous = None  # a file that changed before the call may be stable now
+        else:
+            self._failures += 1
+        return self._release()
+
+    def _finish(self, error: Exception | None) -> list[RequestEffect]:
+        self._outcome = ev.Answer(error)
+        return self._release()
+
+    def _release(self) -> list[RequestEffect]:
+        self.phase, self._has_turn = Phase.RELEASING, False
+        return [ev.Release()]
+
+    def _handle_releasing(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
+        if isinstance(event, ev.Failed):  # operations are cancelled, so the request is withdrawn
+            self._outcome = self._outcome or ev.Answer(event.error)
+        if not isinstance(event, ev.Released):
+            return []
+        self._budget.give_back(sum(self._filling.values()))
+        self._filling.clear()
+        if self._outcome is not None:
+            self.phase = Phase.ANSWERED
+            return [self._outcome]
+        return self._use_snapshot() if self._scanned else self._find_snapshot(now_s)
+
+    # --- time -----------------------------------------------------------------------------------
+
+    def _deadline_s(self) -> float:
+        building = self.phase in _BUILDING and self.goal.copy
+        return self.goal.build_until_s if building else self.goal.until_s
+
+    def _turn_ends_s(self) -> float:
+        scanning = self.phase is Phase.SCANNING and self._has_turn
+        return self._advanced_s + self._turn_timeout_s if scanning else math.inf
+
+    def _scan_hangs_s(self) -> float:
+        scanning = self.phase is Phase.SCANNING and self._scan_runs
+        return self._advanced_s + FILE_SERVER_WAIT_S if scanning else math.inf
+
+    def _handle_time(self, now_s: float) -> list[RequestEffect]:
+        if now_s >= self._deadline_s():
+            return self._finish(TimedOut())
+        if now_s >= self._scan_hangs_s():
+            return self._finish(ScanHangs())
+        if now_s >= self._turn_ends_s():
+            self._has_turn = False
+            return [ev.EndTurn(None)]
+        return []

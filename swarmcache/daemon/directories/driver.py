@@ -1,0 +1,334 @@
+"""Carries out the effects of a ``DirectoryRequest``, for ``get`` and for ``prefetch``.
+
+Each operation is a task, whose result is the next event. ``core/directories/request.py`` decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from blake3 import blake3
+
+from swarmcache.chunks import FileVersion
+from swarmcache.clock import now_s
+from swarmcache.core.directories import events as ev
+from swarmcache.core.directories.pack_budget import PackBudget
+from swarmcache.core.directories.request import DirectoryRequest, Goal, Phase
+from swarmcache.core.directories.scan_limits import SCANS_PER_USER_MAX
+from swarmcache.core.directories.snapshot import (
+    SNAPSHOT_MAX_BYTES,
+    DirectorySource,
+    encode_segment,
+)
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.directories.channel import Channel
+from swarmcache.daemon.directories.packs import PackTransfers
+from swarmcache.daemon.directories.snapshots import SnapshotTransfers
+from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS
+from swarmcache.disk import User
+from swarmcache.errors import BadMessage, NotCached, ReasonCode, SourceChanged, SourceFailed
+from swarmcache.protocol.control import SnapshotId
+from swarmcache.protocol.directories import GetFiles, Scan
+from swarmcache.runtime.driver import Driver
+from swarmcache.storage.directories.store import Build, FinishedCopy
+
+log = logging.getLogger(__name__)
+
+BUILDS_PER_USER_MAX = 2  # at a time; each has its snapshot in memory
+
+Result = TypeVar("Result")
+
+
+class Directories:
+    """What the requests of one daemon share."""
+
+    def __init__(
+        self, context: Context, snapshots: SnapshotTransfers, packs: PackTransfers
+    ) -> None:
+        self.context = context
+        self.snapshots = snapshots
+        self.packs = packs
+        self.budget = PackBudget()
+        self.copies: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
+        self.scans = _per_user(SCANS_PER_USER_MAX)
+        self.builds = _per_user(BUILDS_PER_USER_MAX)
+
+
+def _per_user(count: int) -> dict[int, asyncio.Semaphore]:
+    return defaultdict(lambda: asyncio.Semaphore(count))
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """The directory of a request. ``listing``: the copy's snapshot is wanted too."""
+
+    source: DirectorySource
+    user: User
+    file_server: str
+    writable: Sequence[bytes]
+    listing: bool = False
+    stable_inodes: bool = False
+
+
+class RequestDriver:
+    """One request; a prefetch has no ``channel``. ``run`` sets ``copy`` and ``listing``."""
+
+    def __init__(
+        self, shared: Directories, subject: Subject, goal: Goal, channel: Channel | None = None
+    ) -> None:
+        self._context = shared.context
+        self.machine = DirectoryRequest(goal, shared.budget, self._context.config.get.stall_s)
+        self.copy: FinishedCopy | None = None
+        self.listing = b""
+        self.downloading: set[bytes] = set()  # the version ids of packs
+        self._shared = shared
+        self._store = self._context.cache.trees
+        self._subject = subject
+        self._source, self._user = subject.source, subject.user
+        self._channel = channel
+        self._driver: Driver[ev.RequestEvent, ev.RequestEffect] = Driver(
+            self.machine, self._carry_out, ev.TimePassed()
+        )
+        self._answer: asyncio.Future[Exception | None] = asyncio.Future()
+        self._operations: set[asyncio.Task[None]] = set()
+        self._releasing: asyncio.Task[None] | None = None
+        self._held = AsyncExitStack()  # until ``Release``
+        self._turn = 0  # the number of the request for a scan
+        self._build: Build | None = None
+        self._versions: dict[int, FileVersion] = {}  # of the build's packs, by segment
+
+    async def run(self) -> None:
+        """Raises SwarmcacheError. If this is cancelled, it waits until nothing is held."""
+        if self._channel is not None:
+            self._channel.on_advance = lambda: self._submit(ev.ClientAdvanced())
+        self._submit(ev.Started())
+        try:
+            error = await asyncio.shield(self._answer)
+        except asyncio.CancelledError:
+            self._submit(ev.Failed(SourceFailed("the request was withdrawn")))
+            await asyncio.shield(self._answer)
+            raise
+        if error is not None:
+            raise error
+
+    def _submit(self, event: ev.RequestEvent) -> None:
+        try:
+            self._driver.handle(event)
+        except Exception as error:  # a bug, which must not leave the request waiting
+            self._driver.handle(ev.Failed(error))
+
+    def _carry_out(self, effect: ev.RequestEffect) -> None:
+        match effect:
+            case ev.EndTurn():
+                self._shared.snapshots.end_scan(self._turn, effect.snapshot)
+            case ev.Release():
+                for task in self._operations:
+                    task.cancel()
+                self._releasing = asyncio.create_task(self._release())
+            case ev.Answer():
+                self._answer.set_result(effect.error)
+            case _:
+                self._operations.add(task := asyncio.create_task(self._operate(effect)))
+                task.add_done_callback(self._operations.discard)
+
+    async def _operate(self, operation: ev.Operation) -> None:
+        try:
+            event = await self._perform(operation)
+        except Exception as error:
+            if isinstance(error, SourceChanged):
+                log.info("%r has changed: %s", os.fsdecode(self._source.root), error)
+            event = ev.Failed(error)
+        self._operations.discard(asyncio.current_task())
+        if self.machine.phase is not Phase.RELEASING:
+            self._submit(event)
+
+    async def _release(self) -> None:
+        try:
+            await asyncio.gather(*self._operations, return_exceptions=True)
+            async with self._held:
+                build, self._build = self._build, None
+                if build is not None and not build.ended:
+                    await self._in_thread(build.abort)
+        except Exception as error:
+            self._submit(ev.Failed(error))
+        finally:
+            self._submit(ev.Released())
+
+    async def _perform(self, operation: ev.Operation) -> ev.RequestEvent:
+        match operation:
+            case ev.Recall():
+                return await self._in_thread(self._recall, operation.oldest_s)
+            case ev.FindSnapshot():
+                return await self._find_snapshot(operation.oldest_s)
+            case ev.ScanSource():
+                return await self._scan(operation)
+            case ev.PublishSnapshot():
+                return await self._publish(operation.scanned)
+            case ev.LookUp():
+                key = (self._user.uid, self._source.root)
+                lock = self._shared.copies.setdefault(key, asyncio.Lock())
+                await self._held.enter_async_context(lock)
+                return await self._in_thread(self._look_up, operation.scanned)
+            case ev.LoadSnapshot():
+                return await self._load(operation)
+            case ev.BeginBuild():
+                return await self._begin(operation)
+            case ev.FillSegment():
+                return await self._fill(operation)
+            case ev.GetLargeFiles():
+                task = GetFiles(self._client.next_task(), self._client.threads)
+                reply, _ = await self._client.run(task, encode_segment(list(operation.entries)))
+                return ev.LargeFilesCached(reply.from_peers_bytes, reply.from_file_server_bytes)
+            case ev.Commit():
+                return await self._in_thread(self._commit, operation.stage)
+
+    @property
+    def _client(self) -> Channel:
+        assert self._channel is not None, "a prefetch has no client"
+        return self._channel
+
+    async def _in_thread(self, function: Callable[..., Result], *args: object) -> Result:
+        return await self._context.on_directory(self._user.uid, self._source.root, function, *args)
+
+    # --- the snapshot ---------------------------------------------------------------------------
+
+    async def _find_snapshot(self, oldest_s: float) -> ev.SnapshotFound | ev.TurnGranted:
+        snapshots = self._shared.snapshots
+        answer = await snapshots.want_scan(self._source.key, now_s() - oldest_s)
+        if (named := answer.snapshot) is not None:
+            return ev.SnapshotFound(ev.Scanned(named.digest, named.size_bytes, answer.began_s))
+        self._turn = answer.request
+        self._held.callback(snapshots.end_scan, answer.request, None)
+        return ev.TurnGranted(answer.tracker)
+
+    async def _scan(self, effect: ev.ScanSource) -> ev.SnapshotFound:
+        async with self._shared.scans[self._user.uid]:
+            began_s, client = now_s(), self._client
+            task = Scan(
+                client.next_task(),
+                client.threads,
+                effect.use_slot,
+                effect.careful,
+                sorted(LOCAL_FILE_SYSTEMS),
+                shared=not self._source.home,
+                stable_inodes=self._subject.stable_inodes,
+            )
+            self._submit(ev.ScanBegun())
+            _, data = await client.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES)
+            if not data:
+                raise BadMessage("the client sent an empty snapshot")
+            return await self._in_thread(_found, data, began_s)
+
+    def _hold_snapshot(self, scanned: ev.Scanned) -> FileVersion:
+        """A snapshot's replica is evicted first unless a request or a copy holds it."""
+        version = self._source.snapshot_version(scanned.digest, scanned.size_bytes)
+        self._context.cache.hold(version.version_id)
+        self._held.callback(self._context.cache.release, version.version_id)
+        return version
+
+    async def _publish(self, scanned: ev.Scanned) -> ev.SnapshotPublished:
+        assert scanned.data is not None, "only this node's scan is published"
+        version = self._hold_snapshot(scanned)
+        if not await self._shared.snapshots.publish(version, scanned.data, self._user.name):
+            return ev.SnapshotPublished(None)
+        named = SnapshotId(version.version_id, scanned.digest, scanned.size_bytes)
+        return ev.SnapshotPublished(named)
+
+    async def _load(self, effect: ev.LoadSnapshot) -> ev.SnapshotLoaded:
+        scanned, for_copy = effect.scanned, self.machine.goal.copy
+        if for_copy:
+            await self._held.enter_async_context(self._shared.builds[self._user.uid])
+        version, server = self._hold_snapshot(scanned), self._subject.file_server
+        data = scanned.data or await self._shared.snapshots.get(version, server, self._user.name)
+        revised = await self._in_thread(effect.revision.apply, data, scanned.digest)
+        if not for_copy:
+            self.listing = data
+        return ev.SnapshotLoaded(revised)
+
+    # --- the build ------------------------------------------------------------------------------
+
+    async def _begin(self, effect: ev.BeginBuild) -> ev.Planned:
+        def begin() -> ev.Planned:
+            arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable)
+            # Kept by the thread, so that a cancellation cannot lose it.
+            build = self._build = self._store.begin(self._source, self._user, *arguments)
+            return ev.Planned(list(build.segments), build.large_files())
+
+        planned = await self._in_thread(begin)
+        segments = {index: effect.snapshot.segments[index] for index in planned.segments}
+        self._versions = await self._shared.packs.choose_versions(self._source, segments)
+        return planned
+
+    async def _fill(self, effect: ev.FillSegment) -> ev.SegmentFilled:
+        assert self._build is not None, "filling without a build"
+        index, packs = effect.index, self._shared.packs
+        segment, unpack = effect.snapshot.segments[index], partial(self._build.unpack, index)
+        if not segment.pack_bytes:
+            await self._in_thread(unpack, b"")
+            return ev.SegmentFilled(index, ev.Origin.THIS_NODE)
+        version, server = self._versions[index], self._subject.file_server
+        read = None if self._channel is None else partial(self._channel.read_pack, segment)
+        self.downloading.add(version.version_id)
+        try:
+            async with packs.get(version, server, self._user.name, read) as (pack, origin):
+                packs.announce(await self._in_thread(unpack, pack.data, pack.digest))
+        finally:
+            self.downloading.discard(version.version_id)
+        return ev.SegmentFilled(index, origin)
+
+    # --- the copy; these run in a thread --------------------------------------------------------
+
+    def _recall(self, oldest_s: float) -> ev.CopyReady | ev.CopyMissing | ev.SnapshotFound:
+        if ready := self._find(scanned_after_s=_wall_s(oldest_s)):
+            return ready
+        stored = self._store.snapshot_of(self._source, self._user)
+        if stored is None or not _wall_s(oldest_s) <= stored[1] <= time.time():
+            return ev.CopyMissing()
+        return _found(stored[0], now_s() - (time.time() - stored[1]))
+
+    def _look_up(self, scanned: ev.Scanned) -> ev.CopyReady | ev.CopyMissing:
+        # A prefetch has not cost a scan, so it is not worth a check of every file.
+        when = "scanned_after_s" if self._channel is None else "scanned_s"
+        ready = self._find(digest=scanned.digest, **{when: _wall_s(scanned.began_s)})
+        return ready or ev.CopyMissing()
+
+    def _find(self, **conditions: float | bytes) -> ev.CopyReady | None:
+        arguments = (self._source, self._user, self._subject.writable)
+        copy = self._store.lookup(*arguments, **conditions)  # type: ignore[arg-type]
+        return None if copy is None else self._ready(copy)
+
+    def _commit(self, stage: bool) -> ev.CopyReady:
+        assert self._build is not None, "committing without a build"
+        if stage:
+            self._build.stage()
+            return ev.CopyReady()
+        return self._ready(self._build.commit())
+
+    def _ready(self, copy: FinishedCopy) -> ev.CopyReady:
+        self.copy = copy
+        if self._subject.listing:
+            stored = self._store.snapshot_of(self._source, self._user)
+            if stored is None:
+                reason = "its copy was removed during the request"
+                raise NotCached(reason, reason_code=ReasonCode.COPY_UNUSABLE)
+            self.listing = stored[0]
+        return ev.CopyReady()
+
+
+def _found(data: bytes | memoryview, began_s: float) -> ev.SnapshotFound:
+    return ev.SnapshotFound(ev.Scanned(blake3(data).digest(), len(data), began_s, bytes(data)))
+
+
+def _wall_s(at_s: float) -> float:
+    """A time of ``now_s`` on the wall clock, which a stored copy goes by."""
+    return time.time() - (now_s() - at_s)

@@ -1,0 +1,203 @@
+"""Moves packs through the ordinary swarm, from memory to memory.
+
+To the node's state machine a pack is a file version of one chunk. Its effects are carried out here:
+the "partial file" is a buffer, and under a lease a client reads the pack's files.
+
+Invariant: every effect ends in an event, whatever fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from swarmcache.chunks import FileVersion
+from swarmcache.clock import now_s
+from swarmcache.core.directories.events import Origin
+from swarmcache.core.directories.snapshot import DirectorySource, Segment
+from swarmcache.core.node import events
+from swarmcache.daemon.chunk_io import ChunkIO, read_failure
+from swarmcache.daemon.context import Context
+from swarmcache.disk import ChunkSource
+from swarmcache.errors import LeaseExpired, NotCached, SourceChanged
+from swarmcache.protocol.control import LOCATE_MAX
+from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.storage.directories.packs import Pack, PackSource, is_pack, pack_layout
+
+# A pack is one large chunk, so its transfer from a peer shows no progress until it is complete.
+PACK_STALL_FACTOR = 4
+
+# Has a client read the pack under the lease with this id.
+PackReader = Callable[[int], Awaitable[memoryview]]
+
+
+@dataclass(slots=True)
+class _Download:
+    """``pack``: once it has arrived and is verified."""
+
+    pack: Pack | None = None
+
+
+class PackTransfers:
+    """The packs of one daemon."""
+
+    def __init__(self, context: Context, io: ChunkIO) -> None:
+        self._memory = context.packs
+        self._context = context
+        self._cache = context.cache
+        self._submit = context.submit
+        self._io = io
+        self._downloads: dict[bytes, _Download] = {}
+        self._readers: dict[bytes, list[PackReader]] = {}
+
+    # --- for requests ---------------------------------------------------------------------------
+
+    async def choose_versions(
+        self, source: DirectorySource, segments: Mapping[int, Segment]
+    ) -> dict[int, FileVersion]:
+        """Each pack's own version, or its alias if only that can be had without the file server."""
+        chosen: dict[int, FileVersion] = {}
+        aliases: dict[int, FileVersion] = {}
+        is_here = self._memory.is_on_this_node
+        for index, segment in segments.items():
+            version = chosen[index] = source.pack_version(segment)
+            alias = source.pack_alias(segment)
+            if alias is not None and not is_here(version.version_id):
+                (chosen if is_here(alias.version_id) else aliases)[index] = alias
+        indexes = iter(aliases)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._context.config.get.stall_s):
+                while page := list(islice(indexes, LOCATE_MAX // 2)):
+                    ids = [each[index].version_id for index in page for each in (chosen, aliases)]
+                    holders = (await self._context.pending.holders(ids))[0] or []
+                    for index, own, other in zip(page, holders[::2], holders[1::2], strict=False):
+                        if other.count and not own.count:
+                            chosen[index] = aliases[index]
+        return chosen
+
+    @asynccontextmanager
+    async def get(
+        self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
+    ) -> AsyncIterator[tuple[Pack, Origin]]:
+        """A verified pack, which peers are served from memory until the block has unpacked it.
+
+        Raises SourceChanged, NotCached, LocalError.
+        """
+        version_id, origin = version.version_id, Origin.THIS_NODE
+        with self._memory.holding(version_id):
+            if self._memory.find(version_id) is None and self._memory.is_in_a_copy(version_id):
+                source = await self._context.on_disk(self.open_source, version_id)
+                if source is not None:
+                    source.close()
+            if self._memory.find(version_id) is None:
+                origin = await self._download(version, file_server, user, reader)
+            pack = self._memory.find(version_id)
+            assert pack is not None, "a pack that is held has left the memory"
+            yield pack, origin
+
+    def announce(self, version_ids: list[bytes]) -> None:
+        """Tell the tracker of packs that this node serves without having downloaded them."""
+        if version_ids:
+            self._submit(events.ReplicasRecovered(version_ids))
+
+    async def _download(
+        self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
+    ) -> Origin:
+        chunk_size_bytes, origin = pack_layout(version.size_bytes).chunk_size_bytes, Origin.PEER
+        event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
+
+        async def read(lease_id: int) -> memoryview:
+            nonlocal origin
+            assert reader is not None
+            data = await reader(lease_id)
+            origin = Origin.FILE_SERVER
+            return data
+
+        if reader is not None:
+            event.stall_factor = PACK_STALL_FACTOR if self._context.state.tracker_connected else 1
+            self._readers.setdefault(version.version_id, []).append(read)
+        try:
+            answer = await self._context.pending.ask(
+                lambda number: self._submit(replace(event, request=number)), cancel=True
+            )
+        finally:
+            if reader is not None:
+                self._readers[version.version_id].remove(read)
+                if not self._readers[version.version_id]:
+                    del self._readers[version.version_id]
+        if isinstance(answer, events.AnswerOriginal):
+            changed = EntryUnreadable if answer.unreadable else SourceChanged
+            kind = changed if answer.source_changed else NotCached
+            raise kind(answer.reason, reason_code=answer.reason_code)
+        return origin
+
+    # --- serving --------------------------------------------------------------------------------
+
+    def open_source(self, version_id: bytes) -> ChunkSource | None:
+        """``Cache.open_source``, with the packs in memory; an assembled one joins them. Blocks."""
+        if (pack := self._memory.find(version_id)) is not None:
+            return PackSource(pack)
+        promised, loop = self._memory.is_in_a_copy(version_id), self._context.loop
+        source = self._cache.open_source(version_id)
+        if isinstance(source, PackSource):
+            loop.call_soon_threadsafe(self._memory.add, version_id, source.pack)
+        elif source is None and promised:  # now, so that a waiting node gets a lease
+            loop.call_soon_threadsafe(self._memory.dropped, version_id)
+        return source
+
+    # --- effects --------------------------------------------------------------------------------
+
+    def carry_out(self, effect: events.NodeEffect) -> bool:
+        """Carry out an effect if it concerns a pack, and return whether it does."""
+        match effect:
+            case events.ReserveSpace() if is_pack(effect.version):
+                self._reserve(effect)
+            case events.FetchChunk() if download := self._downloads.get(effect.version_id):
+                self._fetch(download, effect)
+            case events.ReadRange() if download := self._downloads.get(effect.version_id):
+                self._context.spawn(self._read(download, effect))
+            case events.PublishFile() if download := self._downloads.pop(effect.version_id, None):
+                assert download.pack is not None, "a pack is published before it has arrived"
+                self._memory.add(effect.version_id, download.pack)
+                self._submit(events.FilePublished(effect.version_id))
+            case events.DropPartial() if self._downloads.pop(effect.version_id, None):
+                pass
+            case events.LoadManifest() if pack := self._memory.find(effect.version_id):
+                size_bytes = pack.layout.chunk_size_bytes
+                self._submit(events.ManifestLoaded(effect.version_id, (pack.digest,), size_bytes))
+            case _:
+                return False
+        return True
+
+    def _reserve(self, effect: events.ReserveSpace) -> None:
+        version_id = effect.version.version_id
+        self._downloads[version_id] = _Download()
+        if effect.chunk_size_bytes < effect.version.size_bytes:
+            self._submit(events.SpaceRefused(version_id, "the swarm has split a pack into chunks"))
+            return
+        self._submit(events.SpaceReserved(version_id, effect.chunk_size_bytes))
+        self._submit(events.ChunksRecovered(version_id, {}))
+
+    def _fetch(self, download: _Download, effect: events.FetchChunk) -> None:
+        def keep(data: memoryview) -> None:
+            download.pack = download.pack or Pack(data, effect.digest)
+
+        self._io.fetch_from_peer(effect, keep, keeps=True)
+
+    async def _read(self, download: _Download, effect: events.ReadRange) -> None:
+        lease, began_s = (effect.version_id, effect.lease_id), now_s()
+        try:
+            if not (readers := self._readers.get(effect.version_id)):
+                raise LeaseExpired("no client on this node can read the pack")
+            data = await readers[-1](effect.lease_id)
+            pack = await self._context.on_disk(Pack.of, data)
+        except Exception as error:
+            self._submit(read_failure(effect, error))
+            return
+        download.pack = download.pack or pack
+        self._context.traffic.read_bytes += len(data)
+        self._submit(events.ChunksRead(*lease, {0: pack.digest}))
+        self._submit(events.RangeReadDone(*lease, len(data), now_s() - began_s))

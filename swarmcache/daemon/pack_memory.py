@@ -1,0 +1,98 @@
+"""The packs that a daemon has in memory. A pack is never written to the disk.
+
+A request *holds* a pack from before its download until it is unpacked. After that it is *recent*:
+the peers of a crowd are about to ask for it, and it need not be assembled from the copy for them.
+
+Invariant: the tracker hears of each pack that leaves the memory while no copy serves it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from swarmcache.clock import now_s
+from swarmcache.core.node.events import NodeEvent, ReplicaDropped
+from swarmcache.disk import Cache
+from swarmcache.storage.directories.packs import Pack
+
+RECENT_MAX_BYTES = 32 << 20
+RECENT_MAX = 256
+RECENT_S = 5.0
+
+
+class PackMemory:
+    """For the event loop; ``find`` and ``is_in_a_copy`` are thread-safe."""
+
+    def __init__(self, cache: Cache, submit: Callable[[NodeEvent], None]) -> None:
+        self._cache = cache
+        self._submit = submit
+        self._packs: dict[bytes, Pack] = {}
+        self._holds: Counter[bytes] = Counter()
+        self._recent: OrderedDict[bytes, float] = OrderedDict()  # since when; oldest first
+        self._recent_bytes = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def ids(self) -> list[bytes]:
+        return list(self._packs)
+
+    def find(self, version_id: bytes) -> Pack | None:
+        return self._packs.get(version_id)
+
+    def is_in_a_copy(self, version_id: bytes) -> bool:
+        """Whether the pack can be assembled, as far as is known. Does not block."""
+        return any(disk.packs.find(version_id) for disk in self._cache.trees.disks())
+
+    def is_on_this_node(self, version_id: bytes) -> bool:
+        return version_id in self._packs or self.is_in_a_copy(version_id)
+
+    def add(self, version_id: bytes, pack: Pack) -> None:
+        if version_id not in self._packs:
+            self._packs[version_id] = pack
+            self._let_age(version_id)
+
+    @contextmanager
+    def holding(self, version_id: bytes) -> Iterator[None]:
+        """Keep a pack, which may arrive later, for the duration of the block."""
+        self._holds[version_id] += 1
+        self._end_recent(version_id)
+        try:
+            yield
+        finally:
+            self._holds[version_id] -= 1
+            if not self._holds[version_id]:
+                del self._holds[version_id]
+                self._let_age(version_id)
+
+    def dropped(self, version_id: bytes) -> None:
+        """A replica or a pack is gone. Tell the tracker, unless a request or a copy has it."""
+        if self._end_recent(version_id):
+            del self._packs[version_id]
+        if not self.is_on_this_node(version_id):
+            self._submit(ReplicaDropped(version_id))
+
+    def _end_recent(self, version_id: bytes) -> bool:
+        if self._recent.pop(version_id, None) is None:
+            return False
+        self._recent_bytes -= len(self._packs[version_id].data)
+        return True
+
+    def _let_age(self, version_id: bytes) -> None:
+        if version_id in self._packs and version_id not in self._holds:
+            self._recent[version_id] = now_s()
+            self._recent_bytes += len(self._packs[version_id].data)
+            self._expire()
+
+    def _expire(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        while self._recent:
+            version_id, since_s = next(iter(self._recent.items()))
+            left_s = since_s + RECENT_S - now_s()
+            fits = self._recent_bytes <= RECENT_MAX_BYTES and len(self._recent) <= RECENT_MAX
+            if fits and left_s > 0:
+                self._timer = asyncio.get_running_loop().call_later(left_s, self._expire)
+                return
+            self.dropped(version_id)

@@ -1,0 +1,20 @@
+"""Buffers for bulk data that outlives the call which fills them."""
+
+from __future__ import annotations
+
+import mmap
+
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES
+
+
+def own_buffer(size_bytes: int) -> memoryview:
+    """A buffer that lives as long as its views. Raises OSError.
+
+    A large one is mapped, since ``malloc`` would keep its memory. Up to the size of a chunk its
+    pages are allocated in one call, which is faster than a fault for each.
+    """
+    if size_bytes < CHUNK_SIZE_MIN_BYTES:
+        return memoryview(bytearray(size_bytes))
+    populate = mmap.MAP_POPULATE if size_bytes <= CHUNK_SIZE_MAX_BYTES else 0
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | populate
+    return memoryview(mmap.mmap(-1, size_bytes, flags=flags))
