@@ -98,7 +98,12 @@ def _transfer_s(cluster: Cluster, file: Path, *, crash: bool) -> float:
         gets = [cluster.get(node, file, gate=gate) for node in box.nodes]
         began_s = gate.open(gets)
         if crash:
-            wait_until(lambda: box.fs.bytes_sent_so_far() >= half_bytes, TRANSFER_MAX_S, "half")
+            wait_until(
+                lambda: box.fs.bytes_sent_so_far() >= half_bytes,
+                TRANSFER_MAX_S,
+                "half",
+                pause_max_s=0.01,
+            )
             victim = box.nodes[-1]
             victim.kill(cluster.daemons.pop(victim.name))
             gets.pop()

@@ -189,6 +189,7 @@ class Aria2(Tool):
                 lambda: all(peer.stdout or peer.returncode is not None for peer in peers),
                 TRANSFER_MAX_S,
                 "aria2",
+                pause_max_s=0.01,
             )
             elapsed_s = time.monotonic() - began_s
         self._link_bytes = box.fs.bytes_sent() - before_bytes

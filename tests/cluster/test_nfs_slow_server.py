@@ -1,6 +1,7 @@
 """Slow, pausing and hung file servers, on the kernel's NFS. One slot makes a kept slot obvious."""
 
 import json
+import time
 
 import pytest
 
@@ -31,6 +32,11 @@ def once_reading(nfs, script, fault):
 def hung_nodes(nfs):
     servers = json.loads(nfs.n2.run("swarmcache status --json"))["cluster"]["file_servers"]
     return [node["node"] for server in servers for node in server["hung"]]
+
+
+def wait_for_hung_nodes(nfs, nodes, timeout_s):
+    """Each ``status`` takes the guest more than a second of CPU time, so it is polled slowly."""
+    wait_until(lambda: time.sleep(4) or hung_nodes(nfs) == nodes, timeout_s, f"hung: {nodes}")
 
 
 @on_4_2
@@ -117,6 +123,6 @@ def test_a_hung_mount_without_transfers_is_found(nfs):
     assert "did not respond within 5 s\n   in: /nfs, /nfs3" in report.stdout
     assert hung_nodes(nfs) == []
     nfs.n1.run(f"swarmcache get --timeout 1 {nfs.directory}/file", user="root")
-    wait_until(lambda: hung_nodes(nfs) == ["n1:7381"], 120, "the daemon's report")
+    wait_for_hung_nodes(nfs, ["n1:7381"], 120)
     nfs.server.run("reconnect n1")
-    wait_until(lambda: hung_nodes(nfs) == [], 240, "the mount's recovery")
+    wait_for_hung_nodes(nfs, [], 240)

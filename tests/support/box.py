@@ -115,19 +115,23 @@ def require() -> None:
         pytest.skip(f"no box: {reasons}")
 
 
-def wait_until(condition: Callable[[], Value], timeout_s: float, what: str) -> Value:
-    """Poll `condition` every 10 ms and return its first true value.
+def wait_until(
+    condition: Callable[[], Value], timeout_s: float, what: str, pause_max_s: float = 0.1
+) -> Value:
+    """Poll `condition` and return its first true value. Raises TimeoutError, naming `what`.
 
-    Raises TimeoutError, with `what` in the message.
+    The pause is a tenth of the time waited, between 10 ms and `pause_max_s`: asking a daemon or
+    Slurm every 10 ms takes a third of a core.
     """
-    deadline_s = time.monotonic() + timeout_s
+    began_s = time.monotonic()
     while True:
         value = condition()
         if value:
             return value
-        if time.monotonic() >= deadline_s:
+        waited_s = time.monotonic() - began_s
+        if waited_s >= timeout_s:
             raise TimeoutError(f"timed out after {timeout_s:g} s waiting for {what}")
-        time.sleep(0.01)
+        time.sleep(max(0.01, min(waited_s / 10, pause_max_s)))
 
 
 # ---------------------------------------------------------------------------------- processes
