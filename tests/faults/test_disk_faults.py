@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -295,11 +296,18 @@ def failure_of(root: Path, number: int, fault: Fault) -> str | None:
     return None
 
 
+def repeats(calls: list[Call]) -> list[int]:
+    """For each call, how often it has been made before."""
+    counters: dict[Call, Iterator[int]] = defaultdict(itertools.count)
+    return [next(counters[call]) for call in calls]
+
+
 def chosen(calls: list[Call], numbers: Sequence[int], first: int) -> Sequence[int]:
     """The calls to fail; see the comment at the top of this file."""
     if ALL_FAULTS:
         return numbers
-    rare = [n for n in numbers if calls[:n].count(calls[n]) < SAME_PLACE_MAX]
+    before = repeats(calls)
+    rare = [number for number in numbers if before[number] < SAME_PLACE_MAX]
     return rare if len(rare) <= MANY else rare[first % EVERY :: EVERY]
 
 
@@ -344,7 +352,7 @@ def run_until_killed(daemon: DaemonRun, number: int) -> None:
 def test_a_kill_before_any_call_loses_nothing(root: Path) -> None:
     calls = calls_of_a_life(root).calls
     numbers = range(len(calls))
-    places = [number for number in numbers if calls[number] not in calls[:number]]
+    places = [number for number, before in enumerate(repeats(calls)) if not before]
 
     for number in numbers if ALL_FAULTS else places[::3]:
         prepare(root)

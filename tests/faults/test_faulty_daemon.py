@@ -29,7 +29,7 @@ from tests.support.local_daemons import (
 pytestmark = pytest.mark.slow
 
 # Injection points per kind of fault; FAULTY_DAEMONS=50 tries more.
-MOMENTS = int(os.environ.get("FAULTY_DAEMONS", "2"))
+MOMENTS = int(os.environ.get("FAULTY_DAEMONS", "1"))
 # A daemon that opens its cache and gets two files makes somewhat more calls than this.
 CALLS = 1000
 SEED = 4

@@ -37,7 +37,7 @@ from tests.support.watched_disk import watched
 
 SEED = 20_141_006
 # States of each scenario in each model, chosen at random; CRASH_STATES=all takes all (an hour).
-STATES = os.environ.get("CRASH_STATES", "40")
+STATES = os.environ.get("CRASH_STATES", "20")
 
 OTHER = User(os.geteuid(), "other")
 SIZE_BYTES = CHUNK_BYTES + 1

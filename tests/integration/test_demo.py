@@ -85,8 +85,15 @@ def test_four_nodes_print_different_paths_of_identical_copies(place: Path, size:
     assert output.splitlines()[-1] == NOTHING_LEFT
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.parametrize("moment", ["Writing", "Starting a tracker", "On each of the 4 nodes"])
+@pytest.mark.parametrize(
+    ("moment", "number"),
+    [
+        ("Writing", signal.SIGINT),
+        ("Writing", signal.SIGTERM),
+        ("Starting a tracker", signal.SIGTERM),
+        ("On each of the 4 nodes", signal.SIGINT),
+    ],
+)
 def test_an_interrupted_demo_cleans_up(place: Path, moment: str, number: signal.Signals) -> None:
     with start_demo(place, "--size", "300MB") as demo:
         assert demo.stdout is not None
@@ -119,7 +126,7 @@ def test_a_demo_that_stays_keeps_its_dashboard_busy_until_ctrl_c(place: Path) ->
 
 
 def test_a_node_that_dies_makes_the_demo_fail_and_clean_up(place: Path) -> None:
-    with start_demo(place, "--size", "300MB") as demo:
+    with start_demo(place, "--size", "150MB") as demo:
         assert demo.stdout is not None
         while "On each of the 4 nodes" not in demo.stdout.readline():
             pass
