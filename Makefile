@@ -18,7 +18,7 @@ TEST_PROCESSES ?= --numprocesses $(shell expr $$(nproc) + 1) --maxprocesses 4 --
     --no-loadscope-reorder
 CLUSTER_MARKERS = box or conda or mypyc
 # The tests that "make test" selects; empty for all.
-MARKERS = not ($(CLUSTER_MARKERS))
+MARKERS = not ($(CLUSTER_MARKERS) or long)
 # Python caches bytecode, including pytest's rewritten test modules, unless this variable is set.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -27,8 +27,8 @@ PIP_INSTALL = .venv/bin/python -m pip install --quiet --disable-pip-version-chec
 APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 .NOTPARALLEL:
-.PHONY: help demo test test-cluster check lint bench simulate bytecode cluster-setup box-packages \
-    bench-packages clean
+.PHONY: help demo test test-long test-cluster check lint bench simulate bytecode cluster-setup \
+    box-packages bench-packages clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' Makefile
@@ -36,13 +36,16 @@ help: ## list the targets
 demo: .venv/.product ## send one file through a swarm of four nodes on this machine
 	.venv/bin/swarmcache demo
 
-test: .venv/.ready bytecode ## the tests that need no root or system package; ARGS="-k name" for some
+test: .venv/.ready bytecode ## the quick tests, without root or system packages; ARGS="-k name" for some
 	$(PYTEST) -m "$(MARKERS)" $(ARGS)
+
+test-long: .venv/.ready bytecode ## the campaigns and fault sweeps, which need no root either
+	$(PYTEST) -m "long and not ($(CLUSTER_MARKERS))" $(ARGS)
 
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
 	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)
 
-check: lint test test-cluster ## everything that a change must pass
+check: lint test test-long test-cluster ## everything that a change must pass
 
 lint: .venv/.ready ## ruff, import-linter and mypy
 	.venv/bin/ruff check .
@@ -59,6 +62,8 @@ simulate: .venv/.product ## a flash crowd of 1,000 simulated nodes; ARGS="SCENAR
 # Tests start processes as users who cannot write bytecode, and would compile on every start.
 bytecode: .venv/.product
 	@.venv/bin/python -m compileall -q -j0 swarmcache simulations benchmarks tests/support
+	@.venv/bin/python -c 'import swarmcache.peer, swarmcache.net.metrics, uvloop' \
+	    && .venv/bin/swarmcache --help >/dev/null
 
 cluster-setup: .venv/.cluster box-packages $(CONDA_PYTHONS:%=.venv/conda-%/.ready)
 
@@ -103,17 +108,18 @@ bench-packages: box-packages
 	touch $@
 
 # Three stamp files, each of which includes the one before: the product, the dev extra, the cluster
-# extra. Each takes one run of pip.
+# extra. Each takes one run of pip. Most modules of the extras are never imported, so pip does not
+# compile them.
 .venv/.product: pyproject.toml | .venv/.pip
 	$(PIP_INSTALL) --editable .
 	touch $@
 
 .venv/.ready: pyproject.toml | .venv/.pip
-	$(PIP_INSTALL) --editable '.[dev]'
+	$(PIP_INSTALL) --no-compile --editable '.[dev]'
 	touch .venv/.product $@
 
 .venv/.cluster: pyproject.toml | .venv/.pip
-	$(PIP_INSTALL) --editable '.[dev,cluster]'
+	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
 
 clean: ## remove the virtual environment and everything generated

@@ -27,6 +27,8 @@ settings.load_profile("swarmcache")
 os.environ["SSL_CERT_FILE"] = os.devnull
 
 LONG_FOLDERS = ("cluster", "simulation", "faults", "integration")
+# The first words of the modules that take minutes, mostly in a guest or in Slurm's jobs.
+LONGEST = ("test_nfs", "test_run", "test_swarm", "test_systemd")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -61,6 +63,9 @@ def _order_modules(items: list[pytest.Item]) -> None:
     Unit tests are short and fill the gaps at the end.
     """
     modules = list(dict.fromkeys(item.path for item in items))
+    modules.sort(
+        key=lambda path: path.parent.name != "cluster" or not path.stem.startswith(LONGEST)
+    )
     folders = [[path for path in modules if path.parent.name == name] for name in LONG_FOLDERS]
     first = filter(None, chain.from_iterable(zip_longest(*folders)))
     rank = {path: index for index, path in enumerate(dict.fromkeys([*first, *modules]))}

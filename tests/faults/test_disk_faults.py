@@ -311,6 +311,7 @@ def chosen(calls: list[Call], numbers: Sequence[int], first: int) -> Sequence[in
     return rare if len(rare) <= MANY else rare[first % EVERY :: EVERY]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
@@ -347,6 +348,7 @@ def run_until_killed(daemon: DaemonRun, number: int) -> None:
     assert os.WIFSIGNALED(status), "it lived on"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_a_kill_before_any_call_loses_nothing(root: Path) -> None:

@@ -26,7 +26,7 @@ from tests.support.local_daemons import (
     LocalNode,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 # Injection points per kind of fault; FAULTY_DAEMONS=50 tries more.
 MOMENTS = int(os.environ.get("FAULTY_DAEMONS", "1"))

@@ -278,6 +278,7 @@ def failure_after(recorder: Recorder, state: State, top: Path, *, ordered: bool)
     return None
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("model", [in_order, loose], ids=lambda each: each.__name__)

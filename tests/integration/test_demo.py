@@ -85,6 +85,7 @@ def test_four_nodes_print_different_paths_of_identical_copies(place: Path, size:
     assert output.splitlines()[-1] == NOTHING_LEFT
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("moment", "number"),
     [
@@ -107,6 +108,7 @@ def test_an_interrupted_demo_cleans_up(place: Path, moment: str, number: signal.
     assert output.splitlines()[-1] == NOTHING_LEFT
 
 
+@pytest.mark.long
 def test_a_demo_that_stays_keeps_its_dashboard_busy_until_ctrl_c(place: Path) -> None:
     with start_demo(place, "--size", "100kB", "--stay") as demo:
         try:
@@ -125,6 +127,7 @@ def test_a_demo_that_stays_keeps_its_dashboard_busy_until_ctrl_c(place: Path) ->
     assert output.splitlines() == [NOTHING_LEFT]
 
 
+@pytest.mark.long
 def test_a_node_that_dies_makes_the_demo_fail_and_clean_up(place: Path) -> None:
     with start_demo(place, "--size", "150MB") as demo:
         assert demo.stdout is not None

@@ -74,6 +74,7 @@ def test_the_campaign_command_passes_and_reports_its_totals(
     assert result["invariants_total"] > 10_000
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("first_seed", range(0, 40, 10))
 def test_campaign_seeds_keep_every_invariant(first_seed: int) -> None:
@@ -90,6 +91,7 @@ def _campaign(hash_seed: str, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("of_what", [[], ["--gossip"]])
 def test_seeds_give_the_same_traces_in_one_process_and_in_several(of_what: list[str]) -> None:
@@ -144,6 +146,7 @@ def test_every_planted_bug_applies_and_is_reverted() -> None:
     assert Download.chunk_corrupt.__code__ is former
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
@@ -163,6 +166,7 @@ def test_a_planted_bug_is_found_within_a_few_seeds(name: str) -> None:
     assert find(bug, range(20)) is not None
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "seed", "failure"),

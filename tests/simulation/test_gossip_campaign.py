@@ -12,7 +12,7 @@ from simulations.gossip.faults import GossipFaults
 from simulations.gossip.scenarios import Run
 from simulations.model.faults import Fault
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 BY_NAME = {bug.name: bug for bug in BUGS}
 

@@ -12,7 +12,7 @@ from simulations.__main__ import main
 from simulations.gossip.cluster import GossipCluster, GossipSettings
 from simulations.gossip.scenarios import GossipResult, run_scenarios
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 def run(
