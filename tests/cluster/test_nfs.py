@@ -91,6 +91,32 @@ def test_a_directory_is_shared_with_a_node_that_mounts_the_export_in_another_way
         nfs.guest.run(f"on n2 umount --lazy {point}; mount_export n2")
 
 
+@pytest.fixture
+def subtree_check(nfs):
+    """With this option, a server refuses squashed root the attributes of private files."""
+    nfs.guest.run("export_with subtree_check; mount_export n1; mount_export n2")
+    yield
+    nfs.guest.run("export_with no_subtree_check; mount_export n1; mount_export n2")
+
+
+def test_private_files_are_cached_and_written_with_subtree_check(nfs, subtree_check):
+    nfs.server.run(
+        "mkdir -p a/data; head -c 2000000 /dev/urandom | tee a/file a/other >a/data/large"
+    )
+    nfs.server.run("echo small >a/data/small; chown -R ann: a")
+
+    nfs.n1.run("""
+        swarmcache get --strict a/file a/other a/data >/var/tmp/copies
+        { read -r file; read -r other; read -r data; } </var/tmp/copies
+        cmp a/file "$file"; cmp a/other "$other"; diff -r a/data "$data"
+        head -c 2000000 /dev/urandom >/var/tmp/result; swarmcache cp /var/tmp/result a/result
+    """)
+    before = nfs.served_bytes()
+
+    nfs.n2.run("swarmcache get --strict a/file a/result")
+    assert nfs.served_bytes() == before
+
+
 OWN_DAEMON = """
     export SWARMCACHE_CONFIG=/dev/null SWARMCACHE_SOCKET=$(mktemp -d)/socket
     export SWARMCACHE_CACHE__DIR={cache}
