@@ -12,6 +12,7 @@ from swarmcache.daemon.context import Context
 from swarmcache.disk import Holdings
 from swarmcache.errors import LocalError, ReasonCode
 from swarmcache.protocol.status import Shortage
+from swarmcache.units import rounded_size
 
 log = logging.getLogger(__name__)
 
@@ -97,17 +98,11 @@ def explain(counts: Counter[str], holdings: Holdings) -> Shortage:
         "fallbacks": dict(counts),
         "problem": (
             f"jobs got original paths in the last hour, {' and '.join(causes)};"
-            f" the cache takes {_size(holdings.used_bytes)}, of which"
-            f" {_size(holdings.pinned_bytes)} is pinned and {_size(holdings.young_bytes)} was used"
-            " within cache.min_age"
+            f" the cache takes {rounded_size(holdings.used_bytes)}, of which"
+            f" {rounded_size(holdings.pinned_bytes)} is pinned and"
+            f" {rounded_size(holdings.young_bytes)} was used within cache.min_age"
         ),
-        "users": ", ".join(f"{user} has {_size(size_bytes)}" for user, size_bytes in users)
+        "users": ", ".join(f"{user} has {rounded_size(size_bytes)}" for user, size_bytes in users)
         or "no user has copies",
         "remedy": ", or ".join(remedies),
     }
-
-
-def _size(size_bytes: int) -> str:
-    if size_bytes < 1 << 30:
-        return f"{size_bytes / (1 << 20):.1f} MiB"
-    return f"{size_bytes / (1 << 30):.1f} GiB"
