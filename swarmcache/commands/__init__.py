@@ -14,24 +14,34 @@ EXIT_USAGE = 2
 EXIT_NOT_CACHED = 3
 
 
-def print_stderr(line: str) -> None:
-    """Print a line to stderr. Write errors are ignored, so that a job still gets its paths."""
+def print_stderr(*lines: str) -> None:
+    """Print lines to stderr. Write errors are ignored, so that a job still gets its paths.
+
+    A message may contain any file name, so unprintable characters are escaped. They could forge a
+    line or control the terminal.
+    """
     if sys.stderr is None:
         return
     try:
-        print(line, file=sys.stderr, flush=True)
+        print("\n".join(map(_escaped, lines)), file=sys.stderr, flush=True)
     except OSError:  # broken pipe or full disk
         sys.stderr = None
 
 
-def report(text: str) -> None:
+def _escaped(line: str) -> str:
+    if line.isprintable():
+        return line
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in line)
+
+
+def report(text: str, *further_lines: str) -> None:
     """Print a message to stderr, prefixed with the program's name."""
-    print_stderr(f"swarmcache: {text}")
+    print_stderr(f"swarmcache: {text}", *further_lines)
 
 
 def fail(error: SwarmcacheError) -> int:
     """Report the error that ended a command, and return the exit code for it."""
-    report(str(error))
+    report(str(error), *getattr(error, "__notes__", ()))
     return EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILED
 
 

@@ -206,6 +206,14 @@ def test_a_failure_gives_the_original_path(node, source, tmp_path):
     assert (done.returncode, done.stdout) == (1, b"")
 
 
+def test_a_name_cannot_forge_a_line_on_stderr(node, tmp_path):
+    write(tmp_path / "env/conda-meta/a\x1b]0;title\x07\nswarmcache: forged.json", "{")
+
+    (line,) = node.run("env", tmp_path / "env").stderr.splitlines()
+
+    assert rb"a\x1b]0;title\x07\nswarmcache: forged.json" in line
+
+
 def test_only_whole_prefixes_are_replaced():
     relocation = Relocation([b"/nfs/env"], b"/local/nfs/env/layer")
 

@@ -51,7 +51,7 @@ def run_cf(words: list[str]) -> int:
     try:
         arguments = parse(words)
     except UsageError as error:
-        print_stderr(f"ERROR: {error}\n{USAGE}")
+        print_stderr(f"ERROR: {error}", *USAGE.split("\n"))
         return EXIT_FAILED
     for warning in arguments.warnings:
         print_stderr(warning)
@@ -70,7 +70,7 @@ def _run(arguments: Arguments) -> int:
     if arguments.mode in (HELP, VERSION):
         from swarmcache.version import version_line
 
-        print_stderr(USAGE if arguments.mode == HELP else version_line())
+        print_stderr(*(USAGE if arguments.mode == HELP else version_line()).split("\n"))
         return EXIT_FAILED
     if arguments.mode == PING:
         return _ping()

@@ -102,8 +102,8 @@ class Program:
             self.address.set_exception(DemoFailed(f"{self.name} ended early: {self.stderr_tail()}"))
 
     def stderr_tail(self) -> str:
-        """Return the last lines of its stderr."""
-        return "".join(f"\n    {line}" for line in self.lines) or "no output on stderr"
+        """Return the last lines of its stderr, as one."""
+        return " | ".join(self.lines) or "no output on stderr"
 
     def wait_until_ready(self) -> str:
         """Wait for the server and return its address. Raises DemoFailed."""

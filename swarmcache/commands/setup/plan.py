@@ -91,12 +91,13 @@ def make_plan(machine: Machine, request: Request, *, force: bool) -> Plan:
             raise LocalError(f"a symbolic link leads {file.path} out of {machine.root}")
         if os.path.isdir(file.path):
             raise LocalError(f"{file.path} is a directory", remedy="move it away")
-    conflicts = "".join(f"\n  {file.conflict}" for file in files if file.conflict)
+    conflicts = [file.conflict for file in files if file.conflict]
     if conflicts and not force:
-        raise UsageError(
-            f"nothing was written, because these files conflict:{conflicts}\n"
-            "--force replaces them, and --force --dry-run shows the result first"
-        )
+        error = UsageError("nothing was written, because these files conflict:")
+        for conflict in conflicts:
+            error.add_note(f"  {conflict}")
+        error.add_note("--force replaces them, and --force --dry-run shows the result first")
+        raise error
     return Plan(machine, request, config, files)
 
 
