@@ -1,10 +1,13 @@
-"""Lists the replicas of one cache directory: a user's own, or all of them for an admin."""
+"""Lists what one cache directory stores, and removes what an admin selects with ``forget``.
+
+``CacheListing`` covers the replicas, and ``directory_catalog.py`` the directories.
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from swarmcache.storage.cache_index import Entry, Surveyed
@@ -26,6 +29,40 @@ class Forgotten:
     dropped_bytes: int
     kept: list[tuple[Surveyed, str]]
     were_pinned: Sequence[bytes] = ()
+
+
+# Evicts those that were not used after a time, and returns the number and size of each one's files.
+TakeAway = Callable[[Mapping[bytes, Surveyed], float], Mapping[bytes, tuple[int, int]]]
+
+
+def forget_among(
+    pages: Iterable[list[Surveyed]],
+    take_away: TakeAway,
+    unused_s: float | None,
+    min_age_s: float,
+    *,
+    force: bool,
+) -> Iterator[Forgotten]:
+    """Remove the files or directories that are unused for ``unused_s`` (None: ``min_age_s``).
+
+    Those in use stay, and without ``force`` pinned ones. Slow. Raises LocalError.
+    """
+    for page in pages:
+        newest_s = time.time() - (min_age_s if unused_s is None else unused_s)
+        kept: list[tuple[Surveyed, str]] = []
+        going: dict[bytes, Surveyed] = {}
+        for each in page:
+            if each.last_used_s > newest_s:
+                if unused_s is None:
+                    kept.append((each, f"it was used within cache.min_age ({YOUNG_HINT})"))
+            elif each.pinned and not force:
+                kept.append((each, "it is pinned"))
+            else:
+                going[each.version_id] = each
+        gone = take_away(going, newest_s)
+        kept += [(each, "it is in use") for key, each in going.items() if key not in gone]
+        files, size_bytes = (sum(each[column] for each in gone.values()) for column in (0, 1))
+        yield Forgotten(files, size_bytes, kept, [key for key in gone if going[key].pinned])
 
 
 class CacheListing:
@@ -86,29 +123,13 @@ class CacheListing:
     def forget(
         self, wanted: Callable[[bytes], bool], unused_s: float | None, *, force: bool = False
     ) -> Iterator[Forgotten]:
-        """Remove the ``wanted`` replicas unused for ``unused_s`` (None: ``min_age_s``), in pages.
+        """``forget_among`` the ``wanted`` replicas."""
 
-        Replicas in use stay, and without ``force`` pinned ones. Slow. Raises LocalError.
-        """
-        for page in self.survey(wanted):
-            now_s = time.time()
-            newest_s = now_s - (self._min_age_s if unused_s is None else unused_s)
-            kept: list[tuple[Surveyed, str]] = []
-            going: dict[bytes, Surveyed] = {}
-            for each in page:
-                if each.last_used_s > newest_s:
-                    if unused_s is None:
-                        kept.append((each, f"it was used within cache.min_age ({YOUNG_HINT})"))
-                elif each.pinned and not force:
-                    kept.append((each, "it is pinned"))
-                else:
-                    going[each.version_id] = each
-            removed = self._evictor.take_away(going, newest_s, now_s, even_pinned=force)
-            gone = [going.pop(replica.version_id) for replica in removed]
-            kept += [(each, "it is in use") for each in going.values()]
-            dropped_bytes = sum(replica.stamp.size_bytes for replica in removed)
-            were_pinned = [each.version_id for each in gone if each.pinned]
-            yield Forgotten(len(removed), dropped_bytes, kept, were_pinned)
+        def take_away(going: Iterable[bytes], newest_s: float) -> dict[bytes, tuple[int, int]]:
+            removed = self._evictor.take_away(going, newest_s, time.time(), even_pinned=force)
+            return {replica.version_id: (1, replica.stamp.size_bytes) for replica in removed}
+
+        return forget_among(self.survey(wanted), take_away, unused_s, self._min_age_s, force=force)
 
     def _with_use(self, found: Surveyed) -> Surveyed:
         """The row with its latest time of use."""

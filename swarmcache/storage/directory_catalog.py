@@ -5,9 +5,10 @@ A path selects the copies at or below it as a whole, and its own part of a copy 
 
 from __future__ import annotations
 
+import math
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from blake3 import blake3
@@ -15,7 +16,7 @@ from blake3 import blake3
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import Surveyed
-from swarmcache.storage.cache_listing import YOUNG_HINT, Forgotten
+from swarmcache.storage.cache_listing import Forgotten, forget_among
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.extraction import verify_extraction
 from swarmcache.storage.directories.record import (
@@ -26,6 +27,7 @@ from swarmcache.storage.directories.record import (
     is_within,
 )
 from swarmcache.storage.user_tree import User
+from swarmcache.storage.victims import in_slices
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,15 +76,15 @@ class Selected:
     def _selects(self, name: bytes) -> bool:
         return not self.part or is_within(name, self.part)
 
-    def members(self) -> dict[bytes, LargeFile]:
+    def large_files(self) -> dict[bytes, LargeFile]:
         """By source path, which may lie outside the directory."""
         user_bytes = len(os.fsencode(self.record.user.name)) + 1
         roots = [disk.replicas.root.path for disk in self.directory.registry.holds.disks]
         return {
-            member.copy[len(root) + user_bytes :]: member
-            for name, member in list(self.record.large_files.items())
+            large.copy[len(root) + user_bytes :]: large
+            for name, large in list(self.record.large_files.items())
             for root in roots
-            if self._selects(name) and is_within(member.copy, root)
+            if self._selects(name) and is_within(large.copy, root)
         }
 
     def pages(self, earlier: Sequence[Selected] = ()) -> Iterator[SmallFiles]:
@@ -115,6 +117,13 @@ class Selected:
         ours, theirs = self.copy_path, other.copy_path
         return is_within(ours, theirs) or is_within(theirs, ours)
 
+    def unpinned_bytes(self) -> int:
+        """The size of the whole copy and of those that it links to, unless they are pinned."""
+        protection = self.directory.registry.protection
+        pins = protection.pins()
+        records = [each.record for each in (self.cached, *protection.linked(self.cached))]
+        return sum(r.stored_bytes + r.large_bytes for r in records if r.directory_id not in pins)
+
     def set_pins(self, change: Callable[[set[int]], set[int]]) -> bool:
         """Change the uids that have pinned the whole copy; False if it is gone."""
         disk = self.directory.registry
@@ -139,7 +148,7 @@ class Selected:
         return False
 
     def remove(self) -> bool:
-        """Remove the small files; the members stay replicas. False if it is being built."""
+        """Remove the small files; the large ones stay replicas. False if it is being built."""
         disk, cached, record = self.directory.registry, self.cached, self.record
         with disk.lock:
             if cached.busy:
@@ -148,17 +157,13 @@ class Selected:
                 return True
             cached.busy = True
         try:
-            with disk.visiting(record.user, f"remove {os.fsdecode(record.root)}") as files:
+            with disk.gate.visit():
                 if self.part:
-                    disk.invalidate(cached, cached.listing.indexes_below(self.part))
-                    top = record.path_of(self.part)
-                    disk.remover.erase(
-                        files, record.user, top, lambda path: disk.remover.is_link(files, path)
-                    )
+                    ids = self.directory.evictor.directories.remove_parts([cached], [self.path])
                 else:
                     disk.remove(cached)
-                    parts = filter(None, [*record.pack_ids, record.snapshot_id])
-                    self.directory.evictor.take_away(parts, float("inf"), time.time())
+                    ids = list(filter(None, [*record.pack_ids, record.snapshot_id]))
+                self.directory.evictor.take_away(ids, math.inf, time.time())
         finally:
             disk.release(cached)
         return True
@@ -205,27 +210,79 @@ def forget(
     *,
     force: bool,
 ) -> Iterator[Forgotten]:
-    """``CacheListing.forget`` for the copies whose root is wanted."""
-    for each in select(directories, b"/", None):
-        record, directory = each.record, each.directory
-        if not wanted(record.root):
-            continue
+    """``CacheListing.forget`` for the wanted copies, and then for the wanted parts of others."""
+    for directory in directories:
+        forgetting = _Forgetting(directory, wanted, force)
         min_age_s = directory.account.limits.min_age_s
-        newest_s = time.time() - (min_age_s if unused_s is None else unused_s)
-        size_bytes, pinned = record.size_bytes, bool(record.pinned_by) and not force
-        whole = Surveyed(record.directory_id, record.root, size_bytes, record.used_s, pinned)
-        if record.used_s > newest_s:
-            young = f"it was used within cache.min_age ({YOUNG_HINT})"
-            yield Forgotten(0, 0, [(whole, young)] if unused_s is None else [])
-            continue
+        for pages, take_away in (
+            (forgetting.copies(), forgetting.take_copies_away),
+            (forgetting.parts(), forgetting.take_parts_away),
+        ):
+            yield from forget_among(pages, take_away, unused_s, min_age_s, force=force)
+
+
+class _Forgetting:
+    """The directories of one disk for one ``forget``."""
+
+    def __init__(self, directory: CacheDir, wanted: Callable[[bytes], bool], force: bool) -> None:
+        self._directory = directory
+        self._evictor = directory.evictor
+        self._wanted = wanted
+        self._force = force
+        self._copies = {e.record.directory_id: e.cached for e in select([directory], b"/", None)}
         with directory.gate.visit():
-            gone = not pinned and directory.evictor.take_directories_away(
-                [record.directory_id], newest_s, even_pinned=force
-            )
-            if gone:
-                directory.evictor.take_away(record.pack_ids, float("inf"), time.time())
-        why = "it is pinned" if pinned else "it is in use"
-        yield Forgotten(record.files, size_bytes, []) if gone else Forgotten(0, 0, [(whole, why)])
+            self._pins = directory.registry.protection.pins()
+        self._parts: dict[bytes, tuple[list[bytes], int, int]] = {}  # paths, files and bytes
+
+    def _surveyed(self, key: bytes, path: bytes, size_bytes: int) -> Surveyed:
+        return Surveyed(key, path, size_bytes, self._copies[key].record.used_s, key in self._pins)
+
+    def copies(self) -> Iterator[list[Surveyed]]:
+        records = [each.record for each in self._copies.values() if self._wanted(each.record.root)]
+        return in_slices(self._surveyed(r.directory_id, r.root, r.size_bytes) for r in records)
+
+    def take_copies_away(
+        self, ids: Iterable[bytes], newest_s: float
+    ) -> dict[bytes, tuple[int, int]]:
+        with self._directory.gate.visit():
+            gone = self._evictor.take_directories_away(list(ids), newest_s, even_pinned=self._force)
+            records = [self._copies[key].record for key in gone]
+            packs = [each for record in records for each in record.pack_ids]
+            self._evictor.take_away(packs, math.inf, time.time())
+        return {record.directory_id: (record.files, record.size_bytes) for record in records}
+
+    def parts(self) -> Iterator[list[Surveyed]]:
+        """A page for each other copy that has wanted entries, named after the first of them."""
+        for key, cached in self._copies.items():
+            if not self._wanted(cached.record.root) and (part := self._wanted_part(cached))[0]:
+                self._parts[key] = part
+                yield [self._surveyed(key, part[0][0], part[2])]
+
+    def _wanted_part(self, cached: CachedDirectory) -> tuple[list[bytes], int, int]:
+        """The topmost wanted paths in a copy, and the number and size of the small files there."""
+        record, tops, sizes = cached.record, [], []
+        with self._directory.registry.visiting(record.user, "examine a copy") as files:
+            for entry in cached.listing:
+                path = record.path_of(entry.name)
+                if self._wanted(path) and files.status(path) is not None:
+                    tops += [] if self._wanted(os.path.dirname(path)) else [path]
+                    sizes += [entry.size_bytes] if entry.packed else []
+        return tops, len(sizes), sum(sizes)
+
+    def take_parts_away(
+        self, ids: Iterable[bytes], newest_s: float
+    ) -> dict[bytes, tuple[int, int]]:
+        gone = {}
+        for key in ids:
+            paths, files, size_bytes = self._parts.pop(key)
+            with self._directory.gate.visit():
+                packs = self._evictor.directories.evict_parts(
+                    self._copies[key], paths, newest_s, even_pinned=self._force
+                )
+                if packs is not None:
+                    self._evictor.take_away(packs, math.inf, time.time())
+                    gone[key] = files, size_bytes
+        return gone
 
 
 def _surveyed(record: Record, page: SmallFiles, path: bytes, size_bytes: int) -> Surveyed:

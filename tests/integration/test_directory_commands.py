@@ -101,6 +101,30 @@ def test_a_file_of_a_directory_is_a_hit_and_a_hold_keeps_the_directory(cluster, 
     assert not copy.exists()
 
 
+@pytest.mark.parametrize("part", ["sub", "sub/vocab"])
+def test_forget_removes_a_part_from_all_copies_unless_one_is_protected(cluster, model, part):
+    node, secret = cluster.a, (model / "sub/vocab").read_bytes()
+    put(model / "sub/large", LARGE)
+    get(node, model.parent)
+    copy = get(node, model)
+    node.wait_until_idle()
+    forget = ("forget", "--unused-for=0", model / part)
+
+    with Client(node.socket) as client, client.hold(model.parent, strict=True):
+        refused = node.run(*forget)
+    assert (refused.returncode, b"in use" in refused.stderr) == (1, True)
+    run(node, "pin", model)
+    assert node.run(*forget).returncode == 1
+    assert contents(copy) == contents(model)
+
+    assert node.run(*forget, "--force").returncode == 0
+    left = {name for name in contents(model) if not name.startswith(part)}
+    assert contents(copy).keys() == left
+    stored = (each for each in node.cache_dir.rglob("*") if each.is_file())
+    assert [each for each in stored if secret in each.read_bytes()] == []
+    assert contents(get(node, model)) == contents(model)
+
+
 def test_prefetched_directory_is_located_and_is_a_hit(cluster, model):
     placed = run(cluster.a, "prefetch", "--all", model)
     assert names(line for line in placed if line["placed"]) == sorted(

@@ -3,33 +3,27 @@
 root and the daemon's user see and change everything; other users only the copies linked for them.
 Paths are expanded page by page, with backpressure from the client. Listing a million files
 therefore takes no more memory than listing a hundred, and delays neither lookups nor downloads.
-
-The tracker is notified before a file is removed, so that it sends no other node here for it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
-import msgspec
-
-from swarmcache.chunks import ChunkLayout
-from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.directories.commands import DirectoryCommand
 from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.ipc import LocalConnection, is_admin
 from swarmcache.daemon.maintenance import Maintenance
 from swarmcache.daemon.read_access import DENIED, ReadAccess
+from swarmcache.daemon.stored.files import Verifier
+from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, Stored
+from swarmcache.daemon.stored.selection import Selection
 from swarmcache.daemon.transfers import Transfers
-from swarmcache.daemon.user_names import user_name
-from swarmcache.disk import USERS_MAX, Entry, Removal, User
+from swarmcache.disk import User
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
     AboutCache,
@@ -46,9 +40,8 @@ from swarmcache.protocol.local import (
 REQUESTS_MAX = 32
 REQUESTS_PER_USER_MAX = 4
 WAITING_PER_USER_MAX = 256  # more than a user has jobs on a node; up to 64 KiB each
-IN_USE = "it is in use: its space is freed when it is closed"
+OUTCOMES_MAX = 256  # sent at once
 PINNED_ENOUGH = "users may pin at most half of the cache"
-FETCHED = "it is being fetched, and was left alone"
 
 
 class CacheHandler:
@@ -59,8 +52,7 @@ class CacheHandler:
         self._cache = context.cache
         self._state = context.state
         self._transfers = transfers
-        self._maintenance = maintenance
-        self._verifying = asyncio.Lock()
+        self._verifier = Verifier(maintenance)
         self._limiter = _Limiter()
         self._verify_limiter = _Limiter()  # separate, since a verification may take hours
         self._requests: Counter[int] = Counter()  # running or queued, by uid
@@ -90,32 +82,23 @@ class CacheHandler:
     ) -> bool:
         """Apply the request to every copy at or below a path; True if there was any."""
         user = connection.user
-        trees = DirectoryCommand(self._context, connection, request, path, access)
-        found = await trees.run()
-        pages = trees.replicas()
-        while (selected := await self._context.on_disk(next, pages, None)) is not None:
-            named, page = selected
-            found = found or bool(page)
+        if isinstance(request, Rm) and isinstance(request.inodes, list):
+            return await self._context.on_disk(self._unlink_outdated, path, request.inodes, user)
+        found = False
+        async for page in Selection(self._context, self._verifier, user, request, path).pages():
+            found = found or bool(page.items)
             match request:
                 case Ls():
-                    connection.send(*await self._describe(page, with_users=user.uid == 0))
-                case Rm(inodes=list(inodes)):
-                    await self._context.on_disk(self._unlink_outdated, page, inodes, user)
+                    whole = request.directories is True
+                    await _send(connection, page.describe(with_users=user.uid == 0, whole=whole))
                 case Rm():
-                    for entry in page:
-                        for owner in self._owners(named, entry, trees.visible_to):
-                            connection.send(await self._remove(entry, owner, request))
-                case Pin():
-                    denied = await access.denied([entry.replica.path for entry in page])
-                    connection.send(*(Outcome(each, False, DENIED) for each in sorted(denied)))
-                    page = [entry for entry in page if entry.replica.path not in denied]
-                    connection.send(*await self._context.on_disk(self._pin, request, page, user))
-                case Unpin():
-                    connection.send(*await self._context.on_disk(self._pin, request, page, user))
+                    for item in page.items:
+                        await _send(connection, _remove(item, request))
+                case Pin() | Unpin():
+                    await _send(connection, self._change_pins(page.items, request, user, access))
                 case Verify():
-                    for entry in page:
-                        connection.send(await self._verify(entry))
-            await connection.drained()
+                    for item in page.items:
+                        await _send(connection, item.verify())
         return found
 
     def _not_cached(self, path: bytes, user: User, *, found: bool) -> list[Outcome]:
@@ -129,124 +112,74 @@ class CacheHandler:
         ]
         return fetched if found or fetched else [Outcome(path, False, "not cached")]
 
-    # --- ls -------------------------------------------------------------------------------------
-
-    async def _describe(self, page: list[Entry], *, with_users: bool) -> list[CachedFile]:
-        version_ids = [entry.replica.version_id for entry in page]
-        (holders, _), (in_use, names) = await asyncio.gather(
-            self._context.pending.holders(version_ids),
-            self._context.on_disk(self._use_and_pins, page),
-        )
-        users = await self._context.on_disk(self._cache.charged, version_ids) if with_users else {}
-        now_s = time.time()
-        return [
-            CachedFile(
-                path=entry.replica.path,
-                version_id=entry.replica.version_id.hex(),
-                size_bytes=entry.replica.stamp.size_bytes,
-                age_s=round(max(now_s - entry.replica.created_s, 0.0), 3),
-                idle_s=round(max(now_s - entry.replica.last_used_s, 0.0), 3),
-                copies=entry.copies,
-                pinned_by=[names[uid] for uid in entry.pinned_by],
-                verified=entry.replica.trusted,
-                in_use=entry.replica.version_id in in_use,
-                replicas_elsewhere=None if holders is None else holders[number].count,
-                cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
-                if with_users
-                else msgspec.UNSET,
-            )
-            for number, entry in enumerate(page)
-        ]
-
-    def _use_and_pins(self, page: list[Entry]) -> tuple[set[bytes], dict[int, str]]:
-        """The files that are in use, and the names of the users who pinned any. Runs in a
-        thread."""
-        in_use = self._cache.in_use([entry.replica.version_id for entry in page])
-        return in_use, _names_of_pins(page)
-
-    # --- rm -------------------------------------------------------------------------------------
-
-    def _owners(self, path: bytes, entry: Entry, user: User | None) -> Iterable[User | None]:
-        """Whose links to remove: those of a named copy, or else the caller's (None: all users)."""
-        return entry.links if self._cache.contains(path) else [user]
-
-    def _unlink_outdated(self, page: list[Entry], inodes: list[int], user: User) -> None:
-        """Runs in a thread."""
+    def _unlink_outdated(self, path: bytes, inodes: list[int], user: User) -> bool:
+        """See ``Rm.inodes``; True if there is a replica at the path. Runs in a thread."""
+        self._cache.trees.unlink_outdated(path, inodes, user)
         wanted = {inode % 2**63 for inode in inodes}  # the index stores 63 bits
-        for replica in (entry.replica for entry in page):
-            if replica.stamp.inode in wanted and not self._cache.held(replica.version_id):
-                self._cache.unlink_outdated(replica.version_id, user)
+        found = False
+        for page in self._cache.entries(path, None if is_admin(user) else user):
+            found = found or bool(page)
+            for replica in (entry.replica for entry in page):
+                if replica.stamp.inode in wanted and not self._cache.held(replica.version_id):
+                    self._cache.unlink_outdated(replica.version_id, user)
+        return found
 
-    async def _remove(self, entry: Entry, owner: User | None, request: Rm) -> Outcome:
-        version_id, path = entry.replica.version_id, entry.replica.path
-        if request.spare_held and self._cache.held(version_id):
-            return Outcome(path, False, "a client holds it")
-        expected = await self._context.on_disk(
-            self._cache.removal, version_id, owner, request.force
-        )
-        goes = expected is Removal.GONE
-        in_use = (
-            await self._context.on_disk(self._cache.in_use, [version_id]) if goes else set[bytes]()
-        )
-        if self._state.fetching(version_id) is not None:
-            return Outcome(path, False, FETCHED)
-        if goes:
-            self._context.submit(ReplicaDropped(version_id))
-        removal = await self._context.on_disk(self._cache.remove, version_id, owner, request.force)
-        if goes and removal in (Removal.UNLINKED, Removal.PINNED):  # linked or pinned meanwhile
-            self._context.submit(ReplicasRecovered([version_id]))
-        if removal is Removal.PINNED:
-            names = await self._context.on_disk(_names_of_pins, [entry])
-            who = owner.name if owner is not None else ", ".join(names.values())
-            return Outcome(path, False, f"pinned by {who}: unpin it first, or use --force")
-        return Outcome(path, True, IN_USE if in_use else "", entry.replica.stamp.size_bytes)
+    async def _change_pins(
+        self, items: Sequence[Stored], request: Pin | Unpin, user: User, access: ReadAccess
+    ) -> Outcomes:
+        if isinstance(request, Pin):
+            denied = await access.denied([path for item in items for path in item.sources])
+            refusals = await self._context.on_disk(self._pin, items, user, denied)
+        else:
+            uid = None if request.all_users else user.uid
+            refusals = await self._context.on_disk(_unpin, items, uid)
+        outcomes: list[Outcome] = []
+        for item, refusal in zip(items, refusals, strict=True):
+            async for some in item.outcomes(refusal):
+                outcomes += some
+                if len(outcomes) >= OUTCOMES_MAX:
+                    yield outcomes
+                    outcomes = []
+        yield outcomes
 
-    # --- verify ---------------------------------------------------------------------------------
-
-    async def _verify(self, entry: Entry) -> Outcome:
-        """Hash one file. Only one runs at a time for all clients, as it occupies a thread for
-        long."""
-        path, stamp = entry.replica.path, entry.replica.stamp
-        if not entry.replica.trusted:
-            return Outcome(
-                path, False, "unverified after a crash; it is hashed before its next use"
-            )
-        async with self._verifying:
-            corrupt = await self._maintenance.verify(entry.replica.version_id)
-        if corrupt is None:
-            return Outcome(path, False, "not cached any more")
-        if not corrupt:
-            return Outcome(path, True, "", stamp.size_bytes, 0)
-        count = ChunkLayout(stamp.size_bytes, entry.replica.chunk_size_bytes).chunk_count
-        note = f"{len(corrupt)} of {count} chunks were corrupt and will be fetched again"
-        return Outcome(path, False, note, stamp.size_bytes, len(corrupt))
-
-    # --- pin, unpin -----------------------------------------------------------------------------
-
-    def _pin(self, request: Pin | Unpin, page: list[Entry], user: User) -> list[Outcome]:
-        """Runs in a thread."""
-        outcomes = []
-        limited = isinstance(request, Pin) and not is_admin(user)
-        pinnable_bytes = self._cache.pinnable_bytes() if limited else math.inf
-        for entry in page:
-            version_id, path = entry.replica.version_id, entry.replica.path
-            size_bytes = entry.replica.stamp.size_bytes
-            if isinstance(request, Unpin):
-                self._cache.unpin(version_id, None if request.all_users else user.uid)
-                outcomes.append(Outcome(path, True, "", size_bytes))
-            elif not entry.pinned_by and entry.replica.stored_bytes > pinnable_bytes:
-                outcomes.append(Outcome(path, False, PINNED_ENOUGH))
-            elif self._cache.pin(version_id, user.uid):
-                pinnable_bytes -= 0 if entry.pinned_by else entry.replica.stored_bytes
-                outcomes.append(Outcome(path, True, "", size_bytes))
+    def _pin(self, items: Sequence[Stored], user: User, denied: set[bytes]) -> list[str]:
+        """For each item, why it was not pinned, or "". Runs in a thread."""
+        refusals = []
+        pinnable_bytes = math.inf if is_admin(user) else self._cache.pinnable_bytes()
+        for item in items:
+            if not denied.isdisjoint(item.sources):
+                refusals.append(DENIED)
+            elif (added_bytes := item.unpinned_bytes()) > max(pinnable_bytes, 0):
+                refusals.append(PINNED_ENOUGH)
+            elif item.pin(user.uid):
+                pinnable_bytes -= added_bytes
+                refusals.append("")
             else:
-                outcomes.append(Outcome(path, False, "not cached any more"))
-        return outcomes
+                refusals.append(GONE)
+        return refusals
 
 
-def _names_of_pins(page: Iterable[Entry]) -> dict[int, str]:
-    """The names of the users who pinned any of these files, by uid."""
-    return {uid: user_name(uid) for entry in page for uid in entry.pinned_by}
+def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
+    """As ``_pin``, but it refuses nothing."""
+    for item in items:
+        item.unpin(uid)
+    return [""] * len(items)
+
+
+def _remove(item: Stored, request: Rm) -> Outcomes:
+    if item.is_fetched():
+        return item.outcomes(FETCHED)
+    if request.spare_held and item.is_held():
+        return item.outcomes("a client holds it")
+    return item.remove(even_pinned=request.force)
+
+
+async def _send(
+    connection: LocalConnection, pages: AsyncIterator[Sequence[CachedFile | Outcome]]
+) -> None:
+    async for replies in pages:
+        connection.send(*replies)
+        await connection.drained()
 
 
 class _Limiter:

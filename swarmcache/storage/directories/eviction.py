@@ -12,10 +12,11 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 
-from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.record import CachedDirectory, Scope, with_ancestors
 from swarmcache.storage.directories.registry import Registry, copies_for
 
 log = logging.getLogger(__name__)
@@ -94,6 +95,61 @@ class DirectoryEviction:
         copies = copies_for(record.inodes)
         summary = Summary(directory_id, record.stored_bytes, copies, used_s, record.user.name)
         return summary, large_files
+
+    def evict_parts(
+        self, cached: CachedDirectory, paths: Sequence[bytes], newest_s: float, *, even_pinned: bool
+    ) -> list[bytes] | None:
+        """``remove_parts``, unless a copy that has one of these paths is protected; then None."""
+        tops = set(paths)
+        sharing = [
+            other
+            for other in self._registry.overlapping(cached)
+            if tops.intersection(with_ancestors(other.record.root)) or any(map(other.owns, paths))
+        ]
+        ids = [each.record.directory_id for each in (cached, *sharing)]
+        if self.without_used(ids) != ids:
+            return None
+        with ExitStack() as stack:
+            claimed = []
+            for directory_id in ids:
+                if (each := self._claim(directory_id, newest_s, even_pinned=even_pinned)) is None:
+                    return None
+                stack.callback(self._registry.release, each)
+                claimed.append(each)
+            return self.remove_parts(claimed, paths)
+
+    def remove_parts(
+        self, copies: Sequence[CachedDirectory], paths: Sequence[bytes]
+    ) -> list[bytes]:
+        """Remove what busy copies of one user have at or below these real paths.
+
+        Their large files there stay as replicas that they no longer hold. Returns the version ids
+        of the packs that contain removed files.
+        """
+        registry, user, tops = self._registry, copies[0].record.user, set(paths)
+        packs: list[bytes] = []
+        for cached in copies:
+            record = cached.record
+            names = [name for path in paths if (name := record.name_of(path)) is not None]
+            indexes = {i for name in names or [b""] for i in cached.listing.indexes_below(name)}
+            registry.invalidate(cached, indexes)
+            packs += [each for index in sorted(indexes) for each in record.ids_of_pack(index)]
+            released = {
+                large.version_id
+                for name, large in record.large_files.items()
+                if tops.intersection(with_ancestors(record.path_of(name)))
+            }
+            for version_id in record.guests:
+                replica = registry.replicas.index.find(version_id)
+                if replica is not None and tops.intersection(with_ancestors(replica.path)):
+                    released.add(version_id)
+            registry.holds.keep_only(cached, cached.kept - released)
+        with registry.visiting(user, f"remove {os.fsdecode(paths[0])}") as files:
+            for path in paths:
+                registry.remover.erase(
+                    files, user, path, lambda each: registry.remover.is_link(files, each)
+                )
+        return packs
 
     def _claim(
         self, directory_id: bytes, newest_s: float, *, even_pinned: bool

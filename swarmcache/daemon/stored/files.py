@@ -1,0 +1,151 @@
+"""Replicas as ``Stored`` objects: single files, and the large files of directories.
+
+The tracker is notified before a file is removed, so that it sends no other node here for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterable, Sequence
+from dataclasses import dataclass
+
+from msgspec import UNSET
+
+from swarmcache.chunks import ChunkLayout
+from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.maintenance import Maintenance
+from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, pinned_by, user_names
+from swarmcache.disk import USERS_MAX, Entry, Removal, User
+from swarmcache.protocol.local import CachedFile, Outcome
+
+IN_USE = "it is in use: its space is freed when it is closed"
+UNVERIFIED = "unverified after a crash; it is hashed before its next use"
+
+
+class Verifier:
+    """Hashes one file at a time for all clients, since that occupies a thread for long."""
+
+    def __init__(self, maintenance: Maintenance) -> None:
+        self._maintenance = maintenance
+        self._lock = asyncio.Lock()
+
+    async def corrupt_chunks(self, version_id: bytes) -> int | None:
+        """None if the file is gone."""
+        async with self._lock:
+            corrupt = await self._maintenance.verify(version_id)
+        return None if corrupt is None else len(corrupt)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFile:
+    """``owners``: the users whose links ``remove`` removes; None stands for all."""
+
+    context: Context
+    verifier: Verifier
+    entry: Entry
+    owners: Iterable[User | None]
+
+    @property
+    def version_id(self) -> bytes:
+        return self.entry.replica.version_id
+
+    @property
+    def sources(self) -> Sequence[bytes]:
+        return [self.entry.replica.path]
+
+    def is_fetched(self) -> bool:
+        return self.context.state.fetching(self.version_id) is not None
+
+    def is_held(self) -> bool:
+        return self.context.cache.held(self.version_id)
+
+    def unpinned_bytes(self) -> int:
+        return 0 if self.entry.pinned_by else self.entry.replica.stored_bytes
+
+    def pin(self, uid: int) -> bool:
+        return self.context.cache.pin(self.version_id, uid)
+
+    def unpin(self, uid: int | None) -> None:
+        self.context.cache.unpin(self.version_id, uid)
+
+    async def outcomes(self, refusal: str = "") -> Outcomes:
+        yield [self._refused(refusal) if refusal else self._done()]
+
+    def _done(self, note: str = "") -> Outcome:
+        return Outcome(self.entry.replica.path, True, note, self.entry.replica.stamp.size_bytes)
+
+    def _refused(self, note: str) -> Outcome:
+        return Outcome(self.entry.replica.path, False, note)
+
+    async def remove(self, *, even_pinned: bool) -> Outcomes:
+        for owner in self.owners:
+            yield [await self._remove_for(owner, even_pinned)]
+
+    async def _remove_for(self, owner: User | None, even_pinned: bool) -> Outcome:
+        context, cache, version_id = self.context, self.context.cache, self.version_id
+        goes = await context.on_disk(cache.removal, version_id, owner, even_pinned) is Removal.GONE
+        in_use = goes and bool(await context.on_disk(cache.in_use, [version_id]))
+        if self.is_fetched():  # it began meanwhile
+            return self._refused(FETCHED)
+        if goes:
+            context.submit(ReplicaDropped(version_id))
+        removal = await context.on_disk(cache.remove, version_id, owner, even_pinned)
+        if goes and removal in (Removal.UNLINKED, Removal.PINNED):  # linked or pinned meanwhile
+            context.submit(ReplicasRecovered([version_id]))
+        if removal is Removal.PINNED:
+            names = await context.on_disk(user_names, self.entry.pinned_by)
+            return self._refused(pinned_by(names if owner is None else [owner.name]))
+        return self._done(IN_USE if in_use else "")
+
+    async def verify(self) -> Outcomes:
+        replica = self.entry.replica
+        size_bytes = replica.stamp.size_bytes
+        if not replica.trusted:
+            yield [self._refused(UNVERIFIED)]
+        elif (corrupt := await self.verifier.corrupt_chunks(self.version_id)) is None:
+            yield [self._refused(GONE)]
+        else:
+            count = ChunkLayout(size_bytes, replica.chunk_size_bytes).chunk_count
+            note = f"{corrupt} of {count} chunks were corrupt and will be fetched again"
+            yield [Outcome(replica.path, not corrupt, note if corrupt else "", size_bytes, corrupt)]
+
+
+@dataclass(frozen=True, slots=True)
+class FilePage:
+    context: Context
+    items: Sequence[StoredFile]
+
+    async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
+        context, entries = self.context, [item.entry for item in self.items]
+        version_ids = [item.version_id for item in self.items]
+        (holders, _), (in_use, names) = await asyncio.gather(
+            context.pending.holders(version_ids), context.on_disk(self._use_and_pins, version_ids)
+        )
+        users = await context.on_disk(context.cache.charged, version_ids) if with_users else {}
+        now_s = time.time()
+        yield [
+            CachedFile(
+                path=entry.replica.path,
+                version_id=entry.replica.version_id.hex(),
+                size_bytes=entry.replica.stamp.size_bytes,
+                age_s=round(max(now_s - entry.replica.created_s, 0.0), 3),
+                idle_s=round(max(now_s - entry.replica.last_used_s, 0.0), 3),
+                copies=entry.copies,
+                pinned_by=[names[uid] for uid in entry.pinned_by],
+                verified=entry.replica.trusted,
+                in_use=entry.replica.version_id in in_use,
+                replicas_elsewhere=None if holders is None else holders[number].count,
+                cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
+                if with_users
+                else UNSET,
+            )
+            for number, entry in enumerate(entries)
+        ]
+
+    def _use_and_pins(self, version_ids: list[bytes]) -> tuple[set[bytes], dict[int, str]]:
+        """The files that are in use, and the names of the users who pinned any. Blocks."""
+        uids = {uid for item in self.items for uid in item.entry.pinned_by}
+        names = dict(zip(uids, user_names(uids), strict=True))
+        return self.context.cache.in_use(version_ids), names

@@ -1,0 +1,109 @@
+"""Finds what a path of a request stands for: first the directories, then the single files.
+
+The large files of a directory are among the latter, unless the directory has replied for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+
+from swarmcache.core.directories.snapshot import is_synthetic
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.ipc import is_admin
+from swarmcache.daemon.stored.directories import StoredDirectory
+from swarmcache.daemon.stored.files import FilePage, StoredFile, Verifier
+from swarmcache.daemon.stored.interface import Page
+from swarmcache.disk import Entry, User
+from swarmcache.protocol.local import AboutCache, Ls, Rm
+from swarmcache.storage.directories.record import is_within
+from swarmcache.storage.directory_catalog import Selected, select
+
+
+class Selection:
+    """For one path of one request. Methods raise LocalError."""
+
+    def __init__(
+        self, context: Context, verifier: Verifier, user: User, request: AboutCache, path: bytes
+    ) -> None:
+        self._context = context
+        self._cache = context.cache
+        self._verifier = verifier
+        self._request = request
+        self._path = path
+        self._denied = (request.denied or "") if isinstance(request, Rm) else ""
+        # The user whose copies the request is about; None for all.
+        self._visible_to = None if is_admin(user) and not self._denied else user
+        self._selected: list[Selected] = []
+        self._answered: set[bytes] = set()  # large files that need no further reply
+        self._outside: dict[bytes, bytes] = {}  # copies of large files that the path does not cover
+        self._pins: dict[bytes, set[int]] = {}  # of directories, and through them of large files
+        self._in_use: set[bytes] = set()
+
+    async def pages(self) -> AsyncIterator[Page]:
+        """Each page must be handled before the next is taken. Some may be empty."""
+        context = self._context
+        await context.on_disk(self._select)
+        for number, each in enumerate(self._selected):
+            key, earlier = each.record.directory_id, self._selected[:number]
+            pins = sorted(self._pins.get(key, ()))
+            yield StoredDirectory(context, each, earlier, self._answered, pins, key in self._in_use)
+        files = self._files()
+        while (page := await context.on_disk(next, files, None)) is not None:
+            yield page
+
+    def _select(self) -> None:
+        usable = self._cache.trees.disks()
+        disks = [each for each in self._cache.all_directories if each.registry in usable]
+        selected = select(disks, self._path, self._visible_to, derived=bool(self._denied))
+        self._selected = [
+            each for each in selected if self._covers(each.path) or self._covers(each.record.source)
+        ]
+        if isinstance(self._request, Ls | Rm):
+            ids = [each.record.directory_id for each in self._selected]
+            for directory in {each.directory for each in self._selected}:
+                with directory.gate.visit():
+                    self._in_use |= directory.registry.in_use(ids, to_evict=False)
+                    self._pins |= directory.registry.protection.pins()
+        for each in self._selected:
+            pins = self._pins.get(each.record.directory_id, set())
+            for path, large in each.large_files().items():
+                self._pins.setdefault(large.version_id, set()).update(pins)
+                if not (is_within(path, self._path) or is_within(large.copy, self._path)):
+                    self._outside[large.version_id] = large.copy
+
+    def _covers(self, source: bytes) -> bool:
+        """Whether the request is about something that its path selects; see ``Rm.denied``."""
+        return self._denied != "entry" or source == self._path
+
+    def _files(self) -> Iterator[FilePage]:
+        for entries in self._cache.entries(self._path, self._visible_to):
+            yield self._page(self._path, entries)
+        kept = self._cache.trees.holds.counts if isinstance(self._request, Rm) else ()
+        for version_id, copy in self._outside.items():
+            for page in () if version_id in kept else self._cache.entries(copy, self._visible_to):
+                yield self._page(copy, [e for e in page if e.replica.version_id == version_id])
+
+    def _page(self, named: bytes, entries: list[Entry]) -> FilePage:
+        """The path of a copy stands for the link of its user only."""
+        context, is_copy = self._context, self._cache.contains(named)
+        files = [
+            StoredFile(context, self._verifier, each, each.links if is_copy else [self._visible_to])
+            for each in map(self._with_pins, filter(self._remains, entries))
+        ]
+        return FilePage(context, files)
+
+    def _remains(self, entry: Entry) -> bool:
+        replica = entry.replica
+        if not self._covers(replica.path):
+            return False
+        if is_synthetic(replica.path) and not entry.links:
+            kept = replica.version_id in self._cache.trees.holds.counts
+            return isinstance(self._request, Rm) and not (kept or self._selected)
+        return replica.version_id not in self._answered
+
+    def _with_pins(self, entry: Entry) -> Entry:
+        pins = self._pins.get(entry.replica.version_id)
+        if not (pins and isinstance(self._request, Ls)):
+            return entry
+        return replace(entry, pinned_by=tuple(sorted({*pins, *entry.pinned_by})))
