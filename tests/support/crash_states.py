@@ -65,6 +65,10 @@ class Node:
     def is_directory(self) -> bool:
         return stat.S_ISDIR(self.first.mode)
 
+    @property
+    def is_link(self) -> bool:
+        return stat.S_ISLNK(self.first.mode)
+
 
 @dataclass(frozen=True, eq=False)
 class Entry:
@@ -149,11 +153,13 @@ class Recorder:
         if node.is_directory:
             node.entries = {each.name: self._take_in(each) for each in path.iterdir()}
         else:
-            node.data = path.read_bytes()
+            node.data = os.readlink(bytes(path)) if node.is_link else path.read_bytes()
         return node
 
     def _node_at(self, path: str | bytes | Path, dir_fd: int | None = None) -> Node:
-        handle = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=dir_fd)
+        return self._node_of(os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=dir_fd))
+
+    def _node_of(self, handle: int) -> Node:
         number = os.fstat(handle).st_ino
         if number in self._nodes:
             os.close(handle)
@@ -188,6 +194,9 @@ class Recorder:
     ) -> int:
         before = self._there(path, dir_fd)
         fd: int = do(path, flags, mode, dir_fd=dir_fd)
+        if flags & os.O_TMPFILE == os.O_TMPFILE:
+            self._fds[fd] = self._node_of(os.open(f"/proc/self/fd/{fd}", os.O_PATH))
+            return fd
         node = self._fds[fd] = before or self._node_at(path, dir_fd)
         if before is None:
             self._enter(path, dir_fd, node)
@@ -200,6 +209,12 @@ class Recorder:
     ) -> None:
         do(path, mode, dir_fd=dir_fd)
         self._enter(path, dir_fd, self._node_at(path, dir_fd))
+
+    def _symlink(self, do: Do, text: bytes, path: str, *, dir_fd: int | None = None) -> None:
+        do(text, path, dir_fd=dir_fd)
+        node = self._node_at(path, dir_fd)
+        node.data = text
+        self._enter(path, dir_fd, node)
 
     def _unlink(self, do: Do, path: str | bytes, *, dir_fd: int | None = None) -> None:
         node = self._there(path, dir_fd)
@@ -474,9 +489,12 @@ class Disk:
 
         def build(node: Node, path: Path) -> None:
             if node in made:
-                os.link(made[node], path)
+                os.link(made[node], path, follow_symlinks=False)
                 return
             made[node] = path
+            if node.is_link:
+                os.symlink(node.data, path)
+                return
             if not node.is_directory:
                 path.write_bytes(self.content(node))
                 return
@@ -487,11 +505,12 @@ class Disk:
         build(self.top, top)
         for node, path in reversed(made.items()):
             inode = self.inode(node)
-            os.chmod(path, stat.S_IMODE(inode.mode))
-            os.utime(path, ns=(inode.mtime_ns, inode.mtime_ns))
+            if not node.is_link:
+                os.chmod(path, stat.S_IMODE(inode.mode))
+            os.utime(path, ns=(inode.mtime_ns, inode.mtime_ns), follow_symlinks=False)
         return Rebuilt(
             {
-                os.stat(path).st_ino: (node.number, self.inode(node).ctime_ns, os.stat(path))
+                os.lstat(path).st_ino: (node.number, self.inode(node).ctime_ns, os.lstat(path))
                 for node, path in made.items()
             }
         )

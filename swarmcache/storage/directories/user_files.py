@@ -33,6 +33,8 @@ from swarmcache.storage.user_tree import User, UserTree
 
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+# conda-forge builds Python against headers that lack O_TMPFILE.
+_NAMELESS = os.O_WRONLY | os.O_CLOEXEC | getattr(os, "O_TMPFILE", 0o20000000 | os.O_DIRECTORY)
 _UNREACHABLE = (
     errno.EACCES,
     errno.ELOOP,
@@ -164,18 +166,21 @@ class UserFiles:
     # --- writing ------------------------------------------------------------------------------
 
     def create(self, path: bytes, entry: Entry, data: memoryview) -> bool:
-        """Write a read-only file under its final name, for a directory that no job has been given.
+        """Write a read-only file without a name, and then link it. It needs no lock or rename.
 
-        False if the name exists. This is most of the time of a new copy, hence the few calls.
+        False if the name exists, or the file system cannot do this. Most of the time of a new copy
+        is spent here, hence the few calls.
         """
         name, parent_fd = self._locate(path, make=True)
         mode = mode_for(entry.executable)
         try:
-            fd = os.open(name, _CREATE, mode, dir_fd=parent_fd)
-        except FileExistsError:
+            fd = os.open(b".", _NAMELESS, mode, dir_fd=parent_fd)
+        except OSError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR):
+                raise
             return False
         try:
-            if (written := os.write(fd, data)) < len(data):
+            if (written := os.pwrite(fd, data, 0)) < len(data):
                 write_all(fd, data[written:], written)
             if mode not in self._unmasked:
                 if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
@@ -183,6 +188,9 @@ class UserFiles:
                 else:
                     os.fchmod(fd, mode)
             os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
+            os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=parent_fd, follow_symlinks=True)
+        except FileExistsError:
+            return False
         finally:
             os.close(fd)
         return True
@@ -250,7 +258,7 @@ class UserFiles:
         """Swap what is at two paths."""
         self.make_removable(second)  # its ".." changes
         name, parent_fd = self._locate(first)
-        first_fd = os.dup(parent_fd)
+        first_fd = open_within(b".", OPEN_DIRECTORY, parent_fd)
         try:
             exchange((name, first_fd), self._locate(second, make=True))
         finally:
