@@ -26,6 +26,7 @@ from enum import Enum
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.cache_index import Replica
@@ -216,8 +217,9 @@ class Build:
                 if plan.is_replica(entry):
                     continue
                 writable = record.is_writable(entry.name)
-                direct = plan.fresh and not writable and not view.contested
-                if direct and files.create(prefix + entry.name, entry, data):
+                path = prefix + entry.name
+                direct = plan.fresh and not writable and view.owner(path) is Owner.THIS
+                if direct and files.create(path, entry, data):
                     plain.append(data)
                 elif writer.put_small(entry, data, writable=writable):
                     adopted.append(entry)

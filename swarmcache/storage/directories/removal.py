@@ -8,6 +8,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
+from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.locations import ASIDE_PREFIX
 from swarmcache.storage.directories.record import (
@@ -46,13 +47,19 @@ class Remover:
     def remove_copy(
         self, files: UserFiles, cached: CachedDirectory, others: Sequence[CachedDirectory]
     ) -> None:
-        """Remove a copy with what jobs added, except for replicas and what ``others`` own."""
+        """Remove a copy with what jobs added, except for replicas and what ``others`` own.
+
+        What jobs added within another directory's copy stays with that one.
+        """
         record = cached.record
+        roots = [each.record.root for each in others if each.record.scope is Scope.DIRECTORY]
 
         def stays(path: bytes) -> bool:
             status = files.status(path)
             if status is None or self.replica_at(path, status) or any(o.owns(path) for o in others):
                 return True
+            if any(is_within(path, root) for root in roots):
+                return not cached.owns(path)
             added = status.st_ctime >= record.created_s - 1  # file times lag behind the clock
             return not (added or is_directory(status) or cached.owns(path))
 

@@ -120,7 +120,9 @@ def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry 
         return entry if intact and cached.record is record else None
 
 
-def _is_version(entry: Entry, version: FileVersion) -> bool:
+def _is_version(entry: Entry | None, version: FileVersion) -> bool:
+    if entry is None:
+        return False
     fields = version.origin.split(" ")
     inode = fields[2].rpartition(":")[2] if len(fields) > 2 else ""
     marks = (version.size_bytes, version.mtime_ns, version.ctime_ns)
@@ -137,25 +139,37 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
     """
     path = replica.path
     copies = disk.covering(user, path)
-    if not copies:
-        return []
-    for claim in disk.owners.claims_after(user, seen[1]) if seen else ():
-        entry = claim.state(path)
-        if seen and claim.covers(path) and not (entry and _is_version(entry, seen[0])):
-            raise outdated(path)
-    replaceable = []
+    replaceable: list[int] = []
+    if copies:
+        if seen is not None:
+            for claim in disk.owners.claims_after(user, seen[1]):
+                if claim.covers(path) and not _is_version(claim.state(path), seen[0]):
+                    raise outdated(path)
+        replaceable = _clear(disk, user, path, copies)
+    owners = [cached for cached in copies if cached.owns(path)]
+    if seen is not None and not all(_is_version(each.entry_at(path), seen[0]) for each in owners):
+        disk.owners.mark(user, path)
+    # The copies that have an earlier version, if only behind a symbolic link, need it too.
+    versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
+    held = {each for each in versions if each in disk.holds.counts} - {replica.version_id}
+    for other in disk.holds.disks if held else [disk]:
+        for cached in other.all() if held else owners:
+            if cached in owners or (cached.record.user == user and held & cached.kept):
+                _hold_guest(other, cached, replica, held & cached.kept)
+    return replaceable
+
+
+def _clear(disk: Registry, user: User, path: bytes, copies: list[CachedDirectory]) -> list[int]:
     with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
         make_parents(disk, files, user, path)
         status = files.status(path)
-        if owners := [cached for cached in copies if cached.owns(path)]:
-            disk.owners.mark(user, path)
-            if is_directory(status):
-                disk.remover.link_to_original(files, owners[0].record, path, path)
-            elif status is not None and not is_writable(status):
-                replaceable.append(Stamp.of(status).inode)
-    for cached in owners:
-        _hold_guest(disk, cached, replica)
-    return replaceable
+        owner = next((cached for cached in copies if cached.owns(path)), None)
+        if owner is None or status is None or is_writable(status):
+            return []
+        if is_directory(status):
+            disk.remover.link_to_original(files, owner.record, path, path)
+            return []
+        return [Stamp.of(status).inode]
 
 
 def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> None:
@@ -191,16 +205,18 @@ def is_in_use(disk: Registry, cached: CachedDirectory) -> bool:
     return disk.replicas.uses.held(directory_id) or bool(disk.in_use([directory_id]))
 
 
-def _hold_guest(disk: Registry, cached: CachedDirectory, replica: Replica) -> None:
-    """Hold a replica in place of the other versions of its path."""
+def _hold_guest(
+    disk: Registry, cached: CachedDirectory, replica: Replica, former: set[bytes]
+) -> None:
+    """Hold a replica in place of the ``former`` versions of its path."""
+    record = cached.record
     with disk.lock:
         if replica.version_id in cached.kept:
             return
-        cached.record.guests.append(replica.version_id)
+        record.guests.append(replica.version_id)
         cached.saved = False
-    former = cached.kept & disk.replicas.index.versions_of(replica.path).keys()
     disk.holds.add(cached, [replica.version_id])
     if former and not cached.busy:
         with disk.lock:
-            cached.record.guests = [each for each in cached.record.guests if each not in former]
+            record.guests = [each for each in record.guests if each not in former]
         disk.holds.keep_only(cached, cached.kept - former)

@@ -5,7 +5,7 @@ import random
 import shutil
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +18,16 @@ from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
 from swarmcache.storage import disk_calls
 from tests.unit.storage import test_directories
-from tests.unit.storage.test_directories import ME, MIB, Link, Tree, content, store, version_of
+from tests.unit.storage.test_directories import (
+    ME,
+    MIB,
+    MTIME_NS,
+    Link,
+    Tree,
+    content,
+    store,
+    version_of,
+)
 
 open_cache = test_directories.open_cache
 
@@ -300,6 +309,29 @@ def test_a_later_version_of_a_file_stays_as_long_as_its_directory(open_cache):
     with job_in(copy), pytest.raises(NoSpace):
         store(cache, b"/other", bytes(4 * MIB))
     assert content(copy) == {"f": data}
+
+
+def test_a_later_version_of_a_links_target_stays_as_long_as_the_link(open_cache):
+    cache, old, new = open_cache(room_mib=5), b"1" * 2 * MIB, b"2" * 2 * MIB
+    linked = Entry(b"f", Kind.FILE, len(old), MTIME_NS, source=b"/blobs/f")
+    copy = Tree("/d", {"f": old}, extra=[linked]).get(cache)
+    store(cache, b"/blobs/f", new)
+
+    with job_in(copy), suppress(NoSpace):
+        store(cache, b"/other", bytes(5 * MIB // 2))
+
+    assert (copy / "f").read_bytes() == new
+
+
+def test_what_a_job_added_to_a_parent_survives_the_removal_of_a_part(open_cache):
+    cache, part = open_cache(), Tree("/d/sub", {"f": b"1"})
+    Tree("/d", {"sub/f": b"1"}).get(cache)
+    (copy := part.get(cache)).joinpath("result").write_bytes(b"job")
+
+    found = cache.trees.lookup(part.source, ME, (), scanned_after_s=0)
+    assert cache.all_directories[0].evictor.take_directories_away([found.directory_id], time.time())
+
+    assert content(copy) == {"f": b"1", "result": b"job"}
 
 
 def test_a_listed_directory_stays_when_the_last_single_copy_in_it_goes(open_cache):
