@@ -2,7 +2,8 @@
 
 At start-up, and whenever a disk comes back, it lists the files that the index does not know and
 hashes the unverified copies, at full speed. Then it scrubs at a limited rate, least recently
-verified first. The order of ``verified_s`` in the index is its only cursor.
+verified first: the replicas, then the small files of directories. The order of ``verified_s`` is
+its only cursor.
 
 It finds the corruption that a reader would see: flipped bits, misdirected writes, changes that
 preserved the attributes. It cannot see what the page cache hides (``quiet_read``) or what the disk
@@ -20,6 +21,7 @@ from swarmcache.core.node.events import NodeEvent, ReplicasRecovered
 from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
 from swarmcache.runtime.executor import SHUTDOWN_S
+from swarmcache.storage.directories.scrub import scrub_stalest
 
 log = logging.getLogger(__name__)
 
@@ -115,11 +117,11 @@ class Scrubber:
         if self._rate_bytes_per_s is None:
             return False
         try:
-            version_id = self._cache.stalest(time.time() - SCRUB_AGE_S)
-            if version_id is None:
+            before_s, self._due_s = time.time() - SCRUB_AGE_S, time.monotonic()
+            if (version_id := self._cache.stalest(before_s)) is not None:
+                self._cache.verify(version_id, self._pace)
+            elif not scrub_stalest(self._cache.trees.disks(), before_s, self._pace):
                 return False
-            self._due_s = time.monotonic()
-            self._cache.verify(version_id, self._pace)
         except LocalError as error:
             log.error("cannot scrub the cache: %s", error)
             return False

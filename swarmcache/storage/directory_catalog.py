@@ -17,7 +17,6 @@ from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import Surveyed
 from swarmcache.storage.cache_listing import Forgotten, forget_among
-from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.extraction import verify_extraction
 from swarmcache.storage.directories.record import (
     CachedDirectory,
@@ -26,6 +25,7 @@ from swarmcache.storage.directories.record import (
     Scope,
     is_within,
 )
+from swarmcache.storage.directories.scrub import verify_segment
 from swarmcache.storage.user_tree import User
 from swarmcache.storage.victims import in_slices
 
@@ -140,12 +140,7 @@ class Selected:
         disk, record = self.directory.registry, self.record
         if record.scope is Scope.EXTRACTION:
             return verify_extraction(disk, self.cached)
-        with disk.visiting(record.user, f"verify {os.fsdecode(record.root)}") as files:
-            if CopyCheck(disk, record, self.cached.listing, files).has_checksum(page.segment):
-                return True
-            if self.cached.record is record:
-                disk.invalidate(self.cached, [page.segment])
-        return False
+        return verify_segment(disk, self.cached, page.segment)
 
     def remove(self) -> bool:
         """Remove the small files; the large ones stay replicas. False if it is being built."""

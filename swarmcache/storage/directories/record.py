@@ -51,6 +51,7 @@ class Record(Struct, omit_defaults=True):
     superseded: bool = False  # of an extraction: a job has changed it
     created_s: float = 0.0
     used_s: float = 0.0  # 0 until the first commit
+    verified_s: float = 0.0  # by the scrubber
     pinned_by: list[int] = []
     complete: bool = False
 

@@ -114,6 +114,8 @@ class Registry:
             self._add(cached := CachedDirectory(record, self.records.listing(record)))
             self.packs.update(cached)
             self.owners.mark(record.user, record.root)
+            if record.digest and not record.complete:  # it may have been answered before a crash
+                record.used_s = time.time()
 
     # --- finding copies ------------------------------------------------------------------------
 

@@ -15,8 +15,11 @@ from blake3 import blake3
 from swarmcache.chunks import choose_chunk_size
 from swarmcache.client.link_names import replace_link
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.daemon import scrub
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
 from swarmcache.storage import disk_calls
+from swarmcache.storage.directories.scrub import scrub_stalest
+from tests.support.box import wait_until
 from tests.unit.storage import test_directories
 from tests.unit.storage.test_directories import (
     ME,
@@ -334,6 +337,15 @@ def test_what_a_job_added_to_a_parent_survives_the_removal_of_a_part(open_cache)
     assert content(copy) == {"f": b"1", "result": b"job"}
 
 
+def test_a_copy_that_was_answered_just_before_a_crash_is_kept_for_min_age(open_cache):
+    copy = Tree("/d", {"f": bytes(MIB)}).get(open_cache(room_mib=3))
+    cache = open_cache(room_mib=3, min_age_s=3600, killed=True)
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/other", bytes(5 * MIB // 2))
+    assert (copy / "f").exists()
+
+
 def test_a_listed_directory_stays_when_the_last_single_copy_in_it_goes(open_cache):
     cache = open_cache(room_mib=3)
     copy = Tree("/d", {}, extra=[Entry(b"empty", Kind.DIRECTORY)]).get(cache)
@@ -386,4 +398,25 @@ def test_an_edit_that_restores_size_mode_and_times_is_noticed(open_cache):
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
     assert cache.lookup(version_of(b"/d/a", b"1"), ME) is None and not tree.is_hit(cache)
+    assert content(tree.get(cache)) == {"a": b"1"}
+
+
+def test_the_scrubber_finds_a_change_that_left_no_trace(open_cache, monkeypatch):
+    cache, tree, paced = open_cache(), Tree("/d", {"a": b"1"}), []
+    path = tree.get(cache) / "a"
+    (disk,) = cache.trees.disks()
+    assert not scrub_stalest([disk], time.time() - 60, paced.append)
+    assert scrub_stalest([disk], before_s := time.time(), paced.append)
+    assert not scrub_stalest([disk], before_s, paced.append) and paced == [1]
+    path.chmod(0o644), path.write_bytes(b"2"), path.chmod(0o444)
+    os.utime(path, ns=(0, MTIME_NS))
+    disk.all()[0].record.written_ns[0] = path.stat().st_ctime_ns
+    assert tree.is_hit(cache)
+
+    monkeypatch.setattr(scrub, "SCRUB_AGE_S", 0.0)
+    scrubber = scrub.Scrubber(cache, 1 << 30, lambda _: None, lambda: None)
+    scrubber.start()
+    wait_until(lambda: not tree.is_hit(cache), 30, "the scrubber")
+    scrubber.stop()
+
     assert content(tree.get(cache)) == {"a": b"1"}
