@@ -95,8 +95,9 @@ def sources(root: Path) -> list[Path]:
     directory = root.parent / "sources"
     directory.mkdir()
     files = [directory / f"{number}.dat" for number in range(2 * JOBS)]
-    for number, file in enumerate(files):
-        file.write_bytes(Random(number).randbytes(FILE_MIB * MIB))
+    data = memoryview(Random(0).randbytes(FILE_MIB * MIB + len(files)))
+    for number, file in enumerate(files):  # Each has the data at another offset.
+        file.write_bytes(data[number : number + FILE_MIB * MIB])
     return files
 
 
