@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.storage.disk_calls import sync_file_system
+from tests.support.box import wait_until
 
 # mkfs refuses to make an XFS smaller than 300 MiB since xfsprogs 5.19.
 XFS_MIN_MIB = 300
@@ -44,7 +45,13 @@ class LoopDisk:
     mount_options: tuple[str, ...] = ()
 
     def mount(self) -> None:
-        """Mount it, or remount it after a loss once no process uses it."""
+        """Mount it, or remount it after a loss once no process uses it.
+
+        A mount namespace of a concurrent test can keep the former mount and its loop device alive.
+        ``mount`` would reuse that device, and with it the file system that was shut down.
+        """
+        attached = ["losetup", "--associated", self.image]
+        wait_until(lambda: not subprocess.check_output(attached), 100, "a free loop device")
         options = ",".join(["loop", *self.mount_options])
         _run("mount", "-o", options, str(self.image), str(self.path))
         self.path.chmod(0o755)
@@ -135,7 +142,7 @@ def missing() -> list[str]:
     """The missing prerequisites for loop disks."""
     if os.geteuid() != 0:
         return ["mounting needs root"]
-    tools = ("mount", "umount", *(command[0] for command in MKFS.values()))
+    tools = ("losetup", "mount", "umount", *(command[0] for command in MKFS.values()))
     reasons = [f"{tool} is not installed" for tool in tools if shutil.which(tool) is None]
     if not Path("/dev/loop-control").exists():
         reasons.append("the kernel has no loop device")
