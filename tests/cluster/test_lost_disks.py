@@ -15,10 +15,12 @@ from typing import Any
 import pytest
 
 from swarmcache.client.daemon_client import Client
+from swarmcache.commands.demo import processes
 from swarmcache.commands.demo.processes import Program
 from swarmcache.errors import DaemonUnavailable, DiskFailed
 from tests.support.box import wait_until
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
+from tests.support.fork_server import forking_in
 from tests.support.loop_disks import LoopDisk, loop_disk
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
@@ -28,6 +30,12 @@ PATIENCE_S = 60.0
 LOSS = "lost the cache directory"
 SIZES_MIB = {"ext4": 320, "xfs": 384}  # similar free space, since XFS has a large log
 MOUNT_OPTIONS = {"ext4": ["errors=remount-ro"], "xfs": []}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forked_servers() -> Iterator[None]:
+    with forking_in(processes, [sys.executable, "-m", "swarmcache"]):
+        yield
 
 
 class Node:

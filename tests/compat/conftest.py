@@ -1,8 +1,16 @@
 import pytest
 
+from tests.compat import processes
 from tests.compat.frozen import RELEASES
+from tests.support.fork_server import forking_in
 
 WITHOUT_DIRECTORIES = {"efa461f"}  # 0.2.0 cached the files of a directory singly
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _forked_processes():
+    with forking_in(processes, processes.COMMAND):
+        yield
 
 
 @pytest.fixture(scope="session", params=RELEASES, ids=lambda path: path.name)

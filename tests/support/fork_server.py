@@ -24,6 +24,7 @@ import socket
 import subprocess
 import sys
 import threading
+import types
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -31,6 +32,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 NO_CERTIFICATES = {"SSL_CERT_FILE": os.devnull}
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 LENGTH_BYTES = 8
+MAIN = "import sys; from swarmcache.cli import main; sys.exit(main())"
 
 _lock = threading.Lock()
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -110,6 +112,26 @@ def run(command, *, input=None, capture_output=False, timeout=None, check=False,
     if check:
         done.check_returncode()
     return done
+
+
+@contextlib.contextmanager
+def forking_in(module, program):
+    """Fork what ``module`` starts as ``[*program, ...]``, for one that cannot import this file."""
+
+    def choosing(real, forked):
+        def start(command, **options):
+            if command[: len(program)] != program:
+                return real(command, **options)
+            return forked([sys.executable, "-c", MAIN, *command[len(program) :]], **options)
+
+        return start
+
+    replaced = {"Popen": choosing(subprocess.Popen, Forked), "run": choosing(subprocess.run, run)}
+    module.subprocess = types.SimpleNamespace(**vars(subprocess) | replaced)
+    try:
+        yield
+    finally:
+        module.subprocess = subprocess
 
 
 def _check(result):
