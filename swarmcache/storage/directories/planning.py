@@ -91,9 +91,8 @@ class Plan:
         ]
         unpacked: list[tuple[Entry, os.stat_result | None]] = []
         for entry, status in zip(entries, statuses, strict=True):
-            if status is None and entry.packed and not self._view.contested:
-                unpacked.append((entry, status))  # a shortcut for most entries of a new copy
-            elif self._plan_entry(index, entry, status) is Route.PACK:
+            usual = entry.packed and (status is None or _is_plain(status))  # a shortcut
+            if usual or self._plan_entry(index, entry, status) is Route.PACK:
                 unpacked.append((entry, status))
             if checksum is not None and entry.packed and not self._is_stored_as_before(entry):
                 checksum = None  # it covers other files
@@ -229,6 +228,10 @@ class Plan:
         gone = {name for name in sorted(names) if listing.get(name) is None}
         whole = self._record.scope is Scope.DIRECTORY
         return sorted(name for name in gone if not (whole and name.rpartition(b"/")[0] in gone))
+
+
+def _is_plain(status: os.stat_result) -> bool:
+    return stat.S_ISREG(mode := status.st_mode) and not mode & stat.S_IWUSR and status.st_nlink == 1
 
 
 def new_record(
