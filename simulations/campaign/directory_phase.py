@@ -1,15 +1,19 @@
-"""The campaign's last phase: jobs share the scans of a directory while faults occur."""
+"""The campaign's last phase: jobs get a directory while it changes and faults occur."""
 
 from __future__ import annotations
 
 from random import Random
 
 from simulations.model.cluster import Cluster
+from simulations.model.directories import DirectoryJob
 from simulations.model.faults import Fault, Faults
-from simulations.model.scanners import ScanJob
+from simulations.model.source_directory import FILES_PER_PACK, SourceDirectory
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 
 EVERY = 3  # one seed in so many has this phase
 DURATION_S = 12.0
+# Clients are suspended for less than a grant, until they count as silent, and as hung.
+STALLS_S = (0.0, 0.0, 0.7, 3.3, 4.0, 12.0)
 FAULT_KINDS = (
     "cut from tracker",
     "cut to tracker",
@@ -18,6 +22,7 @@ FAULT_KINDS = (
     "journal lost",
     "message from tracker late",
     "message to tracker late",
+    "mount hung",
     "partition",
     "power cut",
     "tracker connection reset",
@@ -29,14 +34,28 @@ FAULT_KINDS = (
 def begin(cluster: Cluster, seed: int) -> Faults:
     """Schedule the jobs and faults of the next ``DURATION_S``."""
     rng, now_s, nodes = Random(f"directory {seed}"), cluster.engine.now_s, cluster.node_list
-    for _ in range(rng.randint(2, 3 * len(nodes))):
-        job = ScanJob(
+    settings = cluster.settings
+    # More packs than slots, so that nodes queue for them.
+    pack_bytes = min(settings.file_server_rate, settings.node_rate) * rng.choice((0.01, 0.2))
+    file_bytes = min(int(pack_bytes / FILES_PER_PACK) + 1, PACKED_FILE_MAX_BYTES)
+    source = SourceDirectory(settings.slots_max + rng.randint(1, 4), file_bytes)
+    cluster.directories.source = source
+    source.unreadable.update(rng.sample(source.names, rng.choice((0, 0, 1))))
+
+    def change(name: bytes) -> None:
+        source.change(name, cluster.engine.now_s)
+
+    for name in rng.choices(source.names, k=rng.choice((0, 2, 8))):
+        cluster.engine.at(now_s + rng.random() * DURATION_S / 2, change, name)
+    for _ in range(rng.randint(2, 2 * len(nodes))):
+        job = DirectoryJob(
             rng.choice(nodes),
             scan_s=rng.choice((0.01, 0.5, 4.0)),
             max_stale_s=rng.choice((0.0, 0.0, 1.0, 600.0)),
             dies=rng.random() < 0.2,
+            stall_s=rng.choice(STALLS_S),
         )
-        cluster.scanners.begin_at(now_s + rng.random() * DURATION_S / 2, job)
+        cluster.directories.begin_at(now_s + rng.random() * DURATION_S / 2, job)
     faults = [
         Fault(
             now_s + rng.random() * DURATION_S / 2,
@@ -48,4 +67,8 @@ def begin(cluster: Cluster, seed: int) -> Faults:
         )
         for _ in range(rng.randint(0, 5))
     ]
+    if rng.random() < 0.5:  # a node's leases run out while its client is suspended in a pack
+        node, at_s = rng.randrange(len(nodes)), now_s + rng.random()
+        cluster.directories.begin_at(at_s, DirectoryJob(nodes[node], 0.01, stall_s=4.0))
+        faults.append(Fault(at_s + 0.1, "cut to tracker", node, node, 4.0, 0.0))
     return Faults(cluster, faults)

@@ -534,6 +534,43 @@ BUGS = (
         "self._counts[chunk] = 0",
         "pass",
     ),
+    # --- directories ----
+    PlantedBug(
+        "a grant outlasts its lease",
+        "core.directories.grants:Grants._extend",
+        "self._may_read(grant.lease_id, now_s + GRANT_S)",
+        "self._may_read(grant.lease_id, now_s)",
+    ),
+    PlantedBug(
+        "the slot of a silent client is freed at once",
+        "core.directories.grants:Grants._end_reads",
+        " and now_s >= grant.quiet_at_s",
+        "",
+    ),
+    PlantedBug(
+        "a grant is on the daemon's clock",
+        "core.directories.grants:Grants._extend",
+        " + self._clock_ahead_s",
+        "",
+    ),
+    PlantedBug(
+        "a copy is committed before its last pack",
+        "core.directories.request:DirectoryRequest._handle_build",
+        "if not (self._filling or self._large):",
+        "if not self._segments:",
+    ),
+    PlantedBug(
+        "a failed build keeps the memory of its packs",
+        "core.directories.request:DirectoryRequest._handle_releasing",
+        "self._budget.give_back(sum(self._filling.values()))",
+        "pass",
+    ),
+    PlantedBug(
+        "any copy answers a request with max_stale",
+        "core.directories.request:DirectoryRequest._start",
+        "ev.Recall(goal.called_s - goal.stale_s)",
+        "ev.Recall(-math.inf)",
+    ),
     # --- gossip ----
     PlantedBug(
         "a suspect does not refute",

@@ -157,20 +157,21 @@ class _Run:
         self._probe_latecomer([*paths, *(version.path for version in self._outputs)])
         self._probe_batch()
         if plan.seed % directory_phase.EVERY == 1 and plan.settings.disk_bytes == math.inf:
-            self._share_scans()
+            self._get_directory()
         self._rest()
 
-    def _share_scans(self) -> None:
-        """``Scanners`` checks the age of each snapshot; every job must get one."""
-        engine, scanners = self.cluster.engine, self.cluster.scanners
+    def _get_directory(self) -> None:
+        """``Directories`` checks the age of each copy; every job must get one."""
+        engine, directories = self.cluster.engine, self.cluster.directories
         faults = directory_phase.begin(self.cluster, self.plan.seed)
         self._run_until(engine.now_s + directory_phase.DURATION_S)
         faults.end_all()
         self.faults.injected += faults.injected
         end_s = engine.now_s + SETTLE_MAX_S
-        while scanners.pending and engine.now_s < end_s:
+        while directories.pending and engine.now_s < end_s:
             self._run_until(engine.now_s + 1.0)
-        self.watch.require("every job gets a snapshot", not scanners.pending, "a scan never ends")
+        message = f"a job never gets its directory: {dict(directories.failures)}"
+        self.watch.require("every job gets its directory", not directories.pending, message)
 
     def _written(self, output: Output, path: bytes) -> None:
         """``cp`` has written a file: schedule its offer of a replica, and the readers."""

@@ -22,11 +22,11 @@ from collections.abc import Callable, Sequence
 
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.control_plane import ControlPlane, Delivery
+from simulations.model.directories import REQUESTS_FROM, Directories
 from simulations.model.disk_work import DiskWork
 from simulations.model.failover import FailoverDriver
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
-from simulations.model.scanners import Scanners
 from simulations.model.settings import FILE_SERVER, USER, ClusterSettings
 from simulations.model.source_reads import Readings
 from simulations.model.tracker_host import Host
@@ -96,7 +96,7 @@ class Cluster(Runtime):
         self.on_files: Callable[[Node, int], None] | None = None
         self.on_holders: Callable[[Node, AnswerHolders], None] | None = None
         self.disks = DiskWork(self)
-        self.scanners = Scanners(self, self.disks)
+        self.directories = Directories(self, self.disks)
         self.readings = Readings(self)
         self.writers = Writers(self)
         self.transfers = Transfers(self, self.disks)
@@ -227,6 +227,8 @@ class Cluster(Runtime):
                 self.control.hang_up(node, self.nodes[effect.node])
             case ReserveSpace():
                 self.disks.reserve(node, effect)
+            case ReadRange() if effect.version_id in self.directories.packs:
+                self.directories.read(node, effect)
             case ReadRange():
                 self.readings.begin(node, effect)
             case PublishFile():
@@ -237,6 +239,10 @@ class Cluster(Runtime):
                 self.disks.load_manifest(node, effect)
             case AnnounceReplicas():
                 self.control.send_to_tracker(node, Replicas(node.disk.published(), more=False))
+            case AnswerScan():
+                self.directories.answered(effect)
+            case AnswerCached() | AnswerOriginal() if effect.request >= REQUESTS_FROM:
+                self.directories.answered(effect)
             case AnswerCached():
                 self._answer(node, effect)
             case AnswerOriginal():
@@ -251,8 +257,6 @@ class Cluster(Runtime):
                 node.distrusted.add(effect.node)
             case WarnUnreachable() | WarnHung():
                 pass
-            case AnswerScan():
-                self.scanners.answered(effect)
             case SendToPeer() | AnswerStatus():
                 raise SimulationFailed(f"{node.name} emitted an unexpected {effect}")
             case AnswerSlot() | AnswerNoSlot():
@@ -289,6 +293,7 @@ class Cluster(Runtime):
             return
         now_s = self.engine.now_s
         used = sum(not writer.lease_is_over(now_s) for writer in self.writers.pending)
+        used += sum(not read.lease_is_over(now_s) for read in self.directories.reads())
         for node in self.node_list:
             used += sum(not reading.lease_is_over(now_s) for reading in self.readings.active[node])
         if used >= self.settings.slots_max:

@@ -103,7 +103,7 @@ class Processes:
         for request in list(node.waiting):
             cluster.answer_without_daemon(node, request)
         cluster.writers.daemon_ended(node)
-        cluster.scanners.daemon_ended(node)
+        cluster.directories.daemon_ended(node)
         for request in sorted(node.batches):
             cluster.batch_ended(node, request)
 

@@ -5,20 +5,19 @@ A scenario builds a cluster, runs it and measures it. Its result depends only on
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from random import Random
 from typing import TypeAlias
 
 from simulations.model.clients import Client, Clients
 from simulations.model.cluster import Cluster
+from simulations.model.directories import DirectoryJob
 from simulations.model.nodes import Node
 from simulations.model.processes import Processes
-from simulations.model.scanners import ScanJob
 from simulations.model.settings import USER, ClusterSettings
 from simulations.model.writers import Writer
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT
 
 # Requests start late enough for every daemon to have registered.
 CROWD_AT_S = 1.0
@@ -158,7 +157,6 @@ class Crowd:
         self.clients = Clients(self.cluster) if jobs else None
         self._waits_s: list[float] = []
         self._unfinished = 0
-        self._packs: dict[str, Iterator[FileVersion]] = {}  # those that a node has yet to request
         # Called after a job has got its file.
         self.then: Callable[[Client], None] | None = None
         if self.clients is not None:
@@ -172,23 +170,16 @@ class Crowd:
         self.clients.want_at(CROWD_AT_S + at_s, client)
         self._unfinished += 1
 
-    def get_directory(self, node: Node, scan_s: float, packs: list[FileVersion]) -> None:
-        """Start a job that gets a snapshot and then the packs, as many at a time as a daemon."""
+    def get_directory(self, node: Node, scan_s: float) -> None:
+        """Start a job that gets ``cluster.directories.source``."""
         start_s = CROWD_AT_S + scan_s * node.index / len(self.cluster.nodes)
-        self._packs[node.name] = iter(packs)
-        self.cluster.scanners.on_done = self._snapshot_received
-        self.cluster.scanners.begin_at(start_s, ScanJob(node, scan_s))
-        self._unfinished += len(packs)
+        self.cluster.directories.on_done = self._directory_done
+        self.cluster.directories.begin_at(start_s, DirectoryJob(node, scan_s))
+        self._unfinished += 1
 
-    def _snapshot_received(self, job: ScanJob) -> None:
-        for _ in range(PACKS_IN_FLIGHT):
-            self.cluster.engine.at(self.cluster.engine.now_s, self._next_pack, job.node)
-
-    def _next_pack(self, node: Node) -> None:
-        assert self.clients is not None
-        pack = next(self._packs[node.name], None)
-        if pack is not None:
-            self.clients.want(Client(node, pack.path, chunk_size_bytes=pack.size_bytes))
+    def _directory_done(self, _: DirectoryJob) -> None:
+        self._waits_s.append(self.cluster.engine.now_s - CROWD_AT_S)
+        self._one_finished()
 
     def copy(self, node: Node, size_bytes: int, user: str) -> None:
         """Start a copy from a node to the file server at ``CROWD_AT_S``."""
@@ -201,10 +192,7 @@ class Crowd:
 
     def _job_done(self, client: Client) -> None:
         assert self.clients is not None and client.done_s is not None
-        directory = client.node.name in self._packs
-        self._waits_s.append(client.done_s - (CROWD_AT_S if directory else client.since_s))
-        if directory:
-            self.cluster.engine.at(client.done_s, self._next_pack, client.node)
+        self._waits_s.append(client.done_s - client.since_s)
         if self.then is not None:
             self.then(client)
         self._one_finished()

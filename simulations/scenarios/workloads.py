@@ -8,6 +8,7 @@ from random import Random
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.clients import Client
 from simulations.model.settings import ClusterSettings
+from simulations.model.source_directory import FILES_PER_PACK, SourceDirectory
 from simulations.scenarios.basic import CROWD_AT_S, Crowd, Result, Watch
 from swarmcache.chunks import FileVersion
 
@@ -60,14 +61,17 @@ def directory(settings: ClusterSettings, size_bytes: int, watch: Watch | None = 
     The jobs start during the first scan, and must share the second.
     """
     count = -(-size_bytes // PACK_BYTES)
-    packs = [FileVersion(b"/export/pack%d" % n, size_bytes // count, 0) for n in range(count)]
-    crowd = Crowd("directory", settings, count * packs[0].size_bytes, jobs=True)
-    crowd.cluster.file_server.current |= {pack.path: pack for pack in packs}
+    source = SourceDirectory(count, max(size_bytes // count // FILES_PER_PACK, 1))
+    crowd = Crowd("directory", settings, source.size_bytes, jobs=True)
+    directories = crowd.cluster.directories
+    directories.source = source
     for node in crowd.cluster.node_list:
-        crowd.get_directory(node, SCAN_S, packs)
+        crowd.get_directory(node, SCAN_S)
     result = crowd.run(crowd.cluster.node_list, watch)
-    if crowd.cluster.scanners.scans > 2:
-        raise SimulationFailed(f"the directory was scanned {crowd.cluster.scanners.scans} times")
+    if directories.pending:
+        raise SimulationFailed(f"{len(directories.pending)} jobs have not got the directory")
+    if directories.scans > 2:
+        raise SimulationFailed(f"the directory was scanned {directories.scans} times")
     return result
 
 

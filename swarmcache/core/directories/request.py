@@ -23,9 +23,13 @@ from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.revision import Revised, Revision
 from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
 from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Snapshot
+from swarmcache.core.node.events import AnswerOriginal
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
 from swarmcache.protocol.directories import Done, EntryUnreadable, Tick
+
+# A pack is one large chunk, so its transfer from a peer shows no progress until it is complete.
+PACK_STALL_FACTOR = 4
 
 
 class Phase(Enum):
@@ -53,6 +57,13 @@ class TimedOut(NotCached):
 
 class ScanHangs(NotCached):
     """The scan has made no progress for ``FILE_SERVER_WAIT_S``."""
+
+
+def pack_error(answer: AnswerOriginal) -> SourceChanged | NotCached:
+    """The error of a ``FillSegment`` whose download has failed."""
+    changed = EntryUnreadable if answer.unreadable else SourceChanged
+    kind = changed if answer.source_changed else NotCached
+    return kind(answer.reason, reason_code=answer.reason_code)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,18 +17,15 @@ from itertools import islice
 from swarmcache.chunks import FileVersion
 from swarmcache.clock import now_s
 from swarmcache.core.directories.events import Origin
+from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
 from swarmcache.core.node import events
 from swarmcache.daemon.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.context import Context
 from swarmcache.disk import ChunkSource
-from swarmcache.errors import LeaseExpired, NotCached, SourceChanged
+from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX
-from swarmcache.protocol.directories import EntryUnreadable
 from swarmcache.storage.directories.packs import Pack, PackSource, is_pack, pack_layout
-
-# A pack is one large chunk, so its transfer from a peer shows no progress until it is complete.
-PACK_STALL_FACTOR = 4
 
 # Has a client read the pack under the lease with this id.
 PackReader = Callable[[int], Awaitable[memoryview]]
@@ -129,9 +126,7 @@ class PackTransfers:
                 if not self._readers[version.version_id]:
                     del self._readers[version.version_id]
         if isinstance(answer, events.AnswerOriginal):
-            changed = EntryUnreadable if answer.unreadable else SourceChanged
-            kind = changed if answer.source_changed else NotCached
-            raise kind(answer.reason, reason_code=answer.reason_code)
+            raise pack_error(answer)
         return origin
 
     # --- serving --------------------------------------------------------------------------------
