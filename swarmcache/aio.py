@@ -29,7 +29,6 @@ from swarmcache import api
 from swarmcache.client.calls import CLEANUP_S, Call, TimedOut, call
 from swarmcache.client.daemon_client import AnyPath, names_of
 from swarmcache.client.exchanges import (
-    SELECTION_FILES_MIN,
     Answer,
     Exchanges,
     Progress,
@@ -37,6 +36,7 @@ from swarmcache.client.exchanges import (
 )
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.names import absolute, mount_points_of
+from swarmcache.client.route import Route, choose_route
 from swarmcache.client.timeouts import originals
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class Client:
         forward = report if on_progress else None
         names = names_of(paths)
         answers: list[Answer] = []
-        if len(names) < SELECTION_FILES_MIN:
+        if choose_route(len(names)) == Route.FILE:
             answers = await self._get_files(names, end_s, forward)
         directories = [index for index, answer in enumerate(answers) if not answer.usable]
         # The blocking client takes long lists, and tells directories from unreadable files.

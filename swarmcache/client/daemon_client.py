@@ -21,13 +21,13 @@ import time
 from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import (
     REQUESTS_MAX,
-    SELECTION_FILES_MIN,
     Answer,
     Exchanges,
     Progress,
     time_left_s,
 )
 from swarmcache.client.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
+from swarmcache.client.route import Route, choose_route, get_paths
 from swarmcache.client.source import Source, is_directory, open_source, real_path_of
 from swarmcache.client.timeouts import answers_in_time, originals
 from swarmcache.errors import DaemonRefused
@@ -164,15 +164,12 @@ class Client:
     ) -> None:
         """Add each final answer to ``ready``, under its index."""
         end_s = None if timeout_s is None else time.monotonic() + timeout_s
-        if len(names) < SELECTION_FILES_MIN:  # most calls need neither a ``stat`` nor the import
+        if choose_route(len(names)) == Route.FILE:  # tried first, which saves most calls a ``stat``
             files = Exchanges(self.connections, names, timeout_s, on_progress)
             for index, answer in enumerate(files.run()):
                 if answer.usable or not is_directory(names[index]):
                     ready[index] = answer
         if rest := [index for index in range(len(names)) if index not in ready]:
-            with IMPORTING:
-                from swarmcache.client.route import get_paths
-
             left_s = time_left_s(end_s, time.monotonic())
             answers = get_paths(self, [names[each] for each in rest], left_s, on_progress, options)
             for index, answer in zip(rest, answers, strict=True):

@@ -77,8 +77,6 @@ SMALL_MAX_BYTES = 256 << 10  # the largest file fetched in a batch: see ``lookup
 # Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
 # daemon's threads would only contend.
 LOOK_UPS_MAX = 2
-# From this length on, a list of small files is cached as a whole, as a selection.
-SELECTION_FILES_MIN = 1000
 SPARE_FDS = 3  # left free when file descriptors run out: for a connection, and to create an alias
 CLOCK_TICK_MAX_NS = 10_000_000  # file timestamps lag the clock by up to one tick
 

@@ -19,7 +19,7 @@ from swarmcache.client.daemon_client import Answer, open_source, real_path_of
 from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.exchanges import reported
 from swarmcache.client.local_socket import reason_of
-from swarmcache.client.mirror import DirectoryAnswer, get_everything
+from swarmcache.client.mirror import DirectoryAnswer
 from swarmcache.client.route import get_paths
 from swarmcache.client.source import lexists, requested_path
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
@@ -95,11 +95,15 @@ def get_with_bundles(
         if all_or_nothing and isinstance(request, Bundle):
             request.error_text, request.reason_code = _precheck(client, request)
     wanted = [path for request in requests for path in _paths_of(request)]
-    if all_or_nothing:  # a rollback must know which files were there before
-        answers = get_everything(client, wanted, timeout_s, on_progress)
-    else:  # callers of ``cf`` locate the members of a bundle one by one
-        selections = not real_paths
-        answers = get_paths(client, wanted, timeout_s, on_progress, options, selections=selections)
+    answers = get_paths(
+        client,
+        wanted,
+        timeout_s,
+        on_progress,
+        options,
+        selections=not real_paths,  # callers of ``cf`` locate the members of a bundle one by one
+        per_file=all_or_nothing,  # a rollback must know which files were there before
+    )
     returned: set[bytes] = set()  # copies in earlier results, which a rollback must keep
     for request in requests:
         found = [next(answers) for _ in _paths_of(request)]

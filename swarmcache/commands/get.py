@@ -10,8 +10,8 @@ import sys
 import time
 
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.exchanges import SELECTION_FILES_MIN, Answer, time_left_s
-from swarmcache.client.source import is_directory
+from swarmcache.client.exchanges import Answer, time_left_s
+from swarmcache.client.route import get_paths
 from swarmcache.client.timeouts import answers_in_time
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, abandon_stdout, report
 from swarmcache.errors import NotCached, SourceUnreadable
@@ -122,11 +122,12 @@ def run_get(
     all_or_nothing: bool = False,
     options: DirectoryOptions | None = None,
     on_progress: Callable[[Progress], None] | None = None,
+    warn: Callable[[str], None] = report,
 ) -> int:
     """Print one path per FILE, and nothing else, to stdout. Return the exit code.
 
     ``bundle`` says whether the files are bundles; None decides by their names. ``on_progress``
-    takes the place of the progress bar.
+    takes the place of the progress bar. ``warn`` gets each message about a path.
     """
     paths = [os.fsencode(name) for name in names]
 
@@ -136,7 +137,7 @@ def run_get(
     def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
         return answers_in_time(client.connections, produce, paths, timeout_s, on_progress or show)
 
-    return print_answers(answers, strict=strict, progress=progress, end=end)
+    return print_answers(answers, strict=strict, progress=progress, end=end, warn=warn)
 
 
 def print_answers(
@@ -145,6 +146,7 @@ def print_answers(
     strict: bool,
     progress: bool,
     end: bytes = b"\n",
+    warn: Callable[[str], None] = report,
 ) -> int:
     """Call ``answers`` with the callback of a progress bar, print them and return the exit code."""
     bar = _Bar(progress and sys.stderr is not None and sys.stderr.isatty())
@@ -154,6 +156,8 @@ def print_answers(
             bar.clear()
             unusable |= not answer.usable
             not_cached |= not answer.cached
+            for warning in answer.complaints():
+                warn(warning)
             _print_answer(answer, end)
     except BrokenPipeError:
         abandon_stdout()
@@ -191,10 +195,6 @@ def _answers(
             all_or_nothing=all_or_nothing,
             options=options,
         )
-    if len(paths) < SELECTION_FILES_MIN and not any(map(is_directory, paths)):
-        return client.get_all(paths, timeout_s, on_progress)
-    from swarmcache.client.route import get_paths
-
     return get_paths(client, paths, timeout_s, on_progress, options)
 
 
@@ -217,8 +217,6 @@ def _extracted(
 
 
 def _print_answer(answer: Answer, end: bytes) -> None:
-    for warning in answer.complaints():
-        report(warning)
     if not answer.usable:
         return
     if sys.stdout is None:

@@ -242,7 +242,6 @@ def test_a_copy_evicted_by_a_later_member_is_not_listed(
             yield answer
 
     monkeypatch.setattr(bundle_get, "get_paths", get_and_lose)
-    monkeypatch.setattr(bundle_get, "get_everything", get_and_lose)
     [path], said = sources.get(sources.bundle("x.bundle", a, b))
     assert lines_of(path) == [a, sources.copy_of(b)]
     assert f"'{a}': its copy was evicted" in said

@@ -27,6 +27,7 @@ HIT_MODULES = {
     "client.daemon_client",
     "client.exchanges",
     "client.local_socket",
+    "client.route",
     "commands",
     "commands.get",
     "commands.get_parser",

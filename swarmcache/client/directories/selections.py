@@ -20,7 +20,7 @@ from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.client.exchanges import SELECTION_FILES_MIN, Answer, Progress
+from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.client.local_socket import Connections
 from swarmcache.clock import now_s
 from swarmcache.core.directories.snapshot import Kind, Snapshot, is_safe_name
@@ -36,12 +36,16 @@ def get_selections(
     options: DirectoryOptions,
     timeout_s: float | None,
     on_progress: Callable[[Progress], None] | None,
+    files_min: int,
 ) -> dict[int, Answer]:
-    """Return the answers for the small regular files, by index. The caller requests the rest."""
+    """Return the answers for the small regular files, by index. The caller requests the rest.
+
+    A file system with fewer than ``files_min`` of the paths gets no selection.
+    """
     end_s = math.inf if timeout_s is None else now_s() + timeout_s
     answers: dict[int, Answer] = {}
     for indexes in _by_file_system(paths):
-        if len(indexes) < SELECTION_FILES_MIN or options.daemon_fault:
+        if len(indexes) < files_min or options.daemon_fault:
             continue
         top = os.path.commonpath({os.path.dirname(path) for path in indexes})
         start = len(os.path.join(top, b""))

@@ -50,7 +50,7 @@ def prefetch(paths: Sequence[bytes], wanted: Callable[[], bool] = lambda: True) 
         get.kill()  # without waiting for it, since its mount may hang
         return
     for line in errors.decode(errors="replace").splitlines()[-_PROBLEMS_MAX:]:
-        send_problem(f"--prefetch: {line.removeprefix('swarmcache: ')}")
+        send_problem(f"--prefetch: {line}")
 
 
 def _drain(fd: int) -> bool:
@@ -61,10 +61,13 @@ def _drain(fd: int) -> bool:
 
 
 def _get(parent: int, steps_fd: int, paths: list[str]) -> NoReturn:
-    """``swarmcache get``, which writes a byte to ``steps_fd`` whenever it has advanced."""
+    """``swarmcache get``, which writes a byte to ``steps_fd`` whenever it has advanced.
+
+    Its messages lack the program's name, since the parent adds its own words.
+    """
     die_with(parent)
     from swarmcache.client.daemon_client import Client
-    from swarmcache.commands import fail
+    from swarmcache.commands import EXIT_FAILED, print_stderr
     from swarmcache.commands.get import run_get
     from swarmcache.errors import SwarmcacheError
 
@@ -79,9 +82,10 @@ def _get(parent: int, steps_fd: int, paths: list[str]) -> NoReturn:
                 os.write(steps_fd, b".")
 
     try:
-        code = run_get(paths, client=Client(), on_progress=on_progress)
+        code = run_get(paths, client=Client(), on_progress=on_progress, warn=print_stderr)
     except SwarmcacheError as error:
-        code = fail(error)
+        print_stderr(str(error))
+        code = EXIT_FAILED
     os._exit(code)
 
 
