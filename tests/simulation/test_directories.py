@@ -1,7 +1,8 @@
-"""The campaign's directory phase notices faults in the coordination of scans."""
+"""The campaign's directory phase notices faults in scans, requests and grants."""
 
 import pytest
 
+from simulations.campaign.planted_bugs import BUGS as ALL_BUGS
 from simulations.campaign.planted_bugs import PlantedBug, planted
 from simulations.campaign.seed_run import run_seed
 
@@ -16,3 +17,18 @@ def test_a_snapshot_that_is_too_old_is_noticed(function, before, after, complain
     with planted(PlantedBug("old snapshot", function, before, after)):
         failures = (run_seed(seed).failure for seed in range(1, 30, 3))
         assert complaint in next(filter(None, failures))
+
+
+@pytest.mark.parametrize(
+    ("name", "seed", "failure"),
+    [
+        ("a grant outlasts its lease", 25, "all slots were in use"),
+        ("the slot of a silent client is freed at once", 10, "all slots were in use"),
+        ("a failed build keeps the memory of its packs", 1, "memory of packs"),
+    ],
+)
+def test_clients_that_stall_or_die_in_a_pack_reveal_a_bug(name, seed, failure):
+    (bug,) = [bug for bug in ALL_BUGS if bug.name == name]
+
+    with planted(bug):
+        assert failure in (run_seed(seed).failure or "")
