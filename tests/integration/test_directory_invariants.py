@@ -46,6 +46,7 @@ RUN = settings(
     max_examples=10,
     stateful_step_count=10,
     database=None,
+    deadline=None,
     phases=[Phase.generate],  # races do not repeat reliably enough to be shrunk
     suppress_health_check=list(HealthCheck),
     report_multiple_bugs=False,

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,6 +12,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.storage.directories.open_paths import UsedPaths
+from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -78,6 +80,16 @@ def test_a_mapped_file_keeps_a_copy_with_a_line_break_in_its_path(node, client, 
         evict(node, tmp_path)
 
     assert Path(copy, "f").exists()
+
+
+def test_what_a_job_added_goes_with_the_last_copy_that_covers_it(node, client, tmp_path):
+    inner = put(tmp_path / "outer/inner/f").parent
+    added = put(Path(client.get(inner, strict=True), "added"))
+    wait_until(lambda: time.time() > added.stat().st_ctime + 1.1, 10, "a clearly later time")
+    client.get(inner.parent, strict=True)
+
+    assert node.run("rm", inner.parent).returncode == 0
+    assert not added.exists()
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from swarmcache.storage.directories.record import (
     CachedDirectory,
     Listing,
     Record,
+    Scope,
     is_within,
     with_ancestors,
 )
@@ -256,8 +257,15 @@ class Registry:
             self.invalidate(cached, list(record.checksums))
         except NoSpace:
             self.records.remove(record.directory_id.hex())
+        others = self.overlapping(cached)
         with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
-            self.remover.remove_copy(files, cached, self.overlapping(cached))
+            self.remover.remove_copy(files, cached, others)
+        with self.lock:
+            # These inherit what jobs added, which is recognised by being newer than the copy.
+            for heir in others:
+                whole = heir.record.scope is record.scope is Scope.DIRECTORY
+                if whole and heir.record.created_s > record.created_s > 0:
+                    heir.record.created_s, heir.saved = record.created_s, False
         with self._saving:
             self.records.remove(record.directory_id.hex(), record.snapshot_name)
             self._forget(cached)
