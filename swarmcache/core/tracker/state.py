@@ -994,13 +994,9 @@ class TrackerState:
         }  # fmt: skip
 
     def _leased_chunks(self, version_id: bytes, *, with_void: bool = True) -> int:
-        """The chunks that are being read in the slots of this swarm's file server."""
-        swarm = self._swarms.get(version_id)
-        server = None if swarm is None else self._servers.get(swarm.file_server)
         leased = 0
-        for lease_id in () if server is None else server.ledger.leases:
-            item = self._ranges.get(lease_id)  # None for a write
-            if item and item.version_id == version_id and (with_void or not item.void):
+        for item in self._ranges.values():
+            if item.version_id == version_id and (with_void or not item.void):
                 leased |= item.mask
         return leased
 
