@@ -30,6 +30,7 @@ from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, threads_per_s
 from swarmcache.net.link import address_of
 from swarmcache.protocol.data import ChunkRequest
 from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.runtime.executor import ThreadPool
 
 log = logging.getLogger(__name__)
@@ -140,8 +141,10 @@ class ChunkIO:
         if future.cancelled():
             return
         node = effect.address.node
-        chunk = (effect.version_id, effect.chunk, node)
-        match error := future.exception():
+        chunk, error = (effect.version_id, effect.chunk, node), future.exception()
+        if isinstance(error, SwarmcacheError):
+            drop_tracebacks(error)
+        match error:
             case None:
                 self._context.traffic.received_bytes[node] += effect.length_bytes
                 self._submit(events.ChunkArrived(*chunk, turnaround_s=future.result()))

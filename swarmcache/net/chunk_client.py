@@ -295,9 +295,14 @@ class ChunkFetcher:
         self._threads.close(SHUTDOWN_S)
 
     def _fetch_next(self, stream: _Stream, taken: list[_Fetch]) -> float:
+        view = memoryview(b"")
+
         def read(connection: Connection, length: int) -> None:
+            nonlocal view
             if length != fetch.length:
                 raise ChunkCorrupt(f"{length} bytes for a chunk of {fetch.length}")
+            if fetch.keeps:  # only now: a busy peer refuses many requests
+                view = own_buffer(length)
             connection.receive_data(view, timeout, self._rate)
 
         with ExitStack() as stack:
@@ -305,9 +310,7 @@ class ChunkFetcher:
                 fetch = stream.fetches.popleft()
                 taken.append(fetch)
                 try:
-                    if fetch.keeps:
-                        view = own_buffer(fetch.length)
-                    else:
+                    if not fetch.keeps:
                         view = stack.enter_context(self._buffers.lend(fetch.length))
                 except OSError as error:
                     stream.pipeline.skip(str(error))

@@ -18,3 +18,11 @@ def own_buffer(size_bytes: int) -> memoryview:
     populate = mmap.MAP_POPULATE if size_bytes <= CHUNK_SIZE_MAX_BYTES else 0
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | populate
     return memoryview(mmap.mmap(-1, size_bytes, flags=flags))
+
+
+def drop_tracebacks(error: BaseException) -> None:
+    """Free the buffers in the frames of an expected error, without waiting for the collector."""
+    error.__traceback__ = None
+    for each in (error.__cause__, error.__context__):
+        if each is not None and each.__traceback__ is not None:
+            drop_tracebacks(each)

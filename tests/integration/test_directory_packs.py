@@ -1,6 +1,7 @@
 """Packs go from memory into the copy, with real daemons."""
 
 import errno
+import mmap
 import os
 import re
 import sys
@@ -20,6 +21,7 @@ from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
+SMALL_NODE = '[cache]\nmax_usage = "48MiB"\n[transfer]\nuploads_max = 1\n'
 # It keeps no recent packs, logs its queries for holders, and does not unpack while a file exists.
 # It takes directories with "aliased" in their path for an export that has other names.
 DAEMON = """
@@ -58,7 +60,7 @@ sys.exit(main())
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Node ``a`` is the modified one. The cache of ``b`` has 48 MiB."""
+    """Node ``a`` is the modified one."""
     top = tmp_path_factory.mktemp("packs")
     settings = f'[file_servers.nfs]\npaths = ["{top}/sources"]\n'
     command = [sys.executable, "-c", DAEMON.format(parent=str(PACKAGE_PARENT), top=str(top))]
@@ -66,7 +68,7 @@ def cluster(tmp_path_factory):
         daemons.start_tracker(settings)
         nodes = (
             daemons.start_daemon("a", settings, command=command),
-            daemons.start_daemon("b", settings + '[cache]\nmax_usage = "48MiB"\n'),
+            daemons.start_daemon("b", settings + SMALL_NODE),
         )
         with Client(nodes[0].socket) as a, Client(nodes[1].socket) as b:
             yield SimpleNamespace(top=top, a=a, b=b, nodes=nodes)
@@ -77,14 +79,20 @@ def tree(cluster, request):
     return cluster.top / "sources" / re.sub(r"\W", "_", request.node.name)
 
 
-def test_a_directory_takes_its_own_size_and_may_fill_most_of_the_cache(cluster, tree):
+def resident_bytes(node):
+    return int(Path(f"/proc/{node.process.pid}/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+
+def test_a_directory_takes_its_own_size_on_the_disk_and_leaves_nothing_in_memory(cluster, tree):
     for number in range(32):
         put(tree / str(number), MIB)
-    cluster.a.get(tree, strict=True)
+    assert contents(cluster.b.get(tree, strict=True)) == contents(tree)
+    before_bytes = resident_bytes(cluster.nodes[0])
 
-    copy = cluster.b.get(tree, strict=True)
+    copy = cluster.a.get(tree, strict=True)
 
     assert (copy.from_peers_bytes, contents(copy)) == (32 * MIB, contents(tree))
+    assert resident_bytes(cluster.nodes[0]) < before_bytes + 12 * MIB
     for node in cluster.nodes:
         own_files = (node.cache_dir / ".swarmcache").glob("[op]*/**/*")
         assert sum(each.stat().st_size for each in own_files) < MIB

@@ -338,6 +338,7 @@ class DirectoryRequest:
         self._filling.clear()
         if self._outcome is not None:
             self.phase = Phase.ANSWERED
+            self._scanned = self._revised = self._previous = None  # they may be large
             return [self._outcome]
         return self._use_snapshot() if self._scanned else self._find_snapshot(now_s)
 

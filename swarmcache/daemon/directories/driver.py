@@ -36,9 +36,17 @@ from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS
 from swarmcache.disk import User
-from swarmcache.errors import BadMessage, NotCached, ReasonCode, SourceChanged, SourceFailed
+from swarmcache.errors import (
+    BadMessage,
+    NotCached,
+    ReasonCode,
+    SourceChanged,
+    SourceFailed,
+    SwarmcacheError,
+)
 from swarmcache.protocol.control import SnapshotId
 from swarmcache.protocol.directories import GetFiles, Scan
+from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.directories.store import Build, FinishedCopy
 
@@ -81,7 +89,7 @@ class Subject:
 
 
 class RequestDriver:
-    """One request; a prefetch has no ``channel``. ``run`` sets ``copy`` and ``listing``."""
+    """One request; a prefetch has no ``channel``. ``run`` sets ``copy``."""
 
     def __init__(
         self, shared: Directories, subject: Subject, goal: Goal, channel: Channel | None = None
@@ -89,8 +97,8 @@ class RequestDriver:
         self._context = shared.context
         self.machine = DirectoryRequest(goal, shared.budget, self._context.config.get.stall_s)
         self.copy: FinishedCopy | None = None
-        self.listing = b""
         self.downloading: set[bytes] = set()  # the version ids of packs
+        self._listing = b""
         self._shared = shared
         self._store = self._context.cache.trees
         self._subject = subject
@@ -107,8 +115,11 @@ class RequestDriver:
         self._build: Build | None = None
         self._versions: dict[int, FileVersion] = {}  # of the build's packs, by segment
 
-    async def run(self) -> None:
-        """Raises SwarmcacheError. If this is cancelled, it waits until nothing is held."""
+    async def run(self) -> bytes:
+        """Return the snapshot if it is wanted. Raises SwarmcacheError.
+
+        If this is cancelled, it waits until nothing is held.
+        """
         if self._channel is not None:
             self._channel.on_advance = lambda: self._submit(ev.ClientAdvanced())
         self._submit(ev.Started())
@@ -120,6 +131,8 @@ class RequestDriver:
             raise
         if error is not None:
             raise error
+        listing, self._listing = self._listing, b""
+        return listing
 
     def _submit(self, event: ev.RequestEvent) -> None:
         try:
@@ -147,6 +160,8 @@ class RequestDriver:
         except Exception as error:
             if isinstance(error, SourceChanged):
                 log.info("%r has changed: %s", os.fsdecode(self._source.root), error)
+            if isinstance(error, SwarmcacheError):
+                drop_tracebacks(error)
             event = ev.Failed(error)
         self._operations.discard(asyncio.current_task())
         if self.machine.phase is not Phase.RELEASING:
@@ -252,7 +267,7 @@ class RequestDriver:
         data = scanned.data or await self._shared.snapshots.get(version, server, self._user.name)
         revised = await self._in_thread(effect.revision.apply, data, scanned.digest)
         if not for_copy:
-            self.listing = data
+            self._listing = data
         return ev.SnapshotLoaded(revised)
 
     # --- the build ------------------------------------------------------------------------------
@@ -321,7 +336,7 @@ class RequestDriver:
             if stored is None:
                 reason = "its copy was removed during the request"
                 raise NotCached(reason, reason_code=ReasonCode.COPY_UNUSABLE)
-            self.listing = stored[0]
+            self._listing = stored[0]
         return ev.CopyReady()
 
 

@@ -59,7 +59,7 @@ class DirectoryGet:
     async def run(self) -> tuple[Done, bytes]:
         """Return the answer and its payload. Raises SwarmcacheError."""
         try:
-            await self._driver.run()
+            listing = await self._driver.run()
         except TimedOut:
             raise late(self._wait_s, self._cause) from None
         except ScanHangs:
@@ -69,7 +69,7 @@ class DirectoryGet:
             done.path, done.originals = copy.path, copy.originals
             done.files, done.size_bytes = copy.files, copy.size_bytes
             self._context.count_hits(done.hit, done.size_bytes if done.hit else 0)
-        return done, self._driver.listing
+        return done, listing
 
     def _progress(self) -> Tick:
         machine, at_s = self._driver.machine, now_s()

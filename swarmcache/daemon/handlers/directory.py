@@ -48,6 +48,7 @@ class DirectoryHandler:
         self, connection: LocalConnection, channel: Channel, directory_fd: int, session_fd: int
     ) -> None:
         directory = connection.share(directory_fd)
+        answer: Done | Fallback | None = None
         try:
             opened = await channel.open()
             began_s = now_s()
@@ -58,7 +59,11 @@ class DirectoryHandler:
                 await channel.send_last(answer, payload)
                 serving.cancel()
         except* (OSError, BadMessage) as errors:
-            log.info("a directory request of %s ended: %s", connection.user.name, errors.exceptions)
+            if answer is None:  # a client that has its answer leaves at once
+                cause: BaseException = errors
+                while isinstance(cause, BaseExceptionGroup):
+                    cause = cause.exceptions[0]
+                log.info("a directory request of %s ended: %r", connection.user.name, cause)
         finally:
             directory.release()
             channel.close()
