@@ -43,6 +43,7 @@ from swarmcache.storage import directory_catalog as catalog
 from swarmcache.storage.cache_dir import CacheDir, Removal
 from swarmcache.storage.cache_index import USERS_MAX, Entry, Surveyed
 from swarmcache.storage.cache_listing import Forgotten
+from swarmcache.storage.cache_places import check_places
 from swarmcache.storage.chunk_sources import ChunkSource
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.store import DirectoryStore
@@ -71,6 +72,7 @@ __all__ = [
     "Surveyed",
     "User",
     "UserLimits",
+    "check_places",
 ]
 
 log = logging.getLogger(__name__)
@@ -995,30 +997,3 @@ def _while_open(directory: CacheDir, after_piece: Callable[[int], None]) -> Call
 def _first(results: Iterator[Result | None]) -> Result | None:
     """The first result that is not None. Later directories are not called."""
     return next((result for result in results if result is not None), None)
-
-
-def check_places(roots: Sequence[Path]) -> None:
-    """Reject directories that share a disk or are mount points. Raises CacheDirUnusable.
-
-    A shared disk's space would count twice, and a mount point looks empty when its disk is not
-    mounted.
-    """
-    devices: dict[int, Path] = {}
-    for root in roots:
-        try:
-            device = os.lstat(root).st_dev
-            device_above = os.lstat(os.path.dirname(root)).st_dev
-        except OSError as error:
-            log.debug("%s: %s", root, error)  # opening it will report the error
-            continue
-        if device != device_above:
-            raise CacheDirUnusable(
-                f"{root} is a mount point, so an unmounted disk would look like an empty cache",
-                remedy=f"name a directory below it in cache.dir, such as {root}/swarmcache",
-            )
-        if device in devices:
-            raise CacheDirUnusable(
-                f"{devices[device]} and {root} are on one disk, whose space would count twice",
-                remedy="name only one of them in cache.dir",
-            )
-        devices[device] = root
