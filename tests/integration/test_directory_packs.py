@@ -1,6 +1,7 @@
 """Packs go from memory into the copy, with real daemons."""
 
 import errno
+import getpass
 import mmap
 import os
 import re
@@ -63,6 +64,7 @@ def cluster(tmp_path_factory):
     """Node ``a`` is the modified one."""
     top = tmp_path_factory.mktemp("packs")
     settings = f'[file_servers.nfs]\npaths = ["{top}/sources"]\n'
+    settings += '[gossip]\nrate_max = "off"\n'  # which would report so small a cache as full
     command = [sys.executable, "-c", DAEMON.format(parent=str(PACKAGE_PARENT), top=str(top))]
     with LocalDaemons(top) as daemons:
         daemons.start_tracker(settings)
@@ -121,6 +123,16 @@ def test_a_pack_whose_writable_file_was_changed_comes_from_the_file_server(clust
 
     assert (other.from_file_server_bytes, contents(other)) == (8, contents(tree))
     assert cluster.a.get(tree, strict=True).hit
+
+
+def test_a_prefetch_unpacks_the_small_files_also_beside_a_writable_one(cluster, tree):
+    put(tree / "data.mdb", b"data"), put(tree / "lock.mdb", b"lock")
+    source, target = cluster.nodes
+
+    done = source.run("prefetch", "--all", tree)
+
+    assert done.returncode == 0, done.stderr
+    assert contents(f"{target.cache_dir}/{getpass.getuser()}{tree}") == contents(tree)
 
 
 def test_a_request_asks_the_tracker_once_for_the_holders_of_aliased_packs(cluster, tree):

@@ -756,6 +756,22 @@ def test_a_failed_range_reports_the_chunks_that_were_read() -> None:
     assert answers(bench.seen) == Counter()
 
 
+@pytest.mark.parametrize("own_read", [True, False])
+def test_an_unreadable_file_is_reported_as_such_whichever_node_has_found_it(own_read: bool) -> None:
+    bench = Bench()
+    file = version()
+    bench.begin(file)
+    bench.lease(file, 5, 0, 2)
+
+    if own_read:
+        effects = bench.apply(RangeReadFailed(file.version_id, 5, "", True, unreadable=True))
+        assert [failed.unreadable for failed in sent(RangeFailed, effects)] == [True]
+    else:
+        effects = bench.from_tracker(Revoked(file.version_id, "", unreadable=True))
+
+    assert [answer.unreadable for answer in of(AnswerOriginal, effects)] == [True]
+
+
 def test_a_changed_source_is_reported_to_the_tracker_and_the_clients() -> None:
     bench = Bench()
     file = version()

@@ -866,6 +866,19 @@ def test_changed_source_revokes_downloads_and_keeps_replicas() -> None:
     assert {peer.node for peers in bench.messages(Peers, "d") for peer in peers.peers} == {"c"}
 
 
+def test_waiting_nodes_are_told_that_a_file_is_unreadable() -> None:
+    bench = Bench()
+    bench.connect("a", "b")
+    bench.join("a", "b")
+    lease = bench.leases()[0]
+
+    bench.say(
+        bench.holder(lease), RangeFailed(lease.lease_id, FILE, b"", "", True, unreadable=True)
+    )
+
+    assert [each.unreadable for each in bench.messages(Revoked, "b")] == [True]
+
+
 def test_missing_chunks_reintroduce_the_neighbour() -> None:
     """The neighbour gave up when it could not reach the node, which still waits to be dialled."""
     bench = Bench()
