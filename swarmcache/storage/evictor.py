@@ -335,16 +335,16 @@ class Evictor:
         own_only: bool = False,
         even_pinned: bool = False,
     ) -> int:
-        """Evict a cached directory with the members that nothing else keeps; the bytes freed.
+        """Evict a cached directory with the large files that nothing else keeps; the bytes freed.
 
-        ``own_only``: members that other users have too only lose their link.
+        ``own_only``: large files that other users have too only lose their link.
         """
         evicted = self.directories.evict(directory_id, newest_s, even_pinned=even_pinned)
         if evicted is None:
             return 0
-        cached, members = evicted
+        cached, large = evicted
         newest_s = max(newest_s, cached.used_s)
-        taken = self._take_from(cached.user if own_only else "", members, newest_s)
+        taken = self._take_from(cached.user if own_only else "", large, newest_s)
         if not goal.limited:  # a link frees no space
             taken = [each for each in taken if self._index.find(each.version_id) is None]
         return cached.stored_bytes + cached.copies * goal.overhead_bytes + _size_bytes(taken, goal)

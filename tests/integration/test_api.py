@@ -272,7 +272,7 @@ def done(client: swarmcache.Client, request: Pin | Unpin | Rm) -> bool:
     return {each.done for each in replies if isinstance(each, Outcome)} == {True}
 
 
-def test_an_update_keeps_held_files_the_pin_and_files_that_jobs_added(
+def test_an_update_follows_the_source_but_keeps_the_pin_and_files_that_jobs_added(
     client: swarmcache.Client, tmp_path: Path
 ) -> None:
     tree = tmp_path / "tree"
@@ -282,9 +282,7 @@ def test_an_update_keeps_held_files_the_pin_and_files_that_jobs_added(
     assert done(client, Pin([bytes(pinned)]))
     with client.hold(pinned, strict=True) as held:
         pinned.unlink()
-        answer = client.get(tree)
-        assert not answer.cached and "a client holds it" in answer.reason
-        assert Path(held).read_text() == "file-0"
+        assert client.get(tree).cached and not Path(held).exists()
 
     (copy / "index").write_text("made by a job")
     assert client.get(tree, strict=True) == str(copy)

@@ -60,7 +60,6 @@ READER_PAUSE_S = 0.001 if LONG_S else 0.01
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(LONG_S + 600),
-    pytest.mark.xfail(strict=False, reason="overlapping copies do not keep the invariants yet"),
 ]
 
 

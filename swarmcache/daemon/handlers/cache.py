@@ -115,14 +115,7 @@ class CacheHandler:
     def _unlink_outdated(self, path: bytes, inodes: list[int], user: User) -> bool:
         """See ``Rm.inodes``; True if there is a replica at the path. Runs in a thread."""
         self._cache.trees.unlink_outdated(path, inodes, user)
-        wanted = {inode % 2**63 for inode in inodes}  # the index stores 63 bits
-        found = False
-        for page in self._cache.entries(path, None if is_admin(user) else user):
-            found = found or bool(page)
-            for replica in (entry.replica for entry in page):
-                if replica.stamp.inode in wanted and not self._cache.held(replica.version_id):
-                    self._cache.unlink_outdated(replica.version_id, user)
-        return found
+        return any(self._cache.entries(path, None if is_admin(user) else user))
 
     async def _change_pins(
         self, items: Sequence[Stored], request: Pin | Unpin, user: User, access: ReadAccess

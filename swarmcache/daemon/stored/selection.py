@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 
+from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import is_admin
@@ -16,7 +17,6 @@ from swarmcache.daemon.stored.files import FilePage, StoredFile, Verifier
 from swarmcache.daemon.stored.interface import Page
 from swarmcache.disk import Entry, User
 from swarmcache.protocol.local import AboutCache, Ls, Rm
-from swarmcache.storage.directories.record import is_within
 from swarmcache.storage.directory_catalog import Selected, select
 
 

@@ -10,9 +10,10 @@ from contextlib import suppress
 
 from blake3 import blake3
 
+from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.owners import ScanView
-from swarmcache.storage.directories.record import LargeFile, Listing, Record, is_within
+from swarmcache.storage.directories.record import LargeFile, Listing, Record
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import (
     UserFiles,

@@ -16,7 +16,8 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from swarmcache.storage.directories.record import CachedDirectory, Scope, with_ancestors
+from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.storage.directories.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry, copies_for
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Set
 
-from swarmcache.storage.directories.record import is_within, with_ancestors
+from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.storage.process_scan import FileSystem, mounts_of, scan_processes
 
 # After a path in a text, these make it the start of another name: "data" is not in "data2".

@@ -7,7 +7,8 @@
 - *Youth*: it was handed out or found in use within ``cache.min_age`` (``Record.used_s``).
 
 Pins, holds and use also cover the copies that its symbolic links lead to, on any disk, such as the
-base Python of an environment. A copy holds its large files for as long as it exists.
+base Python of an environment. Use covers the copies within it too: its job sees their names. A copy
+holds its large files for as long as it exists.
 
 A single file has the same four: ``CacheIndex.pin``, ``Uses.hold``, ``in_use.py`` and its time of
 last use.
@@ -21,17 +22,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
+from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import DiskFailed
 from swarmcache.protocol.layers import LINKING_DIRECTORIES
 from swarmcache.storage.directories.open_paths import UsedPaths, paths_in_use
-from swarmcache.storage.directories.record import (
-    CachedDirectory,
-    Listing,
-    directory_id,
-    is_within,
-    with_ancestors,
-)
+from swarmcache.storage.directories.record import CachedDirectory, Listing, directory_id
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.in_use import FILES_MAX
@@ -118,8 +114,14 @@ class Protection:
         return {
             key
             for key, cached in asked.items()
-            if key in used or (to_evict and self._has_open_large_file(cached))
+            if key in used
+            or (to_evict and (self._is_within(cached, used) or self._has_open_large_file(cached)))
         }
+
+    def _is_within(self, cached: CachedDirectory, directory_ids: set[bytes]) -> bool:
+        user, root = cached.record.user, cached.record.root
+        above = {directory_id(user, each) for each in with_ancestors(root)}
+        return any(each in self._copies for each in above & directory_ids)
 
     def _used_paths(self, *, named: bool) -> UsedPaths:
         file_system = self._replicas.use_check.file_system

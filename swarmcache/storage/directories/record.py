@@ -14,6 +14,7 @@ from blake3 import blake3
 from msgspec import Struct, structs
 from msgspec import field as stored_as
 
+from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, decode_segment
 from swarmcache.errors import BadMessage
 from swarmcache.storage.user_tree import User
@@ -87,7 +88,7 @@ class Record(Struct, omit_defaults=True):
     marks: dict[bytes, bytes] = {}
     contents: dict[bytes, list[int]] = {}  # what 0.3.0 has instead: the CRC-32 of each name
 
-    stored_bytes: int = 0  # without the members
+    stored_bytes: int = 0  # without the large files
     inodes: int = 0
     large_bytes: int = stored_as(default=0, name="member_bytes")
 
@@ -213,15 +214,3 @@ def directory_id(user: User, root: bytes, selection: bytes = b"") -> bytes:
     """32 bytes that can take the place of a version id in holds and eviction."""
     parts = (b"unit", b"%d" % user.uid, os.fsencode(user.name), root, selection)
     return blake3(b"\0".join(parts)).digest()
-
-
-def is_within(path: bytes, directory: bytes) -> bool:
-    """Whether a path is the directory or lies below it."""
-    return path == directory or path.startswith(directory.rstrip(b"/") + b"/")
-
-
-def with_ancestors(path: bytes) -> Iterator[bytes]:
-    """An absolute path and the directories above it, without ``/``."""
-    while path:
-        yield path
-        path = path.rpartition(b"/")[0]

@@ -20,19 +20,13 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
 
+from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.chunk_sources import ChunkSource
 from swarmcache.storage.directories.owners import Owners
 from swarmcache.storage.directories.packs import Packs
 from swarmcache.storage.directories.protection import Protection
-from swarmcache.storage.directories.record import (
-    CachedDirectory,
-    Listing,
-    Record,
-    Scope,
-    is_within,
-    with_ancestors,
-)
+from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.record_files import RecordFiles
 from swarmcache.storage.directories.removal import Remover
 from swarmcache.storage.directories.user_files import UserFiles
@@ -48,7 +42,7 @@ USE_SAVED_S = 60.0
 
 @dataclass
 class LargeFileHolds:
-    """Holds the members of all copies on every disk, since a member may be on another one."""
+    """Holds the large files of all copies on every disk, since one may be on another."""
 
     counts: Counter[bytes] = field(default_factory=Counter)
     disks: list[Registry] = field(default_factory=list)
@@ -251,7 +245,7 @@ class Registry:
     # --- removal ------------------------------------------------------------------------------
 
     def remove(self, cached: CachedDirectory) -> None:
-        """Remove a busy copy with the files that jobs added to it. Its members stay as replicas."""
+        """Remove a busy copy with what jobs added to it. Its large files stay as replicas."""
         record = cached.record
         try:
             self.invalidate(cached, list(record.checksums))
@@ -288,7 +282,7 @@ class Registry:
     # --- for the space account and the evictor ------------------------------------------------
 
     def usage(self) -> list[tuple[str, int, int]]:
-        """For each copy without its members: its user, its inodes as copies, and its bytes."""
+        """For each copy without its large files: its user, its inodes as copies, and its bytes."""
         records = [cached.record for cached in self.all()]
         return [(each.user.name, copies_for(each.inodes), each.stored_bytes) for each in records]
 
@@ -318,7 +312,7 @@ class Registry:
 
 def held_replicas(record: Record) -> list[bytes]:
     """The version ids of the replicas that a copy holds."""
-    ids = [member.version_id for member in record.large_files.values()]
+    ids = [large.version_id for large in record.large_files.values()]
     return [*ids, *record.guests, *filter(None, [record.snapshot_id])]
 
 

@@ -8,16 +8,10 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
-from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.locations import ASIDE_PREFIX
-from swarmcache.storage.directories.record import (
-    CachedDirectory,
-    Listing,
-    Record,
-    Scope,
-    with_ancestors,
-)
+from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.disk_calls import Stamp
 from swarmcache.storage.replica_store import ReplicaStore

@@ -7,13 +7,14 @@ import stat
 from collections.abc import Collection
 
 from swarmcache.chunks import FileVersion, origin_with_identity
+from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.locations import LINK_MTIME_NS
 from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.owners import outdated
-from swarmcache.storage.directories.record import CachedDirectory, with_ancestors
+from swarmcache.storage.directories.record import CachedDirectory
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.disk_calls import Stamp
@@ -76,8 +77,8 @@ def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
 def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user: User) -> None:
     """Replace a cached file by a link to its source, if it has one of these inodes.
 
-    A replica that is pinned or held stays. A directory still answers for its other files, and its
-    next lookup notices the link.
+    A replica stays if it is pinned or a client holds it. A directory still answers for its other
+    files, and its next lookup notices the link.
     """
     replicas = disk.replicas
     # The lock keeps a new version from being linked between the check and the replacement.
@@ -86,7 +87,8 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
         if status is None or status.st_ino not in inodes:
             return
         if version_id := disk.remover.replica_at(path, status):
-            if replicas.uses.held(version_id) or user.uid in replicas.index.pinned_by(version_id):
+            by_client = replicas.uses.holds(version_id) > (version_id in disk.holds.counts)
+            if by_client or user.uid in replicas.index.pinned_by(version_id):
                 return
         elif _plain_inode(disk, files, path) is None or not any(
             cached.entry_at(path) for cached in disk.covering(user, path)

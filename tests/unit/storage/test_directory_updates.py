@@ -346,6 +346,17 @@ def test_a_copy_that_was_answered_just_before_a_crash_is_kept_for_min_age(open_c
     assert (copy / "f").exists()
 
 
+def test_a_name_that_a_part_has_added_stays_while_the_parent_is_in_use(open_cache):
+    cache = open_cache(room_mib=3)
+    copy = Tree("/d", {"sub/f": b"1"}).get(cache)
+    Tree("/d/sub", {"f": b"1", "new": bytes(MIB)}).get(cache)
+
+    with job_in(copy), suppress(NoSpace):
+        store(cache, b"/other", bytes(5 * MIB // 2))
+
+    assert (copy / "sub/new").exists()
+
+
 def test_a_listed_directory_stays_when_the_last_single_copy_in_it_goes(open_cache):
     cache = open_cache(room_mib=3)
     copy = Tree("/d", {}, extra=[Entry(b"empty", Kind.DIRECTORY)]).get(cache)
