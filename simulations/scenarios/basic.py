@@ -175,6 +175,8 @@ class Crowd:
         start_s = CROWD_AT_S + scan_s * node.index / len(self.cluster.nodes)
         self.cluster.directories.on_done = self._directory_done
         self.cluster.directories.begin_at(start_s, DirectoryJob(node, scan_s))
+        self.cluster.requests += 1
+        self.cluster.wanted_bytes += self.version.size_bytes
         self._unfinished += 1
 
     def _directory_done(self, _: DirectoryJob) -> None:
