@@ -74,6 +74,7 @@ MODULES = (
     "simulations/gossip/cluster.py",
     "simulations/engine/network.py",
     "simulations/model/nodes.py",
+    "simulations/model/pack_readers.py",
     "simulations/model/runtime.py",
     "simulations/model/source_reads.py",
     "simulations/model/trace.py",

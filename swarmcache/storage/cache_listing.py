@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.storage.cache_index import Entry, Surveyed
 from swarmcache.storage.evictor import Evictor
 from swarmcache.storage.replica_store import ReplicaStore
@@ -61,6 +62,7 @@ def forget_among(
                 going[each.version_id] = each
         gone = take_away(going, newest_s)
         kept += [(each, "it is in use") for key, each in going.items() if key not in gone]
+        kept = [each for each in kept if not is_synthetic(each[0].path)]  # its directory is named
         files, size_bytes = (sum(each[column] for each in gone.values()) for column in (0, 1))
         yield Forgotten(files, size_bytes, kept, [key for key in gone if going[key].pinned])
 

@@ -20,7 +20,7 @@ from swarmcache.storage.cache_index import Surveyed
 from swarmcache.storage.cache_listing import Forgotten, forget_among
 from swarmcache.storage.directories.extraction import verify_extraction
 from swarmcache.storage.directories.record import CachedDirectory, LargeFile, Record, Scope
-from swarmcache.storage.directories.scrub import verify_segment
+from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from swarmcache.storage.user_tree import User
 from swarmcache.storage.victims import in_slices
 
@@ -130,11 +130,11 @@ class Selected:
             disk.save(self.cached)
         return True
 
-    def verify(self, page: SmallFiles) -> bool:
+    def verify(self, page: SmallFiles) -> Verdict:
         """Hash the files of a segment. If one is corrupt, the next ``get`` rewrites them."""
         disk, record = self.directory.registry, self.record
         if record.scope is Scope.EXTRACTION:
-            return verify_extraction(disk, self.cached)
+            return Verdict.INTACT if verify_extraction(disk, self.cached) else Verdict.CORRUPT
         return verify_segment(disk, self.cached, page.segment)
 
     def remove(self) -> bool:

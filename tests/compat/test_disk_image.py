@@ -32,7 +32,18 @@ def test_the_unpacked_archive_is_complete(observed):
 def test_no_stored_file_is_lost_or_written_again(observed):
     old, new = observed
 
-    assert differences(old["contents"], new["contents"]) == []
+    assert (
+        differences(_without_link_times(old["contents"]), _without_link_times(new["contents"]))
+        == []
+    )
+
+
+def _without_link_times(contents):
+    """A symbolic link is made again with the source's mtime, which 0.3.0 did not keep."""
+    return {
+        name: text.rsplit(" ", 2)[0] if text.startswith("120") else text
+        for name, text in contents.items()
+    }
 
 
 def test_the_copies_are_listed_with_their_pin_and_pass_verification(observed):

@@ -167,3 +167,25 @@ def test_a_root_daemon_keeps_the_copies_of_users_apart(cluster, model):
     assert cluster.a.run("rm", model, uid=OTHER).returncode == 1
     assert get(cluster.a, model, USER) == copy and (copy / "c/added").exists()
     assert cluster.a.run("rm", model, uid=USER).returncode == 0 and not copy.exists()
+
+
+@pytest.mark.parametrize("part", ["sub", "sub/vocab"])
+def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, part):
+    get(cluster.a, model)
+    put(model / "sub/vocab", b"later")
+    get(cluster.a, model / part)
+
+    lines = run(cluster.a, "verify", model)
+
+    assert not any(line.get("rotten_chunks") for line in lines)
+    assert sum("not verified" in line["note"] for line in lines) == 1
+
+
+def test_ls_and_forget_agree_that_a_named_copy_is_in_use(cluster, model):
+    copy = get(cluster.a, model)
+    cluster.a.wait_until_idle()
+    with subprocess.Popen(["cat"], env={"MODEL": str(copy)}, stdin=subprocess.PIPE):
+        assert run(cluster.a, "ls", "-d", model)[0]["in_use"]
+        refused = cluster.a.run("forget", "--unused-for=0", model)
+    assert b"in use" in refused.stderr and b".swarmcache-tree" not in refused.stderr
+    assert not run(cluster.a, "ls", "-d", copy)[0]["in_use"]

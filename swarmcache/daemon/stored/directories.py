@@ -12,10 +12,15 @@ from msgspec import UNSET, structs
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.stored.interface import Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
+from swarmcache.storage.directories.scrub import Verdict
 from swarmcache.storage.directory_catalog import Selected, SmallFiles
 
 CORRUPT = "a file stored with it is corrupt or missing; the next get of the directory restores it"
 CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"
+REPLACED = (
+    "of its files were not verified: they share a checksum with one that a later request has"
+    " replaced; get the directory to renew it"
+)
 _PAGE_MAX = 256
 
 
@@ -103,9 +108,13 @@ class StoredDirectory:
             yield [Outcome(self.selected.path, True, "it has no checksums to compare with")]
             return
         async for page in self._small_files():
-            intact = await context.loop.run_in_executor(
+            verdict = await context.loop.run_in_executor(
                 context.threads.digest, self.selected.verify, page
             )
+            if verdict is Verdict.REPLACED:
+                yield [Outcome(self.selected.path, True, f"{len(page.files)} {REPLACED}")]
+                continue
+            intact = verdict is Verdict.INTACT
             note = "" if intact else CORRUPT if record.digest else CHANGED
             yield [Outcome(path, intact, note, size, int(not intact)) for path, size in page.files]
 

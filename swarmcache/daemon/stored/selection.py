@@ -61,9 +61,13 @@ class Selection:
         ]
         if isinstance(self._request, Ls | Rm):
             ids = [each.record.directory_id for each in self._selected]
+            # A client that was given the path of a copy names it, which is no use of it.
+            as_eviction = isinstance(self._request, Ls) and not self._cache.contains(
+                self._path + b"/"
+            )
             for directory in {each.directory for each in self._selected}:
                 with directory.gate.visit():
-                    self._in_use |= directory.registry.in_use(ids, to_evict=False)
+                    self._in_use |= directory.registry.in_use(ids, to_evict=as_eviction)
                     self._pins |= directory.registry.protection.pins()
         for each in self._selected:
             pins = self._pins.get(each.record.directory_id, set())

@@ -32,6 +32,13 @@ def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result
     return Owner.LATER if view.scanned_s < since_s <= time.time() else view.owner(path)
 
 
+def is_of_single_request(disk: Registry, path: bytes, status: os.stat_result | None) -> bool:
+    """Whether a request for a single file has put this at the path."""
+    return status is not None and (
+        _is_clients_link(status) or bool(disk.remover.replica_at(path, status))
+    )
+
+
 def _is_clients_link(status: os.stat_result) -> bool:
     return stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
 
