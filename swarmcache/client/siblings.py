@@ -59,7 +59,8 @@ class Siblings:
                 entry = os.lstat(self._entry(name))
                 if not self._is_outdated(name, entry):
                     continue
-                if stat.S_ISREG(entry.st_mode):
+                # Only the daemon can replace its own links, which are in the copy of a directory.
+                if stat.S_ISREG(entry.st_mode) or entry.st_uid != os.geteuid():
                     copies[name] = entry.st_ino
                     if entry.st_nlink < 2:
                         plain.add(name)

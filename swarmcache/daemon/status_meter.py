@@ -12,7 +12,7 @@ from swarmcache.errors import LocalError
 
 # The minimum interval between scans of all replicas. A million take 1 s.
 SLOW_S = 60.0
-# A disk counts as full if less than this share would be free after evicting all that may go.
+# A disk counts as full if evicting all that may go would leave less than this share of max_usage.
 FULL_PART = 0.01
 
 
@@ -46,7 +46,9 @@ class StatusMeter:
             self._scan_replicas((disk.file_count, disk.used_bytes))
         except LocalError:  # logged by the code that uses the disk
             return self._failing()
-        full = self._attainable_bytes < FULL_PART * disk.capacity_bytes
+        limits = (each.account.limits for each in self._cache.all_directories)
+        max_bytes = sum(each.max_usage(disk.capacity_bytes) for each in limits)
+        full = self._attainable_bytes < FULL_PART * min(max_bytes, disk.capacity_bytes)
         return NodeStatus(
             free_bytes=disk.free_bytes,
             used_bytes=disk.used_bytes,

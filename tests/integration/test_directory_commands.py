@@ -189,3 +189,15 @@ def test_ls_and_forget_agree_that_a_named_copy_is_in_use(cluster, model):
         refused = cluster.a.run("forget", "--unused-for=0", model)
     assert b"in use" in refused.stderr and b".swarmcache-tree" not in refused.stderr
     assert not run(cluster.a, "ls", "-d", copy)[0]["in_use"]
+
+
+@pytest.mark.as_root
+def test_a_system_daemon_replaces_outdated_siblings_beside_a_link_of_its_own(cluster, model):
+    os.link(model / "bin", model / "bin2")
+    copy = get(cluster.a, model, USER)
+    put(model / "bin", LARGE + 1), put(model / "config", b"newer"), put(model / "weights", LARGE)
+
+    done = cluster.a.run("get", "--strict", model / "bin", uid=USER)
+
+    assert (done.returncode, done.stderr) == (0, b"")
+    assert contents(copy) == contents(model)

@@ -17,11 +17,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
+from swarmcache.lazy_imports import IMPORTING
 from swarmcache.protocol.layers import LAYER_NAME
 
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
 MTIME_OFFSET_NS = 2_000_000_000
 
+_AT_FDCWD = -100  # of fcntl.h; the paths are absolute
 _BYTECODE = b"__pycache__"
 _TEMPORARY = b".swarmcache-new"
 
@@ -74,23 +76,30 @@ class Layer:
         fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)  # all tasks of a job call this at once
-            for name in sorted(self._directories):
-                self._write_directory(name)
+            self._write_directory(b"", self.path)
         finally:
             os.close(fd)
 
-    def _write_directory(self, name: bytes) -> None:
-        directory = os.path.join(self.path, name)
+    def _write_directory(self, name: bytes, directory: bytes) -> None:
+        """``directory`` is its path, which has a temporary name in it while it is new."""
         wanted = {**self._mirror(name), **self._directories[name]}
         _make_accessible(directory)
         present = set(os.listdir(directory))
         if os.path.basename(name) == _BYTECODE:  # Python maintains what is there
             wanted = {base: entry for base, entry in wanted.items() if base not in present}
             present = set()
+        temporary = os.path.join(directory, _TEMPORARY)
         for base, entry in wanted.items():
             path = os.path.join(directory, base)
-            if not _is_current(path, entry):
-                _put(path, entry)
+            if _is_current(path, entry):
+                if entry is None:
+                    self._write_directory(os.path.join(name, base), path)
+                continue
+            _remove(temporary)
+            _make(temporary, entry)
+            if entry is None:
+                self._write_directory(os.path.join(name, base), temporary)
+            _replace(path, temporary)
         for base in present - wanted.keys() - {_BYTECODE}:
             _remove(os.path.join(directory, base))
 
@@ -157,15 +166,10 @@ def _boot_id() -> bytes:
     return read(b"/proc/sys/kernel/random/boot_id")
 
 
-def _put(path: bytes, entry: Override | None) -> None:
-    """Replace an entry. A running job sees the old file or the new one."""
-    if entry is None:
-        _remove(path)
-        os.mkdir(path)
-        return
-    temporary = os.path.join(os.path.dirname(path), _TEMPORARY)
-    _remove(temporary)
+def _make(temporary: bytes, entry: Override | None) -> None:
     match entry:
+        case None:
+            os.mkdir(temporary)
         case Link():
             os.symlink(entry.target, temporary)
         case Text():
@@ -174,9 +178,18 @@ def _put(path: bytes, entry: Override | None) -> None:
             original = os.stat(entry.path)
             _create(temporary, entry.convert(read(entry.path)), 0o644 | original.st_mode & 0o111)
             os.utime(temporary, ns=(original.st_atime_ns, _derived_mtime_ns(original)))
-    if os.path.isdir(path) and not os.path.islink(path):
-        _remove(path)
-    os.rename(temporary, path)
+
+
+def _replace(path: bytes, temporary: bytes) -> None:
+    """A running job sees the old entry or the new one, also if only one is a directory."""
+    try:
+        os.rename(temporary, path)
+    except (IsADirectoryError, NotADirectoryError):
+        with IMPORTING:
+            from swarmcache.storage.disk_calls import exchange
+
+        exchange((temporary, _AT_FDCWD), (path, _AT_FDCWD))
+        _remove(temporary)
 
 
 def _create(path: bytes, content: bytes, mode: int) -> None:

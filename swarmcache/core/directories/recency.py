@@ -94,6 +94,23 @@ class Recency:
             at_s > after_s and agrees != digest for at_s, agrees in marks
         )
 
+    def may_copy_target(self, claim: Claim, entry: Entry) -> bool:
+        """Whether an entry that was reached through a link out of the directory may replace a link.
+
+        A parent's copy has put the link there, so it shows whatever is cached of ``entry.source``.
+        """
+        source, began_s = entry.source, claim.began_s
+        others = (each for each in self.claims.values() if each.digest != claim.digest)
+        later = [each for each in others if each.ended_s > began_s and each.covers(source)]
+        if entry.kind is Kind.DIRECTORY:
+            marks = (at_s for path, (at_s, _) in self._marks.items() if is_within(path, source))
+            changed = bool(later) or any(at_s > began_s for at_s in marks)
+        else:
+            changed = any(
+                _essence(each.state(source), source) != _essence(entry, source) for each in later
+            )
+        return not (changed or self.is_marked(source, began_s, claim.digest))
+
     def rivals(self, key: bytes, claim: Claim) -> list[Claim]:
         """The other claims that overlap this one and are not certainly older."""
         return [

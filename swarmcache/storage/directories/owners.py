@@ -103,6 +103,14 @@ class ScanView:
             marked = self._recency.is_marked(path, self._marks_after_s, self._claim.digest)
         return Owner.UNKNOWN if marked and owner is Owner.THIS else owner
 
+    def may_replace_link(self, path: bytes) -> bool:
+        """See ``Recency.may_copy_target``."""
+        entry = self._claim.state(path)
+        if entry is None or not entry.source:
+            return True
+        with self._lock:
+            return self._recency.may_copy_target(self._claim, entry)
+
     def mtime_ns(self, path: bytes) -> int:
         """The mtime that a directory should have; 0 if it is not known."""
         return latest_mtime_ns(self._claim, self._current_rivals(), path)

@@ -106,10 +106,10 @@ class Plan:
                 del record.checksums[index]
         elif not unpacked:
             record.checksums[index] = b""
-        if index not in record.checksums and self._view.contested:
-            for entry, status in unpacked:
-                if not self._files.is_copy(status, entry) and not self._is_kept(entry, status):
-                    self._require(entry, status)
+        for entry, status in unpacked if index not in record.checksums else ():
+            shared = entry.source or self._view.contested
+            if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
+                self._require(entry, status)
 
     def _plan_entry(self, index: int, entry: Entry, status: os.stat_result | None) -> Route:
         record = self._record

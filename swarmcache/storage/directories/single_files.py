@@ -90,9 +90,7 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
             by_client = replicas.uses.holds(version_id) > (version_id in disk.holds.counts)
             if by_client or user.uid in replicas.index.pinned_by(version_id):
                 return
-        elif _plain_inode(disk, files, path) is None or not any(
-            cached.entry_at(path) for cached in disk.covering(user, path)
-        ):
+        elif is_writable(status) or is_directory(status) or not is_listed(disk, user, path):
             return
         disk.owners.mark(user, path)
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
@@ -166,7 +164,12 @@ def _clear(disk: Registry, user: User, path: bytes, copies: list[CachedDirectory
         make_parents(disk, files, user, path)
         status = files.status(path)
         owner = next((cached for cached in copies if cached.owns(path)), None)
-        if owner is None or status is None or is_writable(status):
+        if owner is None or status is None:
+            return []
+        if is_writable(status):
+            if owner.record.is_writable(owner.record.name_of(path) or b""):
+                root = os.fsdecode(owner.record.root)
+                raise CacheDirUnusable(f"it is a writable file in the copy of {root!r}: get that")
             return []
         if is_directory(status):
             disk.remover.link_to_original(files, owner.record, path, path)

@@ -24,6 +24,8 @@ from swarmcache.storage.directories.user_files import UserFiles, is_writable
 def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:
     """Who owns a name. Requests for single files make no claims: what they leave tells its age."""
     since_s = 0.0
+    if status is not None and stat.S_ISLNK(status.st_mode) and not view.may_replace_link(path):
+        return Owner.UNKNOWN
     if version_id := disk.remover.replica_at(path, status):
         replica = disk.replicas.index.find(version_id)
         since_s = replica.created_s if replica else 0.0

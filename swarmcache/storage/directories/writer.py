@@ -24,6 +24,9 @@ from swarmcache.storage.directories.surplus import owner_of
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.disk_calls import write_all
 
+# SQLite would apply such a file, which a job has left, to the database that replaces the job's.
+JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal")
+
 
 class Writer:
     """For one thread. Methods raise OSError, LocalError; SourceChanged if the scan is outdated."""
@@ -41,6 +44,8 @@ class Writer:
     def make_root(self) -> None:
         """A file of a job's in its place stays, and the copy fails."""
         record, files = self._record, self._files
+        for name in sorted(record.stamps):
+            files.make_removable(record.path_of(name))
         status = files.status(record.root)
         if not is_directory(status):
             self._require(record.root)
@@ -56,6 +61,7 @@ class Writer:
         if clearing is Clearing.SKELETON:
             self._make_skeleton(entry.name)
             return
+        self._remove_journals(entry)
         below = list(self._files.walk(path, lambda _: True))
         if entry.kind is not Kind.ORIGINAL:
             for each, _ in below:
@@ -136,7 +142,16 @@ class Writer:
                 self._require(path)
             if is_directory(self._files.status(path)):  # it has appeared since the plan
                 raise outdated(path)
+            self._remove_journals(entry)
             self._disk.remover.replace(self._files, self._record.user, path, scratch)
+
+    def _remove_journals(self, entry: Entry) -> None:
+        """Call it before an entry replaces what is there."""
+        if is_writable(self._files.status(self._record.path_of(entry.name))):
+            for name in (entry.name + suffix for suffix in JOURNAL_SUFFIXES):
+                path = self._record.path_of(name)
+                if self._listing.get(name) is None and is_writable(self._files.status(path)):
+                    self._files.unlink(path)
 
     def remove(self, path: bytes) -> None:
         """Remove a surplus file or empty directory, unless a later request has claimed it."""

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 from blake3 import blake3
+from msgspec import structs
 
 from swarmcache.chunks import choose_chunk_size
 from swarmcache.client.link_names import replace_link
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.daemon import scrub
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
 from swarmcache.storage import disk_calls
@@ -127,6 +128,26 @@ def test_a_slow_download_does_not_replace_a_later_state_of_its_directory(open_ca
     partial.publish([ME])
 
     assert content(copy) == {"f": b"2"}
+
+
+@pytest.mark.parametrize("later", ["directory", "file"])
+@pytest.mark.parametrize("target", ["b", "b/f"])
+def test_a_copied_target_does_not_replace_a_link_to_its_later_state(open_cache, target, later):
+    cache, name = open_cache(), "l/f" if target == "b" else "l"
+    copy = Scanned("/d", {"a/l": Link(b"../" + target.encode()), "b/f": b"1"}).get(cache)
+    old = Scanned("/d/a", {name: b"1"})
+    entries = [
+        structs.replace(e, source=b"/d/b/f" if e.packed else b"/d/b")
+        for e in old.snapshot.entries()
+    ]
+    old.snapshot = Snapshot(encode_snapshot(entries))
+    Scanned("/d/b", {"f": b"2"}).get(cache) if later == "directory" else store(
+        cache, b"/d/b/f", b"2"
+    )
+
+    with pytest.raises(SourceChanged):
+        old.get(cache)
+    assert (copy / "a" / name).read_bytes() == b"2"
 
 
 def test_a_link_in_place_of_an_outdated_sibling_is_not_taken_back(open_cache):
@@ -431,3 +452,17 @@ def test_the_scrubber_finds_a_change_that_left_no_trace(open_cache, monkeypatch)
     scrubber.stop()
 
     assert content(tree.get(cache)) == {"a": b"1"}
+
+
+@pytest.mark.parametrize("data", [b"2", bytes(2 * MIB)], ids=["small", "large"])
+def test_a_jobs_sqlite_log_goes_with_its_writable_database(open_cache, data):
+    cache = open_cache()
+    copy = Tree("/d", {"x.db": b"1"}).get(cache, [b"*.db"])
+    for name in ("x.db-wal", "result"):
+        (copy / name).write_bytes(b"job")
+    with pytest.raises(KeyError):  # it gets no link
+        store(cache, b"/d/x.db", b"1")
+    with pytest.raises(CacheDirUnusable, match="a writable file in the copy"):
+        cache.lookup(version_of(b"/d/x.db", b"1"), ME)
+
+    assert content(Tree("/d", {"x.db": data}).get(cache)) == {"x.db": data, "result": b"job"}

@@ -1,0 +1,29 @@
+"""The layer of an environment under a running job."""
+
+import os
+
+from swarmcache.client.environments import layer
+from swarmcache.client.environments.layer import Layer, Text
+
+
+def test_a_module_stays_while_its_directory_changes_between_link_and_real(tmp_path, monkeypatch):
+    (tmp_path / "lib/site").mkdir(parents=True)
+    (tmp_path / "lib/site/module.py").touch()
+    plain, overriding = Layer(bytes(tmp_path)), Layer(bytes(tmp_path))
+    overriding.override(b"lib/site/extra.pth", Text(b"relocated"))
+    plain.write()
+    site, seen = os.path.join(plain.path, b"lib/site"), set()
+
+    def observed(call):
+        def wrapper(*arguments, **options):
+            call(*arguments, **options)
+            seen.add(os.path.exists(site + b"/module.py"))
+
+        return wrapper
+
+    for name in ("rename", "unlink", "rmdir", "mkdir", "symlink"):
+        monkeypatch.setattr(layer.os, name, observed(getattr(os, name)))
+    listings = [each.write() or sorted(os.listdir(site)) for each in (overriding, plain)]
+
+    assert (seen, listings) == ({True}, [[b"extra.pth", b"module.py"], [b"module.py"]])
+    assert os.listdir(plain.path) == [b"lib"]
