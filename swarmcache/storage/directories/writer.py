@@ -7,13 +7,14 @@ the lock of the replicas, which requests for single files take as well.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from swarmcache.core.directories.plan import Clearing
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import LocalError
+from swarmcache.locations import LINK_MTIME_NS
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.open_paths import paths_in_use
 from swarmcache.storage.directories.owners import ScanView, outdated
@@ -62,34 +63,69 @@ class Writer:
             self._make_skeleton(entry.name)
             return
         self._remove_journals(entry)
-        below = list(self._files.walk(path, lambda _: True))
         if entry.kind is not Kind.ORIGINAL:
-            for each, _ in below:
+            for each, _ in self._files.walk(path, lambda _: True):
                 self._require(each)
-        elif self._is_entered(path):
-            # A job with wider access works in it. It keeps the names, and reads the source.
+        stays = entry.kind is Kind.ORIGINAL or self._linked_directory(entry) is not None
+        if not (stays and self._is_entered(path)):
             source = entry.real_path(record.root)
-            for each, directory in below:
-                original = source + each[len(path) :]
-                if not directory and not is_writable(self._files.status(each)):
-                    self._disk.remover.link_to_original(self._files, record, each, original)
-            return
-        self._disk.remover.link_to_original(self._files, record, path, entry.real_path(record.root))
+            self._disk.remover.link_to_original(self._files, record, path, source)
+
+    def _linked_directory(self, entry: Entry) -> bytes | None:
+        """The name of the listed directory that a symbolic link leads to."""
+        if entry.kind is not Kind.SYMLINK:
+            return None
+        name = os.path.normpath(os.path.join(os.path.dirname(entry.name), entry.target))
+        target = self._listing.get(name)
+        return name if target is not None and target.kind is Kind.DIRECTORY else None
+
+    def _link_from_within(self, entry: Entry) -> None:
+        """Let a directory in which a job works stand for a link: each name in it becomes one.
+
+        The job has wider access than this scan, or has a part of the directory with a copy of the
+        link's target. The directory itself is replaced once no process is in it.
+        """
+        files, record = self._files, self._record
+        top, target = record.path_of(entry.name), self._linked_directory(entry)
+        present = dict(files.walk(top, lambda _: True))
+        links: dict[bytes, bytes] = {}
+        if target is None:
+            source = entry.real_path(record.root)
+            links = {path: source + path[len(top) :] for path in present if not present[path]}
+        else:
+            for listed in self._entries_below(target):
+                path = top + listed.name[len(target) :]
+                if (parent := os.path.dirname(path)) == top or present.get(parent):
+                    real = present.get(path) and listed.kind is Kind.DIRECTORY
+                    text = os.path.relpath(record.path_of(listed.name), parent)
+                    links[path] = b"" if real else text
+        for path in reversed(present):
+            lost = target is not None and path not in links
+            if lost and not is_writable(files.status(path)):
+                self._disk.remover.remove_one(files, record.user, path)
+        for path, text in links.items():
+            status = files.status(path)
+            replaceable = not (is_directory(status) or is_writable(status))
+            if text and replaceable and files.link_text(path) != text:
+                with files.new_symlink(text, LINK_MTIME_NS) as scratch:
+                    self._disk.remover.replace(files, record.user, path, scratch)
 
     def _is_entered(self, path: bytes) -> bool:
         replicas = self._disk.replicas
         used = paths_in_use(replicas.root.path, replicas.use_check.file_system, named=False)
         return replicas.tree.path(self._record.user, path) in used
 
+    def _entries_below(self, name: bytes) -> Iterator[Entry]:
+        prefix = name + b"/" if name else b""
+        segments = map(self._listing.segment, self._listing.indexes_below(name))
+        return (e for each in segments for e in each.values() if e.name.startswith(prefix))
+
     def _make_skeleton(self, name: bytes) -> None:
-        record, listing = self._record, self._listing
-        path, prefix = record.path_of(name), name + b"/" if name else b""
+        record, path = self._record, self._record.path_of(name)
         if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
             make_parents(self._disk, self._files, record.user, path + b"/.")
         if not is_directory(self._files.status(path)):
-            segments = map(listing.segment, listing.indexes_below(name))
-            below = (e for each in segments for e in each.values() if e.name.startswith(prefix))
-            self._disk.remover.make_skeleton(self._files, record, path, below)
+            self._disk.remover.make_skeleton(self._files, record, path, self._entries_below(name))
 
     def put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
         """Write a file from a pack, unless it is there; whether it is there as a replica."""
@@ -121,8 +157,10 @@ class Writer:
             self._require(path)
             files.directory(path, make=True)
         elif (text := self._check.link_text(entry)) is not None:
-            if entry.kind is Kind.ORIGINAL and is_directory(status):
-                return  # see ``clear``
+            stays = entry.kind is Kind.ORIGINAL or self._linked_directory(entry) is not None
+            if stays and is_directory(status):
+                self._link_from_within(entry)
+                return
             mtime_ns = entry.mtime_ns if entry.kind is Kind.SYMLINK else 0
             with files.new_symlink(text, mtime_ns) as scratch:
                 self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))

@@ -401,6 +401,21 @@ def test_a_narrower_view_keeps_the_names_under_a_job_but_not_their_content(open_
     assert (narrow.get(cache) / "group").readlink() == source / "group"
 
 
+def test_a_job_in_the_copy_of_a_links_target_survives_a_request_for_the_parent(open_cache):
+    cache = open_cache()
+    inner = Tree("/d/a", {"l/f": b"1", "l/gone": b"1", "l/sub/g": b"1"})
+    copy = inner.get(cache)
+    target = {"f": b"2", "new": b"2", "sub/g": b"2"}
+    outer = Tree("/d", {"a/l": Link(b"../b")} | {f"b/{name}": b"2" for name in target})
+
+    with job_in(copy / "l/sub") as job:
+        outer.get(cache)
+        assert Path(f"/proc/{job.pid}/cwd/g").read_bytes() == b"2"
+        assert {name: (copy / "l" / name).read_bytes() for name in content(copy / "l")} == target
+        assert content(inner.get(cache)) == {name.decode(): b"1" for name in inner.files}
+    assert (outer.get(cache) / "a/l").readlink() == Path("../b")
+
+
 def test_a_single_file_does_not_hide_the_others_behind_a_link_to_the_original(open_cache):
     cache = open_cache()
     copy = Tree("/d", {}, extra=[Entry(b"x", Kind.ORIGINAL, target=b"denied")]).get(cache)
