@@ -93,6 +93,7 @@ class ReplicaCopy:
                 raise SourceChanged("the file was changed meanwhile")
             with self._lock:
                 self._require_wanted()
+                partial.seen_s = None
                 partial.publish(self._users)
                 self._published = True
         except BaseException:

@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry
+from swarmcache.protocol.layers import LAYER_NAME
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import Surveyed
 from swarmcache.storage.cache_listing import Forgotten, forget_among
@@ -174,7 +175,8 @@ def select(
                 continue
             in_cache = is_within(path, directory.root.path)
             top = directory.registry.copy_path(record) if in_cache else record.root
-            if is_within(top, path) or (derived and is_within(record.source, path)):
+            is_layer = in_cache and path == top + b"/" + LAYER_NAME  # as ``env`` prints it
+            if is_layer or is_within(top, path) or (derived and is_within(record.source, path)):
                 found.append(Selected(directory, cached))
             elif is_within(path, top):
                 with directory.gate.visit():

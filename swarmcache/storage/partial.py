@@ -119,7 +119,8 @@ class Partial:
         """Takes over ``file`` and ``journal_fd``. ``sparse`` is None for a file without holes."""
         self._sparse = sparse
         self.version = version
-        self.began_s = time.monotonic()
+        # When a request saw the source as this version; None for what ``cp`` has just written.
+        self.seen_s: float | None = time.monotonic()
         self.layout = layout
         self.file = file
         # Users who get a link on ``publish``, unless theirs leads to another version by then.

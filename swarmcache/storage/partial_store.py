@@ -261,7 +261,7 @@ class PartialStore:
                 paths, failed = self._links.link(
                     replica,
                     self._with_others(partial, users),
-                    seen=(partial.version, partial.began_s),
+                    seen=None if partial.seen_s is None else (partial.version, partial.seen_s),
                 )
             store.repaired(version_id)
         for uid, error in failed.items():

@@ -139,3 +139,10 @@ def test_a_copy_keeps_the_copy_that_a_link_of_its_source_leads_to(node, client, 
         evict(node, tmp_path)
 
     assert Path(copy, "data/f").exists()
+
+
+def test_the_path_that_env_prints_can_be_pinned(node, tmp_path):
+    put(tmp_path / "env/conda-meta/history", "")
+    printed = node.run("env", "--strict", tmp_path / "env").stdout.decode().strip()
+
+    assert [node.run(command, printed).returncode for command in ("pin", "unpin")] == [0, 0]

@@ -5,8 +5,11 @@ import gzip
 import io
 import lzma
 import os
+import signal
 import socket
 import stat
+import subprocess
+import sys
 import tarfile
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import swarmcache
+from swarmcache import procfs
 from swarmcache.client.archives.formats import zstd
 from swarmcache.protocol.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
@@ -115,6 +119,33 @@ def test_a_tar_file_is_unpacked_once(client, tmp_path, compress):
     assert (top / "hard").samefile(top / "d/data")
     assert os.readlink(top / "d/soft") == "../run"
     assert (top / "run").stat().st_mode & 0o7722 == 0o500
+
+
+SUSPENDED = """
+import os, signal, sys, swarmcache
+mkdir = os.mkdir
+def stop_once(*arguments, **options):
+    os.mkdir = mkdir
+    os.kill(os.getpid(), signal.SIGSTOP)
+    mkdir(*arguments, **options)
+os.mkdir = stop_once
+print(swarmcache.Client(sys.argv[1]).extract(sys.argv[2]))
+"""
+
+
+def test_a_suspended_client_holds_up_no_other_and_finishes_later(node, client, tmp_path):
+    archive = saved(tmp_path, tar(member("d/data", b"suspended")))
+    command = [sys.executable, "-B", "-c", SUSPENDED, node.socket, archive]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as job:
+        try:
+            wait_until(lambda: procfs.is_stopped(job.pid), 60, "the first client's stop")
+            second = client.extract(archive, timeout_s=60)
+        finally:
+            job.send_signal(signal.SIGCONT)
+        first = job.stdout.read().strip()
+
+    assert first != second
+    assert {Path(top, "d/data").read_bytes() for top in (first, second)} == {b"suspended"}
 
 
 def test_a_zip_file_comes_from_a_peer_and_follows_changes(local, node, tmp_path):

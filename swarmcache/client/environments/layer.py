@@ -7,7 +7,7 @@ up to date in place, so its path is stable and an interrupted update is complete
 
 from __future__ import annotations
 
-import fcntl
+import errno
 import os
 import shutil
 import stat
@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
+from swarmcache.client.environments.lock import LockLost, StealableLock
 from swarmcache.lazy_imports import IMPORTING
 from swarmcache.protocol.layers import LAYER_NAME
 
@@ -25,6 +26,7 @@ MTIME_OFFSET_NS = 2_000_000_000
 
 _AT_FDCWD = -100  # of fcntl.h; the paths are absolute
 _BYTECODE = b"__pycache__"
+_LOCK = b".swarmcache-lock"
 _TEMPORARY = b".swarmcache-new"
 
 
@@ -73,34 +75,39 @@ class Layer:
         with suppress(FileExistsError):
             os.mkdir(self.path, 0o700)
         _make_accessible(self.path)
-        fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX)  # all tasks of a job call this at once
-            self._write_directory(b"", self.path)
-        finally:
-            os.close(fd)
+        if not stat.S_ISDIR(os.lstat(self.path).st_mode):
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), self.path)
+        while True:  # all tasks of a job call this at once
+            with suppress(LockLost), StealableLock(os.path.join(self.path, _LOCK)) as lock:
+                try:
+                    return self._write_directory(b"", self.path, lock)
+                except OSError:
+                    lock.advance()  # its successor has removed what this one was writing
+                    raise
 
-    def _write_directory(self, name: bytes, directory: bytes) -> None:
+    def _write_directory(self, name: bytes, directory: bytes, lock: StealableLock) -> None:
         """``directory`` is its path, which has a temporary name in it while it is new."""
+        lock.advance()
         wanted = {**self._mirror(name), **self._directories[name]}
         _make_accessible(directory)
         present = set(os.listdir(directory))
         if os.path.basename(name) == _BYTECODE:  # Python maintains what is there
             wanted = {base: entry for base, entry in wanted.items() if base not in present}
             present = set()
-        temporary = os.path.join(directory, _TEMPORARY)
+        temporary = os.path.join(directory, _TEMPORARY + os.urandom(4).hex().encode())
         for base, entry in wanted.items():
             path = os.path.join(directory, base)
             if _is_current(path, entry):
                 if entry is None:
-                    self._write_directory(os.path.join(name, base), path)
+                    self._write_directory(os.path.join(name, base), path, lock)
                 continue
-            _remove(temporary)
             _make(temporary, entry)
             if entry is None:
-                self._write_directory(os.path.join(name, base), temporary)
+                self._write_directory(os.path.join(name, base), temporary, lock)
+            lock.advance()
             _replace(path, temporary)
-        for base in present - wanted.keys() - {_BYTECODE}:
+        for base in present - wanted.keys() - {_BYTECODE, _LOCK}:
+            lock.advance()
             _remove(os.path.join(directory, base))
 
     def _mirror(self, name: bytes) -> dict[bytes, Link]:

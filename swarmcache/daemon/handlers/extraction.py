@@ -1,6 +1,7 @@
 """Handles the requests for extractions: the directories that ``get --extract`` fills.
 
-Invariant: one client at a time unpacks an archive, and its directory is removed unless it commits.
+Invariant: of the clients that are not suspended, one at a time unpacks an archive. Its directory is
+removed unless it commits.
 """
 
 from __future__ import annotations
@@ -13,23 +14,32 @@ from dataclasses import dataclass
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from swarmcache import procfs
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.errors import LocalError, UsageError
 from swarmcache.protocol.local import CommitExtraction, ExtractionAt, GrowExtraction, OpenExtraction
 from swarmcache.storage.directories.extraction import ExtractionBuild, Extractions
 
+WATCH_S = 1.0
+
 Result = TypeVar("Result")
 
 
 @dataclass
 class _Session:
-    """A directory that a client is filling. ``lock`` is held until the session ends."""
+    """A directory that a client is filling. ``lock`` is held until ``give_way``."""
 
     build: ExtractionBuild
-    lock: asyncio.Lock
+    lock: asyncio.Lock | None
     size_bytes: int
     inodes: int = 1
+
+    def give_way(self) -> None:
+        """Let the next client in."""
+        if self.lock is not None:
+            self.lock.release()
+            self.lock = None
 
 
 class ExtractionHandler:
@@ -63,9 +73,20 @@ class ExtractionHandler:
                 lock.release()
         if connection.is_open:
             connection.on_closed[self] = lambda: self._context.spawn(self._end(connection))
+            self._context.spawn(self._watch(connection.pid, self._sessions[connection]))
         else:
             await self._end(connection)
         return [ExtractionAt(build.path)]
+
+    async def _watch(self, pid: int, session: _Session) -> None:
+        """A suspended client keeps its directory, but others no longer wait for it."""
+        running_s = time.monotonic()
+        while session.lock is not None:
+            await asyncio.sleep(WATCH_S)
+            if not await self._context.on_disk(procfs.is_stopped, pid):
+                running_s = time.monotonic()
+            elif time.monotonic() > running_s + self._context.config.get.stall_s:
+                session.give_way()
 
     async def grow(
         self, connection: LocalConnection, request: GrowExtraction, _: list[int]
@@ -101,7 +122,7 @@ class ExtractionHandler:
                 with suppress(LocalError):  # what is left is removed at the next start
                     await self._run(connection, session.build.abort)
             finally:
-                session.lock.release()
+                session.give_way()
 
     async def _run(
         self, connection: LocalConnection, function: Callable[..., Result], *args: object

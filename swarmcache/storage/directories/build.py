@@ -32,12 +32,13 @@ from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.admission import Allowance
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
+from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.planning import Plan, is_replica_of, new_record
-from swarmcache.storage.directories.record import CachedDirectory, LargeFile, Listing, Record
+from swarmcache.storage.directories.record import CachedDirectory, LargeFile, Listing, Record, Scope
 from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.removal import aside_path
-from swarmcache.storage.directories.single_files import is_in_use
+from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.directories.writer import Writer
@@ -282,6 +283,8 @@ class Build:
         stamps = check.stamps(self._view)
         survey = surveyor.survey(first=first, lost=self._old_is_lost)
         if survey.surplus:
+            if record.scope is Scope.DIRECTORY:
+                redirect_links(disk, files, record.user, survey.surplus, record.root)
             for path in reversed(survey.surplus):
                 writer.remove(path)
             stamps = check.stamps(self._view)
@@ -291,10 +294,11 @@ class Build:
         return whole
 
     def _is_in_place(self, files: UserFiles, version_id: bytes) -> bool:
-        """Whether a replica that is not a large file of the copy has one of its names."""
+        """Whether a replica that is not a large file of the copy is linked in it."""
         replica = self._disk.replicas.index.find(version_id)
-        entry = None if replica is None else self._cached.entry_at(replica.path)
-        if replica is None or entry is None or entry.name in self._record.large_files:
+        if replica is None or not sees(self._cached, replica.path):
+            return False
+        if self._record.name_of(replica.path) in self._record.large_files:
             return False
         return self._disk.remover.replica_at(replica.path, files.status(replica.path)) == version_id
 

@@ -80,7 +80,7 @@ class Record(Struct, omit_defaults=True):
     # The digest of each written pack that has further files, so that it is not that checksum.
     pack_digests: dict[int, bytes] = {}
     large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
-    # The version ids of replicas that requests for single files have put at listed names.
+    # The version ids of replicas that requests for single files have put into the copy.
     guests: list[bytes] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
     stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck._stamp``

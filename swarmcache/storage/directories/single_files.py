@@ -7,14 +7,15 @@ import stat
 from collections.abc import Collection
 
 from swarmcache.chunks import FileVersion, origin_with_identity
-from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.locations import LINK_MTIME_NS
 from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.owners import outdated
-from swarmcache.storage.directories.record import CachedDirectory
+from swarmcache.storage.directories.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.disk_calls import Stamp
@@ -92,6 +93,7 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
                 return
         elif is_writable(status) or is_directory(status) or not is_listed(disk, user, path):
             return
+        redirect_links(disk, files, user, [path])
         disk.owners.mark(user, path)
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
             disk.remover.replace(files, user, path, scratch)
@@ -133,8 +135,8 @@ def _is_version(entry: Entry | None, version: FileVersion) -> bool:
 def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -> list[int]:
     """Prepare the copies of directories for a link to a replica. Needs the lock of the replicas.
 
-    Returns the inodes that the link may replace. The copies that list the path hold the replica
-    from now on, since their jobs need the name. Raises SourceChanged if one has a later state of
+    Returns the inodes that the link may replace. The copies that show the path hold the replica
+    from now on, since their jobs see the name. Raises SourceChanged if one has a later state of
     the path, and CacheDirUnusable if the link would take other names from a job.
     """
     path = replica.path
@@ -147,14 +149,16 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
                     raise outdated(path)
         replaceable = _clear(disk, user, path, copies)
     owners = [cached for cached in copies if cached.owns(path)]
-    if seen is not None and not all(_is_version(each.entry_at(path), seen[0]) for each in owners):
+    if not all(seen and _is_version(each.entry_at(path), seen[0]) for each in owners):
         disk.owners.mark(user, path)
     # The copies that have an earlier version, if only behind a symbolic link, need it too.
     versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
     held = {each for each in versions if each in disk.holds.counts} - {replica.version_id}
+    # New files from ``cp`` are not held: a job's checkpoints would fill the cache.
+    hosts = [cached for cached in copies if sees(cached, path)] if seen else owners
     for other in disk.holds.disks if held else [disk]:
-        for cached in other.all() if held else owners:
-            if cached in owners or (cached.record.user == user and held & cached.kept):
+        for cached in other.all() if held else hosts:
+            if cached in hosts or (cached.record.user == user and held & cached.kept):
                 _hold_guest(other, cached, replica, held & cached.kept)
     return replaceable
 
@@ -200,6 +204,12 @@ def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> N
         return
 
 
+def sees(cached: CachedDirectory, path: bytes) -> bool:
+    """Whether a job that was given a copy was given this path with it."""
+    whole = cached.record.scope is Scope.DIRECTORY
+    return is_within(path, cached.record.root) if whole else cached.owns(path)
+
+
 def is_listed(disk: Registry, user: User, path: bytes) -> bool:
     return any(cached.owns(path) for cached in disk.covering(user, path))
 
@@ -219,9 +229,12 @@ def _hold_guest(
         if replica.version_id in cached.kept:
             return
         record.guests.append(replica.version_id)
+        record.large_bytes += replica.stored_bytes
         cached.saved = False
     disk.holds.add(cached, [replica.version_id])
     if former and not cached.busy:
+        freed = disk.replicas.index.find_all(list(former)).values()
         with disk.lock:
+            record.large_bytes = max(0, record.large_bytes - sum(e.stored_bytes for e in freed))
             record.guests = [each for each in record.guests if each not in former]
         disk.holds.keep_only(cached, cached.kept - former)

@@ -2,8 +2,8 @@
 
 import os
 
-from swarmcache.client.environments import layer
-from swarmcache.client.environments.layer import Layer, Text
+from swarmcache.client.environments import layer, lock
+from swarmcache.client.environments.layer import Derived, Layer, Text
 
 
 def test_a_module_stays_while_its_directory_changes_between_link_and_real(tmp_path, monkeypatch):
@@ -27,3 +27,20 @@ def test_a_module_stays_while_its_directory_changes_between_link_and_real(tmp_pa
 
     assert (seen, listings) == ({True}, [[b"extra.pth", b"module.py"], [b"module.py"]])
     assert os.listdir(plain.path) == [b"lib"]
+
+
+def test_a_suspended_writer_is_overtaken_and_starts_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(lock, "STALL_S", 0.05)
+    (tmp_path / "file").write_bytes(b"original")
+    slow, other, overtaken = Layer(bytes(tmp_path)), Layer(bytes(tmp_path)), []
+
+    def convert(data):
+        if not overtaken:
+            overtaken.append(other.write())
+        return data.upper()
+
+    slow.override(b"sub/derived", Derived(bytes(tmp_path / "file"), convert))
+    slow.write()
+
+    assert sorted(os.listdir(slow.path)) == [b"file", b"sub"]
+    assert layer.read(slow.path + b"/sub/derived") == b"ORIGINAL"

@@ -378,13 +378,40 @@ def test_a_name_that_a_part_has_added_stays_while_the_parent_is_in_use(open_cach
     assert (copy / "sub/new").exists()
 
 
+def test_a_new_single_file_stays_while_its_directory_is_in_use_and_goes_with_it(open_cache):
+    cache = open_cache(room_mib=3)
+    copy = Tree("/d", {"f": b"1"}).get(cache)
+    store(cache, b"/d/new", bytes(2 * MIB))
+
+    with job_in(copy), pytest.raises(NoSpace):
+        store(cache, b"/other", bytes(2 * MIB))
+    store(cache, b"/other", bytes(2 * MIB))
+    assert not copy.exists()
+
+
+@pytest.mark.parametrize("holder", ["parent", "directory beside it"])
+def test_a_link_of_another_copy_leads_to_the_original_once_its_target_goes(open_cache, holder):
+    cache, data = open_cache(), bytes(2 * MIB)
+    if holder == "parent":
+        link = Tree("/d", {"a/latest": Link(b"../b/1"), "b/1": b"1"}).get(cache) / "a/latest"
+    else:
+        linked = Entry(b"latest", Kind.FILE, len(data), MTIME_NS, source=b"/d/b/1")
+        link = Tree("/d/a", {"latest": data}, extra=[linked]).get(cache) / "latest"
+
+    assert content(Tree("/d/b", {"2": b"2"}).get(cache)) == {"2": b"2"}
+    assert link.readlink() == Path("/d/a/latest")
+
+
 def test_a_listed_directory_stays_when_the_last_single_copy_in_it_goes(open_cache):
     cache = open_cache(room_mib=3)
     copy = Tree("/d", {}, extra=[Entry(b"empty", Kind.DIRECTORY)]).get(cache)
-    store(cache, b"/d/empty/new", bytes(2 * MIB))
+    written = cache.begin(version_of(b"/d/empty/new", b"1"), choose_chunk_size(1))
+    written.write_chunk(0, b"1", blake3(b"1").digest())
+    written.seen_s = None  # as ``cp`` does, whose files the directory does not hold
+    written.publish([ME])
 
     with job_in(copy):
-        store(cache, b"/other", bytes(2 * MIB))
+        list(cache.forget(lambda path: path.endswith(b"new"), 0.0))
 
     assert os.listdir(copy / "empty") == []
 

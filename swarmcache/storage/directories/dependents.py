@@ -1,0 +1,68 @@
+"""Keeps the symbolic links of other copies working when a request removes their target.
+
+The source may have retargeted such a link, but its own copy learns that only at its next ``get``.
+Until then the link leads to the original.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterator
+from weakref import WeakKeyDictionary
+
+from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.snapshot import Kind
+from swarmcache.locations import LINK_MTIME_NS
+from swarmcache.storage.directories.record import CachedDirectory, Listing
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.user_tree import User
+
+_links: WeakKeyDictionary[Listing, dict[bytes, list[bytes]]] = WeakKeyDictionary()
+
+
+def redirect_links(
+    disk: Registry, files: UserFiles, user: User, going: Collection[bytes], done: bytes = b""
+) -> None:
+    """Call it before these paths go. Links at or below ``done`` are current, and stay.
+
+    Raises OSError, LocalError.
+    """
+    for link in list(_dependents(disk, files, user, going)):
+        if done and is_within(link, done):
+            continue
+        with disk.replicas.lock:
+            if files.link_text(link) not in (None, link):
+                disk.owners.mark(user, link)
+                with files.new_symlink(link, LINK_MTIME_NS) as scratch:
+                    files.rename(scratch, link)
+
+
+def _dependents(
+    disk: Registry, files: UserFiles, user: User, going: Collection[bytes]
+) -> Iterator[bytes]:
+    replicas = set()
+    for path in going:
+        for cached in disk.covering(user, path):
+            yield from _links_of(cached).get(path, ())
+        replicas.add(disk.remover.replica_at(path, files.status(path)))
+    for cached in disk.all() if replicas & disk.holds.counts.keys() else ():
+        record = cached.record
+        if record.user == user and not replicas.isdisjoint(cached.kept):
+            for name, large in list(record.large_files.items()):
+                if large.version_id in replicas:
+                    yield record.path_of(name)
+
+
+def _links_of(cached: CachedDirectory) -> dict[bytes, list[bytes]]:
+    """The paths of its symbolic links, by the path that their text names."""
+    record, listing = cached.record, cached.listing
+    if (links := _links.get(listing)) is None:
+        links = {}
+        for entry in listing:
+            if entry.kind is Kind.SYMLINK:
+                path = record.path_of(entry.name)
+                target = os.path.normpath(os.path.join(os.path.dirname(path), entry.target))
+                links.setdefault(target, []).append(path)
+        _links[listing] = links
+    return links
