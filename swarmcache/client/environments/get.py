@@ -10,6 +10,7 @@ import glob
 import os
 import re
 import shlex
+import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
@@ -93,8 +94,24 @@ def get_environment(asked: bytes, get: Get) -> Answer:
         reason = f"cannot relocate it: {error}"
         return Answer(asked, source, reason=reason, reason_code=ReasonCode.COPY_UNUSABLE)
     answer = copy.at(layer.path)
-    answer.reason = "; ".join(filter(None, [copy.reason, note]))
+    answer.reason = "; ".join(filter(None, [copy.reason, note, _added_packages(layer)]))
     return answer
+
+
+def _added_packages(layer: Layer) -> str:
+    """A warning if a job has run pip in the copy. The daemon's own directories are sticky."""
+    added = set()
+    for name in _matches(layer, b"lib/python*/site-packages/*.dist-info"):
+        with suppress(OSError):
+            mode = os.lstat(os.path.join(layer.copy, name)).st_mode
+            if stat.S_ISDIR(mode) and not mode & stat.S_ISVTX:
+                added.add(os.fsdecode(os.path.basename(name).removesuffix(b".dist-info")))
+    if not added:
+        return ""
+    return (
+        f"a job has installed {', '.join(sorted(added))} into the copy, which now differs from the"
+        " source: remove the copy with 'swarmcache rm'"
+    )
 
 
 def _plan(layer: Layer, source: bytes, get: Get) -> str:
