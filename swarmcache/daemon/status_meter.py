@@ -14,6 +14,7 @@ from swarmcache.errors import LocalError
 SLOW_S = 60.0
 # A disk counts as full if evicting all that may go would leave less than this share of max_usage.
 FULL_PART = 0.01
+FULL_BYTES = 1 << 20  # or less than this, however small max_usage is
 
 
 class StatusMeter:
@@ -48,7 +49,8 @@ class StatusMeter:
             return self._failing()
         limits = (each.account.limits for each in self._cache.all_directories)
         max_bytes = sum(each.max_usage(disk.capacity_bytes) for each in limits)
-        full = self._attainable_bytes < FULL_PART * min(max_bytes, disk.capacity_bytes)
+        least_bytes = max(FULL_BYTES, FULL_PART * min(max_bytes, disk.capacity_bytes))
+        full = self._attainable_bytes < least_bytes
         return NodeStatus(
             free_bytes=disk.free_bytes,
             used_bytes=disk.used_bytes,
