@@ -178,6 +178,13 @@ def test_files_with_one_inode_number_are_not_taken_for_one_file(cluster, tree, m
     assert contents(cluster.a.get(tree, strict=True)) == {"cat": b"cat", "dog": b"dog"}
 
 
+def test_a_file_that_becomes_a_directory_after_the_scan_causes_another(cluster, tree, monkeypatch):
+    file = put(tree / "a")
+    after_each_scan(monkeypatch, lambda: file.is_dir() or file.unlink() or put(file / "b"))
+
+    assert contents(cluster.a.get(tree, timeout_s=15, strict=True)) == {"a/b": b"x"}
+
+
 def test_a_growing_file_becomes_a_link_to_the_original(cluster, tree, monkeypatch):
     put(tree / "model", b"weights")
     with put(tree / "log").open("ab", buffering=0) as log:

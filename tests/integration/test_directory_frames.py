@@ -179,5 +179,10 @@ def test_malformed_frames_end_only_their_own_session(node):
     assert "Traceback" not in node.server.said()
     assert not list(node.top.rglob("out"))
     wait_until(lambda: open_sockets(node) <= sockets + 1, PATIENCE_S, "closed sessions")
-    servers = node.client.status()["cluster"]["file_servers"]
-    assert not any(each["slots_used"] for each in servers)
+
+    def slots_are_free():
+        servers = node.client.status()["cluster"]["file_servers"]
+        return not any(each["slots_used"] for each in servers)
+
+    # A slot outlasts its session until the client's last grant has ended and the tracker is told.
+    wait_until(slots_are_free, PATIENCE_S, "free slots")

@@ -20,6 +20,7 @@ FILES_PER_TASK = 8
 # After these errors a new scan lists the entry differently.
 _OUTDATED: dict[int | None, type[SourceChanged]] = {
     **dict.fromkeys((errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE), SourceChanged),
+    **dict.fromkeys((errno.EISDIR, errno.ENXIO), SourceChanged),  # it is no longer a file
     **dict.fromkeys(UNREADABLE, EntryUnreadable),
 }
 
