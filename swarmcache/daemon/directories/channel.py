@@ -104,7 +104,9 @@ class Channel:
             self._end()
 
     async def send_last(self, message: Message, payload: bytes) -> None:
-        """Return when the message has been sent."""
+        """Return when the message has been sent, or at once if the session has ended."""
+        if self._ended:
+            return
         self._send(message, payload)
         self._end()
         await self._outbox.join()

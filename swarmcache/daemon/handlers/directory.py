@@ -90,7 +90,9 @@ class DirectoryHandler:
             )
             limit_s, failure = examine_limit(opened.wait_s)
             try:
-                directory = await asyncio.wait_for(asyncio.wrap_future(examining), limit_s)
+                # Not ``wait_for``: in Python 3.11 it can swallow the end of the session.
+                async with asyncio.timeout(limit_s):
+                    directory = await asyncio.wrap_future(examining)
             except TimeoutError:
                 raise failure() from None
             root = directory.source.root
