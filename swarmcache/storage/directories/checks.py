@@ -19,6 +19,7 @@ from swarmcache.storage.directories.user_files import (
     UserFiles,
     has_mtime,
     is_directory,
+    is_stored_time,
     is_writable,
 )
 from swarmcache.storage.user_tree import User
@@ -135,7 +136,7 @@ class CopyCheck:
             if status is None or not stat.S_ISDIR(status.st_mode):
                 continue
             mtime_ns = 0 if exact is None else exact.mtime_ns(path)
-            if mtime_ns and status.st_mtime_ns not in (mtime_ns, mtime_ns - mtime_ns % 10**9):
+            if mtime_ns and not is_stored_time(status.st_mtime_ns, mtime_ns):
                 with suppress(PermissionError):
                     fd = self._files.directory(path)
                     os.utime(fd, ns=(status.st_atime_ns, mtime_ns))

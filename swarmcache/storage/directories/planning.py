@@ -21,7 +21,7 @@ from swarmcache.storage.directories.owners import ScanView, outdated
 from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import owner_of
-from swarmcache.storage.directories.user_files import UserFiles, is_writable
+from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
 
 # The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
 MANIFEST_SHARE = 8192
@@ -279,5 +279,4 @@ def new_record(
 
 def is_replica_of(replica: Replica, entry: Entry) -> bool:
     stamp = replica.stamp
-    mtimes = (entry.mtime_ns, entry.mtime_ns - entry.mtime_ns % 10**9)
-    return stamp.size_bytes == entry.size_bytes and stamp.mtime_ns in mtimes
+    return stamp.size_bytes == entry.size_bytes and is_stored_time(stamp.mtime_ns, entry.mtime_ns)

@@ -103,7 +103,6 @@ class Registry:
         self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
         self.protection = Protection(replicas, self.lock, self._by_id)
         self.in_use, self.is_held = self.protection.in_use, self.protection.is_held
-        self.held_paths = self.protection.held_paths
         self.packs = Packs(replicas)
         for record in sorted(self.records.load(), key=lambda each: each.used_s):
             self._add(cached := CachedDirectory(record, self.records.listing(record)))

@@ -72,7 +72,10 @@ def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
     if all(entry is None or _is_version(entry, version) for entry in entries):
         return False
     with disk.visiting(user, f"look at the copy of {os.fsdecode(version.path)}") as files:
-        return _plain_inode(disk, files, version.path) is not None
+        status = files.status(version.path)
+        if status is None or not stat.S_ISREG(status.st_mode) or is_writable(status):
+            return False
+        return not disk.remover.replica_at(version.path, status)
 
 
 def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user: User) -> None:
@@ -97,14 +100,6 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
         disk.owners.mark(user, path)
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
             disk.remover.replace(files, user, path, scratch)
-
-
-def _plain_inode(disk: Registry, files: UserFiles, path: bytes) -> int | None:
-    """The inode at a path, if it is a read-only file and not a replica."""
-    status = files.status(path)
-    if status is None or not stat.S_ISREG(status.st_mode) or is_writable(status):
-        return None
-    return None if disk.remover.replica_at(path, status) else status.st_ino
 
 
 def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry | None:

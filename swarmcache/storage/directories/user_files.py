@@ -295,11 +295,14 @@ class UserFiles:
                 os.chmod(name, status.st_mode | stat.S_IRWXU, dir_fd=parent_fd)
 
 
-def has_mtime(status: os.stat_result, entry: Entry) -> bool:
+def is_stored_time(stored_ns: int, mtime_ns: int) -> bool:
     """A cache disk may store whole seconds only."""
+    return stored_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
+
+
+def has_mtime(status: os.stat_result, entry: Entry) -> bool:
     mtime_ns = entry.mtime_ns
-    same = status.st_mtime_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
-    return same or mtime_ns not in _PORTABLE_TIMES_NS
+    return is_stored_time(status.st_mtime_ns, mtime_ns) or mtime_ns not in _PORTABLE_TIMES_NS
 
 
 def is_writable(status: os.stat_result | None) -> bool:

@@ -66,10 +66,13 @@ class Writer:
         if entry.kind is not Kind.ORIGINAL:
             for each, _ in self._files.walk(path, lambda _: True):
                 self._require(each)
-        stays = entry.kind is Kind.ORIGINAL or self._linked_directory(entry) is not None
-        if not (stays and self._is_entered(path)):
+        if not (self._may_stay_a_directory(entry) and self._is_entered(path)):
             source = entry.real_path(record.root)
             self._disk.remover.link_to_original(self._files, record, path, source)
+
+    def _may_stay_a_directory(self, entry: Entry) -> bool:
+        """Whether ``_link_from_within`` can stand in for the link of an entry."""
+        return entry.kind is Kind.ORIGINAL or self._linked_directory(entry) is not None
 
     def _linked_directory(self, entry: Entry) -> bytes | None:
         """The name of the listed directory that a symbolic link leads to."""
@@ -157,8 +160,7 @@ class Writer:
             self._require(path)
             files.directory(path, make=True)
         elif (text := self._check.link_text(entry)) is not None:
-            stays = entry.kind is Kind.ORIGINAL or self._linked_directory(entry) is not None
-            if stays and is_directory(status):
+            if self._may_stay_a_directory(entry) and is_directory(status):
                 self._link_from_within(entry)
                 return
             mtime_ns = entry.mtime_ns if entry.kind is Kind.SYMLINK else 0
