@@ -91,11 +91,6 @@ def read_process(pid: int) -> Process | None:
     )
 
 
-def is_stopped(pid: int) -> bool:
-    """Whether a process is suspended by a signal or a debugger. False if it is hidden."""
-    return _read(f"/proc/{pid}/stat").rpartition(b")")[2][1:2] in (b"T", b"t")
-
-
 def processes_of(uid: int) -> Iterator[Process]:
     for pid in process_ids():
         with suppress(OSError):

@@ -90,6 +90,7 @@ class LocalConnection:
         self._drained: asyncio.Event | None = None
         self.request: AnyRequest | None = None  # in progress; see dispatch.py
         self.request_began_s = 0.0
+        self.lines_heard = 0  # grows while the client runs, if it sends a pulse
         self.is_open = True
         self.client_left = False  # the client closed the connection, not the daemon
         self._listening = False
@@ -254,6 +255,7 @@ class LocalConnection:
             return
         *lines, self._received = (self._received + data).split(b"\n")
         self._lines.extend(lines)
+        self.lines_heard += len(lines)
         if len(self._descriptors) > DESCRIPTORS_MAX:
             self._refuse(f"more than {DESCRIPTORS_MAX} descriptors without a request")
             return

@@ -274,7 +274,7 @@ class WriteSlot(Request, tag="write_slot"):
 
 
 class SlotHeard(Request, tag="slot_heard"):
-    """Acknowledges a ``Slot``, which shows that the client is running. It has no reply.
+    """Shows that the client is running: after a ``Slot``, and in an extraction. It has no reply.
 
     ``busy_s``: for how long the client has completed no operation at the file server.
     """
@@ -346,6 +346,9 @@ class OpenExtraction(Request, tag="open_private"):
     Waits while another client fills it. Reply: ``ExtractionAt``. Unless that is complete, the
     client fills it, and it is removed if the connection closes before ``CommitExtraction``.
     ``source``: the real path of the file that it is made from.
+
+    While it waits or fills, the client sends ``SlotHeard`` as a pulse. One that waits gets a
+    directory of its own if the pulse of the one that fills has stopped for ``get.stall``.
     """
 
     name: Path
@@ -698,7 +701,13 @@ def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> D
 
 
 def encode_request(
-    request: AboutCache | AboutExtraction | AboutPlaces | AboutNodes | OfferReplica | PrefetchTo,
+    request: AboutCache
+    | AboutExtraction
+    | AboutPlaces
+    | AboutNodes
+    | OfferReplica
+    | PrefetchTo
+    | SlotHeard,
 ) -> bytes:
     return _encoder.encode(request) + b"\n"
 

@@ -13,13 +13,16 @@ import sys
 import tarfile
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
 import swarmcache
-from swarmcache import procfs
 from swarmcache.client.archives.formats import zstd
+from swarmcache.client.archives.names import extraction_name
+from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection
+from swarmcache.client.source import open_source
 from swarmcache.protocol.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.box import wait_until
@@ -121,12 +124,14 @@ def test_a_tar_file_is_unpacked_once(client, tmp_path, compress):
     assert (top / "run").stat().st_mode & 0o7722 == 0o500
 
 
+# The thread that unpacks signals itself. A signal to the process would stop that thread only once
+# the main thread gets a CPU, which may be after the commit.
 SUSPENDED = """
 import os, signal, sys, swarmcache
 mkdir = os.mkdir
 def stop_once(*arguments, **options):
     os.mkdir = mkdir
-    os.kill(os.getpid(), signal.SIGSTOP)
+    signal.raise_signal(signal.SIGSTOP)
     mkdir(*arguments, **options)
 os.mkdir = stop_once
 print(swarmcache.Client(sys.argv[1]).extract(sys.argv[2]))
@@ -138,7 +143,7 @@ def test_a_suspended_client_holds_up_no_other_and_finishes_later(node, client, t
     command = [sys.executable, "-B", "-c", SUSPENDED, node.socket, archive]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as job:
         try:
-            wait_until(lambda: procfs.is_stopped(job.pid), 60, "the first client's stop")
+            os.waitid(os.P_PID, job.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             second = client.extract(archive, timeout_s=60)
         finally:
             job.send_signal(signal.SIGCONT)
@@ -146,6 +151,25 @@ def test_a_suspended_client_holds_up_no_other_and_finishes_later(node, client, t
 
     assert first != second
     assert {Path(top, "d/data").read_bytes() for top in (first, second)} == {b"suspended"}
+
+
+def test_a_frozen_job_holds_up_no_other_and_its_waiting_tasks_get_no_directory(
+    node, client, tmp_path
+):
+    """To the daemon, a frozen cgroup is a process that seems to run and says nothing."""
+    archive = saved(tmp_path, tar(member("data", b"frozen")))
+    with closing(open_source(bytes(archive))) as source:
+        request = encode_request(OpenExtraction(extraction_name(source), 1))
+
+    with ExitStack() as stack:
+        for _ in range(3):
+            task = stack.enter_context(closing(Connection(os.fsencode(node.socket))))
+            task.send(request)
+            task.receive_line(REPLY_MAX_BYTES)
+        answer = client.extract(archive, timeout_s=60)
+
+        assert Path(answer, "data").read_bytes() == b"frozen"
+        assert len(unpacked(node, archive)) == 2
 
 
 def test_a_zip_file_comes_from_a_peer_and_follows_changes(local, node, tmp_path):

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import IO
 
 from swarmcache.client import open_files
@@ -37,6 +38,7 @@ from swarmcache.protocol.local import (
     ExtractionAt,
     Failed,
     GrowExtraction,
+    SlotHeard,
     decode_extraction_answer,
     encode_request,
 )
@@ -49,6 +51,7 @@ LIMIT_MIN_BYTES = 1 << 30
 AHEAD_SHARE = 1 / 8
 AHEAD_MAX_BYTES = 256 << 20
 PROGRESS_S = 0.2
+PULSE_S = 0.4
 
 OnProgress = Callable[[Progress], None]
 
@@ -89,6 +92,10 @@ class Extraction:
     def run(self, connection: Connection, name: bytes, replies: Iterator[bytes]) -> Answer:
         """Continue after ``OpenExtraction`` for ``name``. Raises SwarmcacheError, OSError."""
         self._connection = connection
+        with _pulsing(connection):
+            return self._run(name, replies)
+
+    def _run(self, name: bytes, replies: Iterator[bytes]) -> Answer:
         try:
             directory = self._receive(replies)
         except DaemonRefused as error:
@@ -232,6 +239,30 @@ class Extraction:
                 case _ if timed:
                     self._check_time()
         raise AssertionError("the lines never end")
+
+
+@contextmanager
+def _pulsing(connection: Connection) -> Iterator[None]:
+    """Show the daemon that this process runs; see ``OpenExtraction``.
+
+    A thread does it, because one step may be long: a download, or reading the index of a zip file.
+    """
+    ended = threading.Event()
+
+    def pulse() -> None:
+        with suppress(OSError):  # the next request reports it
+            while not ended.wait(PULSE_S):
+                connection.send_what_fits(encode_request(SlotHeard()))
+
+    thread = threading.Thread(target=pulse, name="swarmcache-pulse", daemon=True)
+    with suppress(RuntimeError):  # at the job's process limit, another client may unpack it too
+        thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        if thread.is_alive():
+            thread.join()
 
 
 def _is_too_old(client: Client) -> bool:

@@ -1,7 +1,7 @@
 """Handles the requests for extractions: the directories that ``get --extract`` fills.
 
-Invariant: of the clients that are not suspended, one at a time unpacks an archive. Its directory is
-removed unless it commits.
+Invariant: one client at a time unpacks an archive, apart from those that were overtaken because
+they fell silent, as a stopped or frozen job does. A directory is removed unless its client commits.
 """
 
 from __future__ import annotations
@@ -10,36 +10,38 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from swarmcache import procfs
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.errors import LocalError, UsageError
-from swarmcache.protocol.local import CommitExtraction, ExtractionAt, GrowExtraction, OpenExtraction
+from swarmcache.protocol.local import (
+    CommitExtraction,
+    ExtractionAt,
+    GrowExtraction,
+    OpenExtraction,
+    Working,
+)
 from swarmcache.storage.directories.extraction import ExtractionBuild, Extractions
 
-WATCH_S = 1.0
+WATCH_S = 1.0  # a client that runs sends several pulses in this time
 
 Result = TypeVar("Result")
+_Key = tuple[int, bytes]  # a uid and the name of an archive
 
 
 @dataclass
 class _Session:
-    """A directory that a client is filling. ``lock`` is held until ``give_way``."""
+    """A directory that a client is filling."""
 
+    connection: LocalConnection
+    key: _Key
     build: ExtractionBuild
-    lock: asyncio.Lock | None
     size_bytes: int
     inodes: int = 1
-
-    def give_way(self) -> None:
-        """Let the next client in."""
-        if self.lock is not None:
-            self.lock.release()
-            self.lock = None
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class ExtractionHandler:
@@ -47,7 +49,8 @@ class ExtractionHandler:
         self._context = context
         self._extractions = Extractions(context.cache.trees)
         self._sessions: dict[LocalConnection, _Session] = {}
-        self._locks: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
+        self._awaited: dict[_Key, _Session] = {}  # the session for which other clients wait
+        self._locks: WeakValueDictionary[_Key, asyncio.Lock] = WeakValueDictionary()
         self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
 
     async def open(
@@ -56,37 +59,50 @@ class ExtractionHandler:
         if connection in self._sessions:
             raise UsageError("this connection already has an extraction open")
         extractions, user, name = self._extractions, connection.user, request.name
-        asked_s = time.monotonic()
-        lock = self._locks.setdefault((user.uid, name), asyncio.Lock())
-        await lock.acquire()
-        try:
-            path = await self._context.on_disk(extractions.lookup, user, name, asked_s)
-            if path is not None:
-                return [ExtractionAt(path, complete=True)]
-            size_bytes, source = request.size_bytes, request.source or b""
-            build = await self._run(
-                connection, extractions.begin, user, name, size_bytes, 1, source
-            )
-            self._sessions[connection] = _Session(build, lock, size_bytes)
-        finally:
-            if connection not in self._sessions:
-                lock.release()
+        key, asked_s = (user.uid, name), time.monotonic()
+        awaited = None
+        while connection.is_open:
+            async with self._locks.setdefault(key, asyncio.Lock()):
+                other = self._awaited.get(key)  # read first: it may commit during the lookup
+                path = await self._context.on_disk(extractions.lookup, user, name, asked_s)
+                if path is not None:
+                    return [ExtractionAt(path, complete=True)]
+                if other is None or other is awaited:
+                    return [ExtractionAt(await self._begin(connection, key, request))]
+            await self._await_session(connection, awaited := other)
+        return []
+
+    async def _begin(
+        self, connection: LocalConnection, key: _Key, request: OpenExtraction
+    ) -> bytes:
+        arguments = (connection.user, request.name, request.size_bytes, 1, request.source or b"")
+        build = await self._run(connection, self._extractions.begin, *arguments)
+        session = _Session(connection, key, build, request.size_bytes)
+        self._sessions[connection] = self._awaited[key] = session
         if connection.is_open:
             connection.on_closed[self] = lambda: self._context.spawn(self._end(connection))
-            self._context.spawn(self._watch(connection.pid, self._sessions[connection]))
         else:
             await self._end(connection)
-        return [ExtractionAt(build.path)]
+        return build.path
 
-    async def _watch(self, pid: int, session: _Session) -> None:
-        """A suspended client keeps its directory, but others no longer wait for it."""
-        running_s = time.monotonic()
-        while session.lock is not None:
-            await asyncio.sleep(WATCH_S)
-            if not await self._context.on_disk(procfs.is_stopped, pid):
-                running_s = time.monotonic()
-            elif time.monotonic() > running_s + self._context.config.get.stall_s:
-                session.give_way()
+    async def _await_session(self, waiter: LocalConnection, session: _Session) -> None:
+        """Wait until a session ends, or its client has been silent for ``get.stall``.
+
+        Silence counts only while the waiter is heard, so the tasks of a suspended job do not
+        overtake each other, and a pause of the daemon is not blamed on a client.
+        """
+        waiter.send(Working())  # its pulse starts with the first reply
+        filler, silent_s = session.connection, 0.0
+        while waiter.is_open and silent_s < max(self._context.config.get.stall_s, 2 * WATCH_S):
+            of_filler, of_waiter = filler.lines_heard, waiter.lines_heard
+            with suppress(TimeoutError):
+                await asyncio.wait_for(session.ended.wait(), WATCH_S)
+                return
+            # The daemon itself may take long over a request, or over the removal after one.
+            if filler.lines_heard > of_filler or filler.request is not None or not filler.is_open:
+                silent_s = 0.0
+            elif waiter.lines_heard > of_waiter:
+                silent_s += WATCH_S
 
     async def grow(
         self, connection: LocalConnection, request: GrowExtraction, _: list[int]
@@ -122,7 +138,9 @@ class ExtractionHandler:
                 with suppress(LocalError):  # what is left is removed at the next start
                     await self._run(connection, session.build.abort)
             finally:
-                session.give_way()
+                if self._awaited.get(session.key) is session:
+                    del self._awaited[session.key]
+                session.ended.set()
 
     async def _run(
         self, connection: LocalConnection, function: Callable[..., Result], *args: object
