@@ -14,6 +14,7 @@ from benchmarks import (
     compare,
     dashboard,
     directories,
+    directory_costs,
     hit,
     job_start,
     many_files,
@@ -38,11 +39,13 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "hit": hit.measure,
     "api": api.measure,
     "directories": directories.measure,
+    "directory_costs": directory_costs.measure,
     "memory": memory.measure,
     "many_files": many_files.measure,
     "tracker_scale": tracker_scale.measure,
     "dashboard": dashboard.measure,
 }
+PARTS = {"directory_costs"}  # of another benchmark, so they run alone only if they are named
 
 
 def main() -> int:
@@ -62,7 +65,7 @@ def main() -> int:
     skipped: dict[str, str] = {}
     failed: list[str] = []
     before = machine()
-    for name in arguments.names or BENCHMARKS:
+    for name in arguments.names or [each for each in BENCHMARKS if each not in PARTS]:
         print(f"measuring: {name}", file=sys.stderr, flush=True)
         try:
             figures += BENCHMARKS[name](options)

@@ -18,18 +18,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+from benchmarks import directory_costs
+from benchmarks.directory_costs import FILE_BYTES, LARGE_FACTOR, LARGE_FILE_BYTES, make_files
 from benchmarks.local_cluster import LocalCluster, Node, run_timed
 from benchmarks.report import Figure, Options, Spread
 from benchmarks.slow_server import ATTRIBUTE_CACHE_S, SlowServer
 
 LATENCY_US = 500
-FILES = 5000
-QUICK_FILES = 32
-FILE_BYTES = 16 << 10
-FILES_PER_DIRECTORY = 100
-LARGE_FACTOR = 20  # the large directory has so many times the files
-LARGE_FILE_BYTES = 64
-PARALLEL_COPIES = 16
+PARALLEL_COPIES = directory_costs.TOP_DIRECTORIES
 CROWD = 8
 RUNS = 3
 PACK_MAX_MIB = 8
@@ -44,14 +40,15 @@ Sample = tuple[float, Counter[str]]  # the duration, and the operations at the s
 
 
 def measure(options: Options) -> list[Figure]:
-    count = options.files or (QUICK_FILES if options.quick else FILES)
+    count = directory_costs.file_count(options)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmcache-")))
         bench = _Bench(directory, 3 if options.quick else CROWD, stack)
         for run in range(options.choose_runs(RUNS)):
             bench.run(f"run{run}", count)
         bench.run_large(count * LARGE_FACTOR, options.choose_runs(RUNS))
-    return _figures(bench.samples, count, len(bench.nodes))
+        costs = directory_costs.measure(options)
+    return _figures(bench.samples, count, len(bench.nodes)) + costs
 
 
 class _Bench:
@@ -74,8 +71,8 @@ class _Bench:
 
     def run(self, name: str, count: int) -> None:
         backing = self._server.backing
-        changed = _make_files(backing / name, count, FILE_BYTES)
-        _make_files(backing / f"{name}-crowd", count, FILE_BYTES)
+        changed = make_files(backing / name, count, FILE_BYTES)
+        make_files(backing / f"{name}-crowd", count, FILE_BYTES)
         subprocess.run(["tar", "-C", backing, "-cf", backing / f"{name}.tar", name], check=True)
         os.sync()
         first, second, third = ([each] for each in self.nodes[:3])
@@ -92,7 +89,7 @@ class _Bench:
         self._get("changed", first, name)
 
     def run_large(self, count: int, runs: int) -> None:
-        _make_files(self._server.backing / "large", count, LARGE_FILE_BYTES)
+        make_files(self._server.backing / "large", count, LARGE_FILE_BYTES)
         self._get("large cold", self.nodes[:1], "large")
         for _ in range(runs):
             time.sleep(ATTRIBUTE_CACHE_S)
@@ -118,18 +115,6 @@ class _Bench:
             return max(call.result()[1] for call in calls)
 
         self.samples[case].append(self._server.counting(get))
-
-
-def _make_files(top: Path, count: int, size_bytes: int) -> Path:
-    """Spread the files evenly over the parallel copies; return one of them."""
-    path = top
-    for number in range(count):
-        place, part = divmod(number, PARALLEL_COPIES)
-        path = top / f"{part:02}" / f"{place // FILES_PER_DIRECTORY:04}" / f"{number:07}"
-        if place % FILES_PER_DIRECTORY == 0:
-            path.parent.mkdir(parents=True)
-        path.write_bytes(os.urandom(size_bytes))
-    return path
 
 
 def _figures(samples: dict[str, list[Sample]], count: int, crowd: int) -> list[Figure]:

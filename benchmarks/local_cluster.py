@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import secrets
 import signal
 import subprocess
@@ -62,6 +63,17 @@ def run_timed(command: Sequence[str | Path], socket: Path | None = None) -> tupl
     )
     elapsed_s = time.perf_counter() - began_s
     return os.fsdecode(done.stdout), elapsed_s
+
+
+def process_cpu_s(pid: int) -> float:
+    """The CPU time of all threads of a running process."""
+    return time.clock_gettime((~pid << 3) | 2)  # the id that clock_getcpuclockid(3) returns
+
+
+def children_cpu_s() -> float:
+    """The CPU time of the child processes that have ended."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 class Node:

@@ -9,7 +9,6 @@ write a new file to tmpfs, and they take turns. CPU time is that of both ends, w
 from __future__ import annotations
 
 import os
-import resource
 import secrets
 import shutil
 import sys
@@ -21,7 +20,7 @@ from pathlib import Path
 
 from benchmarks import delayed_link
 from benchmarks.delayed_link import Host, running
-from benchmarks.local_cluster import console_script, run_timed
+from benchmarks.local_cluster import children_cpu_s, console_script, process_cpu_s, run_timed
 from benchmarks.report import Figure, Options, Skipped, Spread, in_turns
 from benchmarks.used_memory import leave_memory
 from swarmcache.client.daemon_client import Client
@@ -108,9 +107,9 @@ class _Pair:
         with self._daemon(self.receiver, directory) as pid:
             leave_memory(self._memory, self._size_bytes)
             received_bytes = self.receiver.received_bytes()
-            cpu_s = _cpu_s(pid) + _cpu_s(self._holder_pid) + _children_cpu_s()
+            cpu_s = process_cpu_s(pid) + process_cpu_s(self._holder_pid) + children_cpu_s()
             _, elapsed_s = self._get(directory)
-            cpu_s = _cpu_s(pid) + _cpu_s(self._holder_pid) + _children_cpu_s() - cpu_s
+            cpu_s = process_cpu_s(pid) + process_cpu_s(self._holder_pid) + children_cpu_s() - cpu_s
             if self.receiver.received_bytes() - received_bytes < self._size_bytes:
                 raise ChildProcessError("the file did not come over the link")
         shutil.rmtree(directory)
@@ -120,12 +119,12 @@ class _Pair:
         """The elapsed and CPU seconds of one transfer by the baseline."""
         target = self._memory / "bare"
         leave_memory(self._memory, self._size_bytes)
-        before_s = _cpu_s(self._bare_pid)
+        before_s = process_cpu_s(self._bare_pid)
         arguments = ("fetch", self.holder.address, target, str(self._size_bytes))
         output, _ = run_timed(self.receiver.command(*BARE_COMMAND, *arguments))
         elapsed_s, cpu_s = map(float, output.split())
         target.unlink()
-        return elapsed_s, cpu_s + _cpu_s(self._bare_pid) - before_s
+        return elapsed_s, cpu_s + process_cpu_s(self._bare_pid) - before_s
 
     def _get(self, directory: Path) -> tuple[Path, float]:
         output, elapsed_s = run_timed([self._script, "get", self._file], directory / "socket")
@@ -159,12 +158,3 @@ def _prepare_page_cache(source: Path, copy: Path) -> None:
         os.fsync(file.fileno())
         while file.read(MIB):
             pass
-
-
-def _cpu_s(pid: int) -> float:
-    return time.clock_gettime((~pid << 3) | 2)  # the id that clock_getcpuclockid(3) returns
-
-
-def _children_cpu_s() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime

@@ -36,7 +36,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("api", 4),
         ("memory", 3),
         ("many_files", 18),
-        pytest.param("directories", 12, marks=pytest.mark.box),
+        pytest.param("directories", 15, marks=pytest.mark.box),
         pytest.param("swarm", 4, marks=pytest.mark.box),
         pytest.param("slow_reads", 2, marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 6, marks=pytest.mark.box),
