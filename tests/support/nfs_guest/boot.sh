@@ -24,6 +24,8 @@ for name in ann bob; do install -d -o $name -g $name /home/$name; done
 
 if ((systemd)); then
   rm -rf /etc/systemd/system/*.wants /.dockerenv  # none of the host's services
+  # systemd would empty /tmp first, which takes minutes if the host has many files there.
+  ln -sf /dev/null /etc/tmpfiles.d/tmp.conf
   cat >/etc/systemd/system/guest.service <<UNIT
 [Unit]
 Wants=dbus.service systemd-logind.service systemd-user-sessions.service
