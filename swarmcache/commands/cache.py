@@ -53,7 +53,7 @@ SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
 }
 PATH_HELP = (
     "The path of a source or of its local copy. A directory, even a deleted one, selects all cached"
-    " files below it."
+    " files below it. An archive also selects what was unpacked from it."
 )
 
 app = typer.Typer()
@@ -297,8 +297,16 @@ def _cells(file: CachedFile) -> dict[str, str]:
         "state": _state_text(file),
         "pinned by": ",".join(file.pinned_by) or "-",
         **({"cached by": ",".join(users) or "-"} if isinstance(users, list) else {}),
-        "path": shown_path(file.path) + ("" if file.files is None else f"/ ({file.files} files)"),
+        "path": shown_path(file.path) + _kind_text(file),
     }
+
+
+def _kind_text(file: CachedFile) -> str:
+    if file.files is None:
+        return " (unpacked)" if file.unpacked is True else ""
+    return (
+        f" (unpacked, {file.files} files)" if file.unpacked is True else f"/ ({file.files} files)"
+    )
 
 
 def _state_text(file: CachedFile) -> str:
@@ -328,6 +336,7 @@ def file_fields(file: CachedFile) -> dict[str, Any]:
         "in_use": file.in_use,
         "replicas_elsewhere": file.replicas_elsewhere,
         **({} if file.files is None else {"files": file.files}),
+        **({"unpacked": True} if file.unpacked is True else {}),
         **({"cached_by": file.cached_by} if isinstance(file.cached_by, list) else {}),
     }
 

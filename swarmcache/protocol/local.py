@@ -449,6 +449,7 @@ class CachedFile(Struct, tag_field="answer", tag="file"):
     * ``replicas_elsewhere``: the number of other holders; None if the tracker is unreachable.
     * ``files``: the number of files, if this line stands for a directory.
     * ``cached_by``: the first few users who are charged for it; sent only to root.
+    * ``unpacked``: this line stands for an extraction, and ``path`` is that of its archive.
     """
 
     path: bytes
@@ -463,6 +464,7 @@ class CachedFile(Struct, tag_field="answer", tag="file"):
     replicas_elsewhere: int | None
     files: int | None = None
     cached_by: list[str] | msgspec.UnsetType = msgspec.UNSET
+    unpacked: bool | UnsetType = UNSET
 
 
 class Outcome(Struct, tag_field="answer", tag="outcome"):

@@ -1,6 +1,7 @@
 """Cached directories for the commands that list, pin, verify and remove.
 
-A path selects the copies at or below it as a whole, and its own part of a copy above it.
+A path selects the copies at or below it as a whole, and its own part of a copy above it. An
+extraction goes by the path of its archive.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class Selected:
 
     @property
     def path(self) -> bytes:
-        return self.record.path_of(self.part)
+        return self.record.source or self.record.path_of(self.part)
 
     @property
     def sources(self) -> list[bytes]:
@@ -160,12 +161,10 @@ class Selected:
         return True
 
 
-def select(
-    directories: Sequence[CacheDir], path: bytes, user: User | None, *, derived: bool = False
-) -> list[Selected]:
+def select(directories: Sequence[CacheDir], path: bytes, user: User | None) -> list[Selected]:
     """What a source path or the path of a copy stands for, innermost first.
 
-    With ``user``, only that user's copies. ``derived``: also extractions made from such sources.
+    With ``user``, only that user's copies.
     """
     found: list[Selected] = []
     for directory in directories:
@@ -176,7 +175,7 @@ def select(
             in_cache = is_within(path, directory.root.path)
             top = directory.registry.copy_path(record) if in_cache else record.root
             is_layer = in_cache and path == top + b"/" + LAYER_NAME  # as ``env`` prints it
-            if is_layer or is_within(top, path) or (derived and is_within(record.source, path)):
+            if is_layer or is_within(top, path) or is_within(record.source, path):
                 found.append(Selected(directory, cached))
             elif is_within(path, top):
                 with directory.gate.visit():
@@ -230,8 +229,13 @@ class _Forgetting:
         return Surveyed(key, path, size_bytes, self._copies[key].record.used_s, key in self._pins)
 
     def copies(self) -> Iterator[list[Surveyed]]:
-        records = [each.record for each in self._copies.values() if self._wanted(each.record.root)]
-        return in_slices(self._surveyed(r.directory_id, r.root, r.size_bytes) for r in records)
+        records = [each.record for each in self._copies.values() if self._is_wanted(each.record)]
+        return in_slices(
+            self._surveyed(r.directory_id, r.source or r.root, r.size_bytes) for r in records
+        )
+
+    def _is_wanted(self, record: Record) -> bool:
+        return any(map(self._wanted, filter(None, [record.root, record.source])))
 
     def take_copies_away(
         self, ids: Iterable[bytes], newest_s: float

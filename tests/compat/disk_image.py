@@ -125,6 +125,9 @@ def _use(cluster, fill):
         return all(row["verified"] for row in rows) and rows
 
     rows = wait_for(listing, "the stored copies")
+    for row in rows:
+        if row.get("unpacked"):  # 0.3.0 lists it under its path below the user's directory
+            row["path"] = row["copies"][0].removeprefix(str(CACHE / "root"))
     keys = ("path", "size_bytes", "pinned_by")
     observed = {"ls": sorted(([row[key] for key in keys] for row in rows), key=str)}
     observed |= {"answers": _request(daemon), "unpacked": _unpacked(daemon)}

@@ -3,6 +3,7 @@
 import bz2
 import gzip
 import io
+import json
 import lzma
 import os
 import signal
@@ -170,6 +171,30 @@ def test_a_frozen_job_holds_up_no_other_and_its_waiting_tasks_get_no_directory(
 
         assert Path(answer, "data").read_bytes() == b"frozen"
         assert len(unpacked(node, archive)) == 2
+
+
+def test_the_path_of_an_archive_selects_its_extraction(node, client, tmp_path):
+    archive = saved(tmp_path, tar(member("data", b"selected")))
+    top = str(client.extract(archive))
+
+    def listed():
+        rows = json.loads(node.run("ls", "-d", "--json", archive).stdout)
+        (row,) = [each for each in rows if each.get("unpacked")]
+        return row["path"], row["copies"], bool(row["pinned_by"])
+
+    assert node.run("pin", archive).returncode == 0
+    assert listed() == (str(archive), [top], True)
+    assert f"{archive} (unpacked, 2 files)".encode() in node.run("ls", "-d").stdout
+    assert node.run("rm", archive).returncode == 1
+    assert node.run("unpin", archive).returncode == 0
+    assert listed() == (str(archive), [top], False)
+
+    assert node.run("rm", archive).returncode == 0
+    assert unpacked(node, archive) == []
+
+    client.extract(archive)
+    node.run("forget", "--unused-for", "0", archive)
+    assert unpacked(node, archive) == []
 
 
 def test_a_zip_file_comes_from_a_peer_and_follows_changes(local, node, tmp_path):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from msgspec import UNSET, structs
 
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.stored.interface import Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
+from swarmcache.storage.directories.record import Scope
 from swarmcache.storage.directories.scrub import Verdict
 from swarmcache.storage.directory_catalog import Selected, SmallFiles
 
@@ -85,7 +86,9 @@ class StoredDirectory:
     async def _small_files(self) -> AsyncIterator[SmallFiles]:
         pages = self.selected.pages(self.earlier)
         while (page := await self.context.on_disk(next, pages, None)) is not None:
-            if page.files:
+            if self.selected.record.scope is Scope.EXTRACTION:  # one line stands for all of it
+                yield replace(page, files=[(self.selected.path, size) for _, size in page.files])
+            elif page.files:
                 yield page
 
     async def remove(self, *, even_pinned: bool) -> Outcomes:
@@ -121,7 +124,7 @@ class StoredDirectory:
     async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
         selected, record, now_s = self.selected, self.selected.record, time.time()
         line = CachedFile(
-            path=record.root,
+            path=record.source or record.root,
             version_id=record.directory_id.hex(),
             size_bytes=record.size_bytes,
             age_s=round(max(now_s - record.created_s, 0.0), 3),
@@ -132,6 +135,7 @@ class StoredDirectory:
             in_use=self.in_use or self.is_held(),
             replicas_elsewhere=None,
             cached_by=[record.user.name] if with_users else UNSET,
+            unpacked=record.scope is Scope.EXTRACTION or UNSET,
         )
         if whole and not selected.part:
             self.answered.update(each.version_id for each in selected.large_files().values())

@@ -55,10 +55,8 @@ class Selection:
     def _select(self) -> None:
         usable = self._cache.trees.disks()
         disks = [each for each in self._cache.all_directories if each.registry in usable]
-        selected = select(disks, self._path, self._visible_to, derived=bool(self._denied))
-        self._selected = [
-            each for each in selected if self._covers(each.path) or self._covers(each.record.source)
-        ]
+        selected = select(disks, self._path, self._visible_to)
+        self._selected = [each for each in selected if self._covers(each.path)]
         if isinstance(self._request, Ls | Rm):
             ids = [each.record.directory_id for each in self._selected]
             # A client that was given the path of a copy names it, which is no use of it.
