@@ -131,7 +131,7 @@ class Evictor:
             held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
             packs = self._registry.packs.evictable()
             pack_bytes = sum(size - self._old_bytes(each, newest_s) for each, size in packs)
-            return self.kept().others_bytes - held_bytes + pack_bytes
+            return self._unprotected()[0] - held_bytes + pack_bytes
         return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
 
     def _old_bytes(self, version_id: bytes, newest_s: float) -> int:
@@ -141,19 +141,26 @@ class Evictor:
             return 0
         return replica.stored_bytes
 
+    def _unprotected(self) -> tuple[int, int]:
+        """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
+        newest_s = self._newest_s()
+        _, _, size_bytes, count = self._index.kept(newest_s)
+        for each in self.directories.summaries():
+            if not (each.pinned or each.held or each.used_s > newest_s):
+                size_bytes, count = size_bytes + each.stored_bytes, count + each.copies
+        return size_bytes, count
+
     def kept(self) -> Kept:
-        """What protects the copies. The large files of a directory may count twice. Slow."""
-        search = self._search()
-        kept = Kept(*self._index.kept(search.newest_s))
-        search.directories(kept)
-        return kept
+        """What protects the copies. Slow. Raises LocalError."""
+        return self._search().kept()
 
     def pinned_bytes(self) -> int:
         """The size of all that is pinned. Slow. Raises LocalError."""
         directories_bytes = sum(
             each.stored_bytes for each in self.directories.summaries() if each.pinned
         )
-        return Kept(*self._index.kept(self._newest_s())).pinned_bytes + directories_bytes
+        _, replicas_bytes, _, _ = self._index.kept(self._newest_s())
+        return replicas_bytes + directories_bytes
 
     def make_room(
         self,
@@ -237,7 +244,7 @@ class Evictor:
 
     def evict_files(self, count: int) -> None:
         """Evict up to ``count`` replicas. Slow. Raises NoSpace, LocalError."""
-        self.make_room(min(count, self.kept().others_count) * ONE_FILE, ONE_FILE)
+        self.make_room(min(count, self._unprotected()[1]) * ONE_FILE, ONE_FILE)
 
     def outdated_bytes(self, outdated: Sequence[bytes]) -> int:
         """What ``outdated`` replicas could free beyond ``spare_bytes``. Raises LocalError."""
@@ -280,9 +287,9 @@ class Evictor:
             since_s = min(since_s, self.hooks.job_start_s)
         search = self._search(since_s)
         dropped = examined = 0
-        old = [each.version_id for each in search.directories(Kept())]
+        old = [each.version_id for each in search.directories()]
         dropped += len(self.take_directories_away(old, since_s))
-        candidates = (each.version_id for each in search.replicas(Kept()))
+        candidates = (each.version_id for each in search.replicas())
         for some in in_slices(islice(candidates, files_max)):
             examined += len(some)
             dropped += len(self.take_away(some, since_s, now_s))

@@ -228,26 +228,50 @@ class SpaceAccount:
             raise self.user_limit_error(demand, over_bytes)
         allowed, free = self._rooms_bytes(demand.version)
         if demand.size_bytes > max(0, min(allowed, free)):
-            limit, remedy = self._tighter(allowed, free, demand.size_bytes)
+            count, cached_bytes = self._replicas()
+            removal_helps = count > 0 and demand.size_bytes <= min(
+                allowed + cached_bytes + count * OVERHEAD_BYTES, free + cached_bytes
+            )
+            limit, remedy = self._tighter(allowed, free, demand.size_bytes, removal_helps)
             raise NoSpace(
                 f"not enough free space: {shown} needs {rounded_size(demand.size_bytes)}, but"
-                f" {limit} leaves {rounded_size(max(0, min(allowed, free)))} on this node",
+                f" {limit} leaves {rounded_size(max(0, min(allowed, free)))} on this node"
+                f" ({self._sum_text(allowed, free)})",
                 remedy=remedy,
             )
         allowed, free = self._rooms_inodes(demand) if demand.files else (0, 0)
         if min(allowed, free) < 0:
-            limit, remedy = self._tighter(allowed, free, demand.size_bytes)
+            limit, remedy = self._tighter(allowed, free, demand.size_bytes, self._replicas()[0] > 0)
             raise NoSpace(
                 f"not enough free inodes: {shown} needs {-min(allowed, free)} more than"
                 f" {limit} leaves on this node",
                 remedy=remedy,
             )
 
-    def _tighter(self, allowed: int, free: int, size_bytes: int) -> tuple[str, str]:
+    def _sum_text(self, allowed_bytes: int, free_bytes: int) -> str:
+        """How the smaller of the two rooms comes about."""
+        disk = os.fstatvfs(self._fd)
+        capacity_bytes = disk.f_blocks * disk.f_frsize
+        if allowed_bytes < free_bytes:
+            whole_bytes = self.limits.max_usage(capacity_bytes)
+            whole, rest_bytes, use = "", whole_bytes - allowed_bytes, "cached or reserved"
+        else:
+            whole_bytes = disk.f_bavail * disk.f_frsize
+            whole, rest_bytes, use = " free", whole_bytes - free_bytes, "kept free or reserved"
+        headroom = f"{rounded_size(UNCOUNTED_MAX_BYTES)} of headroom"
+        text = f"{rounded_size(whole_bytes)}{whole}, less {headroom}"
+        rest_bytes -= UNCOUNTED_MAX_BYTES
+        return (
+            f"{text} and {rounded_size(rest_bytes)} {use}" if rest_bytes > OVERHEAD_BYTES else text
+        )
+
+    def _tighter(
+        self, allowed: int, free: int, size_bytes: int, removal_helps: bool
+    ) -> tuple[str, str]:
         """The name of the tighter limit, and what helps a file of this size against it."""
         disk = os.fstatvfs(self._fd)
         capacity_bytes = disk.f_blocks * disk.f_frsize
-        remove = "remove copies with 'swarmcache rm', or "
+        remove = "remove copies with 'swarmcache rm', or " if removal_helps else ""
         larger_disk = "put the cache on a larger disk (--cache-dir)"
         if allowed < free and self.limits.max_usage(capacity_bytes) < capacity_bytes:
             limit, remedy = (
@@ -258,10 +282,7 @@ class SpaceAccount:
             limit = "cache.min_free"
             remedy = "free disk space, or lower cache.min_free ($SWARMCACHE_CACHE__MIN_FREE)"
         else:
-            limit, remedy = (
-                f"the disk, less {rounded_size(UNCOUNTED_MAX_BYTES)} of headroom,",
-                larger_disk,
-            )
+            limit, remedy = "the disk", larger_disk
         return limit, larger_disk if size_bytes > capacity_bytes else remove + remedy
 
     def missing_bytes(self, demand: Demand) -> tuple[int, int]:

@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import heapq
 import logging
+import math
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from itertools import islice
 from typing import TypeVar
 
@@ -23,7 +26,6 @@ from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
-from swarmcache.storage.space import ONE_FILE
 from swarmcache.units import rounded_size
 
 log = logging.getLogger(__name__)
@@ -37,15 +39,22 @@ Page = list[tuple[float, bytes, int]]
 CountElsewhere = Callable[[Sequence[bytes]], Mapping[bytes, int]]
 
 
-@dataclass(slots=True)
-class Kept:
-    """Cached bytes by the reason that protects them; ``others`` have no known protection."""
+class _Reason(IntEnum):
+    """What protects a copy. Of several, the highest is told."""
 
-    young_bytes: int = 0
-    pinned_bytes: int = 0
-    others_bytes: int = 0
-    others_count: int = 0
-    in_use_bytes: int = 0
+    NONE = 0
+    YOUTH = 1
+    USE = 2
+    PIN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """Cached bytes by the reason that protects them. Each byte counts once."""
+
+    young_bytes: int
+    pinned_bytes: int
+    in_use_bytes: int
 
     def why(self, why_young: str) -> str:
         """Why not enough can be evicted."""
@@ -55,7 +64,7 @@ class Kept:
             (self.in_use_bytes, "are in use"),
         )
         told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size]
-        return f"of what is cached {', '.join(told)}" if told else "nothing can be evicted"
+        return f"of what is cached {', '.join(told)}" if told else "eviction cannot free enough"
 
 
 @dataclass(slots=True)
@@ -100,18 +109,19 @@ class Search:
         self.idle_s = idle_s
         self._overhead_bytes = overhead_bytes
         self._count_elsewhere = count_elsewhere
+        self._in_use: set[bytes] = set()  # the copies that this search has found in use
 
     def for_space(
         self, wanted_bytes: int, shares: Shares, why_young: str, skip: Collection[bytes] = ()
     ) -> list[Candidate]:
         """Victims that free ``wanted_bytes``. Raises NoSpace, which says what protects the rest."""
-        kept = Kept(*self._index.kept(self.newest_s))
-        cached_dirs = self.directories(kept)
-        old_bytes = kept.others_bytes + kept.others_count * self._overhead_bytes
+        cached_dirs = self.directories()
+        _, _, old_bytes, old_count = self._index.kept(self.newest_s)
+        old_bytes += old_count * self._overhead_bytes + sum(e.freed_bytes for e in cached_dirs)
         victims: list[Candidate] = []
         # If all of them together are not enough, skip the scan.
         if self._may_yield(wanted_bytes - old_bytes, shares):
-            oldest_first = _by_use(self.replicas(kept, with_users=bool(shares.above)), cached_dirs)
+            oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), cached_dirs)
             queues = [_Queue(oldest_first, wanted_bytes, CHOICE_MIN)]
             for user in shares.above:
                 most_bytes = min(wanted_bytes, shares.excess_bytes(user))
@@ -121,9 +131,9 @@ class Search:
             def choose(candidates: list[Candidate]) -> list[Candidate]:
                 return choose_fairly(candidates, wanted_bytes, time.time(), shares)
 
-            victims = self._unused(queues, choose, kept, skip)
+            victims = self._unused(queues, choose, skip)
         if not victims:
-            why = kept.why(why_young)
+            why = self.kept().why(why_young)
             fair = "; the users above their share have too little that is idle"
             raise NoSpace(why + fair if shares.above else why)
         return victims
@@ -137,10 +147,37 @@ class Search:
         def choose(candidates: list[Candidate]) -> list[Candidate]:
             return choose_victims(candidates, wanted_bytes, time.time())
 
-        victims = self._unused([queue], choose, Kept(), skip)
+        victims = self._unused([queue], choose, skip)
         if not victims:
             raise NoSpace("too many of these copies are pinned, in use or just used")
         return victims
+
+    def kept(self) -> Kept:
+        """What protects the copies. A large file has the reason of its directories, or its own."""
+        young_bytes, pinned_bytes, _, _ = self._index.kept(self.newest_s)
+        sizes = Counter({_Reason.YOUTH: young_bytes, _Reason.PIN: pinned_bytes})
+        reasons: dict[bytes, _Reason] = {}
+        for cached in self._directories.summaries():
+            reason = _Reason.YOUTH if cached.used_s > self.newest_s else _Reason.NONE
+            if cached.pinned:
+                reason = _Reason.PIN
+            elif cached.held or cached.directory_id in self._in_use:
+                reason = _Reason.USE
+            sizes[reason] += cached.own_bytes
+            for version_id in self._directories.replicas_of(cached.directory_id):
+                reasons[version_id] = max(reason, reasons.get(version_id, reason))
+        reasons = dict.fromkeys(self._in_use, _Reason.USE) | reasons
+        for some in in_slices(set(self._store.uses.all_held()) - reasons.keys()):
+            old = set(some) - self._index.wanted(some, self.newest_s)
+            reasons |= dict.fromkeys(old, _Reason.USE)
+        for some in in_slices(key for key, reason in reasons.items() if reason):
+            pinned = self._index.wanted(some, math.inf)
+            for version_id, replica in self._index.find_all(some).items():
+                if version_id not in pinned:
+                    sizes[reasons[version_id]] += replica.stored_bytes
+                    if replica.last_used_s > self.newest_s:
+                        sizes[_Reason.YOUTH] -= replica.stored_bytes
+        return Kept(max(0, sizes[_Reason.YOUTH]), sizes[_Reason.PIN], sizes[_Reason.USE])
 
     def young_excess_bytes(self, shares: Shares) -> int:
         """An upper bound of what users above the share lose besides their old copies."""
@@ -155,7 +192,7 @@ class Search:
         count, total_bytes, largest_bytes = self._index.used_between(
             user, self.newest_s, self.idle_s
         )
-        cached_dirs = [each.freed_bytes for each in self.directories(Kept(), user) if each.young]
+        cached_dirs = [each.freed_bytes for each in self.directories(user) if each.young]
         total_bytes += count * self._overhead_bytes + sum(cached_dirs)
         return total_bytes, max([largest_bytes + self._overhead_bytes, *cached_dirs])
 
@@ -169,7 +206,6 @@ class Search:
         self,
         queues: list[_Queue],
         choose: Callable[[list[Candidate]], list[Candidate]],
-        kept: Kept,
         skip: Collection[bytes],
     ) -> list[Candidate]:
         """Choose again until no victim is in use. Empty if there are not enough."""
@@ -197,9 +233,8 @@ class Search:
             if not in_use:
                 return victims
             skip.update(in_use)
+            self._in_use.update(in_use)
             for version_id in in_use:
-                freed_bytes = candidates[version_id].freed_bytes
-                kept.in_use_bytes += (freed_bytes - self._overhead_bytes) % ONE_FILE
                 for queue in queues:
                     queue.offered.pop(version_id, None)
             # Marking them as used keeps them out of the next searches.
@@ -207,32 +242,23 @@ class Search:
 
     # --- candidates, least recently used first ------------------------------------------------
 
-    def directories(self, kept: Kept, user: str | None = None) -> list[Candidate]:
-        """The old cached directories, or a user's idle ones. Adds what it examines to ``kept``."""
-        found = []
+    def directories(self, user: str | None = None) -> list[Candidate]:
+        """The old cached directories, or a user's idle ones."""
+        found, newest_s = [], self.newest_s if user is None else self.idle_s
         for cached in sorted(self._directories.summaries(), key=lambda each: each.used_s):
-            if user not in (None, cached.user):
-                continue
-            if cached.pinned:
-                kept.pinned_bytes += cached.stored_bytes
-            elif cached.held:
-                kept.in_use_bytes += cached.stored_bytes
-            elif cached.used_s > (self.newest_s if user is None else self.idle_s):
-                kept.young_bytes += cached.stored_bytes
-            else:
-                kept.others_bytes += cached.stored_bytes
-                kept.others_count += cached.copies
+            protected = cached.pinned or cached.held or cached.used_s > newest_s
+            if user in (None, cached.user) and not protected:
                 size_bytes = cached.stored_bytes + (cached.copies - 1) * self._overhead_bytes
                 found.append(
                     self._candidate(cached.directory_id, size_bytes, cached.used_s, (cached.user,))
                 )
         return found
 
-    def replicas(self, kept: Kept, *, with_users: bool = False) -> Iterator[Candidate]:
-        """The old replicas. Adds those that turn out to be protected to ``kept``."""
+    def replicas(self, *, with_users: bool = False) -> Iterator[Candidate]:
+        """The old replicas."""
         for page in self._index.eviction_pages(self.newest_s):
             users = self._index.charged([row[1] for row in page]) if with_users else {}
-            yield from self._examine(page, page[-1][0], users, self.newest_s, kept)
+            yield from self._examine(page, page[-1][0], users, self.newest_s)
 
     def _of_user(self, user: str, wanted: Callable[[Sequence[str]], bool]) -> Iterator[Candidate]:
         """A user's idle copies, except replicas whose users are not ``wanted``."""
@@ -241,9 +267,9 @@ class Search:
             for page in self._index.eviction_pages(self.idle_s, user):
                 users = self._index.charged([row[1] for row in page])
                 rows = [row for row in page if wanted(users.get(row[1], ()))]
-                yield from self._examine(rows, page[-1][0], users, self.idle_s, Kept())
+                yield from self._examine(rows, page[-1][0], users, self.idle_s)
 
-        return _by_use(replicas(), self.directories(Kept(), user))
+        return _by_use(replicas(), self.directories(user))
 
     def _examine(
         self,
@@ -251,7 +277,6 @@ class Search:
         page_end_s: float,
         users: Mapping[bytes, tuple[str, ...]],
         newest_s: float,
-        kept: Kept,
     ) -> list[Candidate]:
         """The rows of a page that are not held and were last used by ``newest_s``.
 
@@ -261,16 +286,13 @@ class Search:
         uses, read_s, here = self._store.uses, {}, []
         for last_used_s, version_id, stored_bytes in rows:
             if uses.held(version_id):
-                kept.in_use_bytes += stored_bytes
                 continue
             now_s = time.time()  # a wrong clock may have left an atime in the future
             read = min(self._store.objects.read_s(version_id), now_s)
             used_s = max(uses.used_s(version_id), read, last_used_s)
             if used_s > last_used_s:
                 read_s[version_id] = used_s
-            if used_s > newest_s:
-                kept.young_bytes += stored_bytes
-            elif used_s <= page_end_s:
+            if used_s <= min(newest_s, page_end_s):
                 charged = users.get(version_id, ())
                 here.append(self._candidate(version_id, stored_bytes, used_s, charged))
         self.note_use(read_s)

@@ -34,6 +34,7 @@ class Summary:
     user: str = ""
     pinned: bool = False
     held: bool = False
+    own_bytes: int = 0  # without the replicas that it holds
 
 
 class DirectoryEviction:
@@ -60,9 +61,15 @@ class DirectoryEviction:
                     record.user.name,
                     pinned=record.directory_id in pins,
                     held=record.directory_id in held,
+                    own_bytes=record.stored_bytes,
                 )
             )
         return summaries
+
+    def replicas_of(self, directory_id: bytes) -> list[bytes]:
+        """The version ids of the replicas that a copy holds."""
+        cached = self._registry.get(directory_id)
+        return [] if cached is None else list(cached.kept)
 
     def without_used(self, directory_ids: Collection[bytes]) -> list[bytes]:
         """Those that no process uses. The others count as used now, so searches skip them."""

@@ -998,7 +998,8 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
             try:
                 cache.begin(files[2][0], 1 << 20)
             except NoSpace as error:
-                assert "the disk, less 8.0 MiB of headroom, leaves" in str(error)
+                assert "the disk leaves" in str(error)
+                assert "free, less 8.0 MiB of headroom" in str(error)
             else:
                 raise AssertionError("overbooked")
             if attempt == 0:

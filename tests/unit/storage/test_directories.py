@@ -264,6 +264,21 @@ def test_directory_that_cannot_fit_evicts_nothing(open_cache):
     assert useful.exists() and not (useful.parent / "huge").exists()
 
 
+def test_the_figures_of_a_refusal_add_up(open_cache):
+    cache = open_cache(room_mib=8, min_age_s=3600)
+    with pytest.raises(NoSpace, match=r"leaves 8.0 MiB .*16.0 MiB, less 8.0 MiB of head") as empty:
+        store(cache, b"/huge", bytes(9 * MIB))
+    assert "swarmcache rm" not in empty.value.remedy
+
+    Tree("/tree", {"large": bytes(3 * MIB), "sub/large": b"1" * 2 * MIB}).get(cache)
+    Tree("/tree/sub", {"large": b"1" * 2 * MIB}).get(cache)
+    for why in (r"were used within cache.min_age \(3600 s\)", "are in use"):
+        with pytest.raises(NoSpace, match=rf"of what is cached 5\.\d MiB {why}: remove copies"):
+            store(cache, b"/other", bytes(4 * MIB))
+        for cached in cache.all_directories[0].registry.all():
+            cache.hold(cached.record.directory_id)
+
+
 def test_admitted_room_is_not_given_to_another_request(open_cache):
     cache = open_cache(room_mib=8)
     tree = Tree("/data", {"a": b"a" * 3 * MIB, "b": b"b" * 3 * MIB})

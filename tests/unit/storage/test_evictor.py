@@ -263,7 +263,7 @@ def test_a_superseded_copy_is_evictable_immediately(root: Path) -> None:
 
 def test_nothing_is_evicted_in_vain(three: tuple[CacheDir, list[FileVersion]], root: Path) -> None:
     cache, versions = three
-    with pytest.raises(NoSpace, match="nothing can be evicted"):
+    with pytest.raises(NoSpace, match="eviction cannot free enough"):
         begin(cache, 4)
     assert here(cache, versions) == [True] * 3
     assert left_in_partial(root) == []
