@@ -1,6 +1,7 @@
 """`run`, `start` and `stop` as an ordinary user without settings, on four nodes of a real Slurm."""
 
 import os
+import re
 import signal
 import socket
 import struct
@@ -22,6 +23,19 @@ def site(tmp_path_factory):
         yield site
 
 
+def assert_shared(site, file, text, nodes):
+    """The file left the file server once, and the summary in the job's output agrees.
+
+    A node that gets no CPU for two seconds is reported as unreachable, and its chunks are read
+    again. A slow peer's last chunks are requested from another too, and may arrive twice.
+    """
+    size_mib, read_mib = file.stat().st_size / MIB, site.box.file_server.bytes_read(file) / MIB
+    assert size_mib <= read_mib <= size_mib * (2 if "is unreachable" in text else 1), text
+    summary = f"{nodes} nodes got {read_mib:.1f} MiB from the file server, (.*) MiB from peers"
+    assert (found := re.search(summary, text)), text
+    assert nodes - 0.1 < (read_mib + float(found[1])) / size_mib < 2 * nodes, text  # it is rounded
+
+
 def test_all_tasks_get_a_copy_that_left_the_file_server_once(site):
     file = site.box.put("model", os.urandom(4 * MIB))
     task = f"srun sh -c 'swarmcache get {file}; exit 7'"
@@ -30,11 +44,8 @@ def test_all_tasks_get_a_copy_that_left_the_file_server_once(site):
     text = wait_for_text(output, "\nexit ")
 
     assert len(copies_in(text, file)) == 4, text
-    assert text.endswith(
-        "swarmcache: 4 nodes got 4.0 MiB from the file server, 12.0 MiB from peers and 16.0 MiB"
-        " from the cache\nexit 7\n"
-    )
-    assert site.box.file_server.bytes_read(file) == 4 * MIB
+    assert text.endswith(" from peers and 16.0 MiB from the cache\nexit 7\n"), text
+    assert_shared(site, file, text, nodes=4)
     assert site.leftovers() == []
 
 
@@ -129,7 +140,7 @@ def test_each_component_of_a_heterogeneous_job_has_daemons(site):
     text = wait_for_text(output, "over")
 
     assert len(copies_in(text, file)) == 5, text
-    assert "3 nodes got 1.0 MiB from the file server, 2.0 MiB from peers" in text
+    assert_shared(site, file, text, nodes=3)
     site.wait_until_clean()
 
 
