@@ -15,6 +15,7 @@ from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.owners import ScanView
 from swarmcache.storage.directories.record import LargeFile, Listing, Record
 from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import (
     UserFiles,
     has_mtime,
@@ -22,12 +23,15 @@ from swarmcache.storage.directories.user_files import (
     is_stored_time,
     is_writable,
 )
+from swarmcache.storage.object_files import mode_for
 from swarmcache.storage.user_tree import User
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9
 QUERIED_MAX = 500
 _UNKNOWN = 0  # as a stamp
+
+Examined = tuple[Entry, os.stat_result | None]  # with the status of its path
 
 
 class CopyCheck:
@@ -80,6 +84,34 @@ class CopyCheck:
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
         return status.st_ctime_ns <= written_ns or self._is_unchanged(index)
 
+    def sift(self, index: int, entries: Collection[Entry]) -> tuple[list[Entry], list[Examined]]:
+        """Examine entries: the small files that are as a segment's pack left them, and the rest.
+
+        The rest may be intact too. This is the part of ``is_intact`` that nearly all entries take.
+        """
+        record, uid = self._record, os.geteuid()
+        written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
+        modes = [stat.S_IFREG | mode_for(executable) for executable in (False, True)]
+        untouched: list[Entry] = []
+        rest: list[Examined] = []
+        for entry, status in zip(entries, self._files.statuses(record.root, entries), strict=True):
+            if (
+                status is not None
+                and status.st_ctime_ns <= written_ns
+                and status.st_mtime_ns == entry.mtime_ns
+                and status.st_size == entry.size_bytes
+                and status.st_mode == modes[entry.executable]
+                and status.st_uid == uid
+                and status.st_nlink == 1
+                and entry.packed
+                and entry.name not in record.large_files
+                and not record.is_writable(entry.name)
+            ):
+                untouched.append(entry)
+            else:
+                rest.append((entry, status))
+        return untouched, rest
+
     def _is_unchanged(self, index: int) -> bool:
         """Read a segment in which a file has a new ctime. No program can set that back."""
         now_ns = time.time_ns()
@@ -92,12 +124,15 @@ class CopyCheck:
                 cached.generation += 1
         return True
 
-    def first_damaged(self, exact: ScanView | None = None) -> bytes | None:
+    def first_damaged(
+        self, exact: ScanView | None = None, census: Census | None = None
+    ) -> bytes | None:
         """The name of an entry that is missing or changed; None if the copy is intact.
 
         With ``exact``, every entry is examined and the directories get the source's times. So is
         every entry for a user who can write into the files. Otherwise only the entries of the
         directories that changed since the last check are, which finds all but a write by root.
+        The ``census`` of an exact check is taken in the same pass.
         """
         record = self._record
         stamps = self.stamps(exact)
@@ -113,11 +148,14 @@ class CopyCheck:
         if not everything:
             indexes = sorted({i for name in changed for i in self._listing.indexes_below(name)})
         for index in indexes:
-            for name, entry in self._listing.segment(index).items():
-                if everything or name.rpartition(b"/")[0] in changed:
-                    status = self._files.status(record.path_of(name))
-                    if not self.is_intact(index, entry, status):
-                        return name
+            entries: Collection[Entry] = self._listing.segment(index).values()
+            if not everything:
+                entries = [each for each in entries if each.name.rpartition(b"/")[0] in changed]
+            if census is not None:
+                census.count(entries)
+            for entry, status in self.sift(index, entries)[1]:
+                if not self.is_intact(index, entry, status):
+                    return entry.name
         if self._listing.lost:
             return b""
         record.stamps.update(stamps)

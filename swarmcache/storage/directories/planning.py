@@ -16,7 +16,7 @@ from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import MAGIC, DirectorySource, Entry, Kind, Snapshot
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_index import Replica
-from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
+from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.owners import ScanView, outdated
 from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.registry import Registry
@@ -61,6 +61,7 @@ class Plan:
         self._block_bytes = os.fstatvfs(disk.replicas.root.fd).f_frsize
         self._check = CopyCheck(disk, record, listing, files)
         old = self._old
+        self._old_check = CopyCheck(disk, old, cached.listing, files)
         if old.digest != record.digest and record.scanned_s < old.scanned_s <= time.time():
             raise outdated(record.root)
         self._exists = files.status(record.root) is not None
@@ -84,15 +85,11 @@ class Plan:
         """``former``: the segment of the old record with the same pack, if that was written."""
         record, old = self._record, self._old
         checksum = None if former is None else old.checksums.get(former)
-        entries = self._listing.segment(index).values()
-        statuses = [
-            self._files.status(record.path_of(entry.name)) if self._exists else None
-            for entry in entries
-        ]
-        unpacked: list[tuple[Entry, os.stat_result | None]] = []
-        for entry, status in zip(entries, statuses, strict=True):
-            usual = entry.packed and (status is None or _is_plain(status))  # a shortcut
-            if usual or self._plan_entry(index, entry, status) is Route.PACK:
+        usual, examined = self._examine(index, former)
+        unpacked: list[Examined] = []
+        for entry, status in examined:
+            plain = entry.packed and (status is None or _is_plain(status))  # a shortcut
+            if plain or self._plan_entry(index, entry, status) is Route.PACK:
                 unpacked.append((entry, status))
             if checksum is not None and entry.packed and not self._is_stored_as_before(entry):
                 checksum = None  # it covers other files
@@ -104,12 +101,37 @@ class Plan:
                 record.pack_digests[index] = old.pack_digests[former]
             if not all(self._check.is_intact(index, *each) for each in unpacked):
                 del record.checksums[index]
-        elif not unpacked:
+        elif not (unpacked or usual):
             record.checksums[index] = b""
         for entry, status in unpacked if index not in record.checksums else ():
             shared = entry.source or self._view.contested
             if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
                 self._require(entry, status)
+
+    def _examine(self, index: int, former: int | None) -> tuple[list[Entry], list[Examined]]:
+        """Split a segment into the small files that need no decision, and the other entries.
+
+        The first are all new, or all as the ``former`` segment left them. They are counted here.
+        """
+        record, old, entries = self._record, self._old, self._listing.segment(index).values()
+        missing = not (self._exists or old.checksums or self._view.contested)
+        rest: list[Examined]
+        if missing:
+            usual = [entry for entry in entries if entry.packed and not entry.source]
+            rest = [(entry, None) for entry in entries if entry.source or not entry.packed]
+        elif former is not None and old.writable == record.writable:
+            usual, rest = self._old_check.sift(former, entries)
+        elif self._exists:
+            return [], list(zip(entries, self._files.statuses(record.root, entries), strict=True))
+        else:
+            return [], [(entry, None) for entry in entries]
+        size_bytes = sum(self._blocks(entry.size_bytes) for entry in usual)
+        record.stored_bytes += size_bytes
+        record.inodes += len(usual)
+        if missing:
+            self.missing_bytes[index] += size_bytes
+            self.missing_inodes[index] += len(usual)
+        return usual, rest
 
     def _plan_entry(self, index: int, entry: Entry, status: os.stat_result | None) -> Route:
         record = self._record

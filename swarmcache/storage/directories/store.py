@@ -22,7 +22,7 @@ from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.owners import ScanView
 from swarmcache.storage.directories.record import CachedDirectory, Record, Scope, directory_id
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
-from swarmcache.storage.directories.surplus import Surveyor
+from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
@@ -93,11 +93,12 @@ class DirectoryStore:
                 exact.publish(listing)
         with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)!r}") as files:
             disk.replicas.root.check_mounted()
-            if CopyCheck(disk, record, listing, files).first_damaged(exact) is not None:
+            census = Census(record, files) if exact and record.scope is Scope.DIRECTORY else None
+            if CopyCheck(disk, record, listing, files).first_damaged(exact, census) is not None:
                 return False
-            if exact is not None and record.scope is Scope.DIRECTORY:
+            if exact and census:
                 try:
-                    if Surveyor(disk, cached, exact, files).survey().surplus:
+                    if Surveyor(disk, cached, exact, files).survey(census).surplus:
                         return False
                 except SourceChanged:
                     return False  # the build comes to the same conclusion, and raises it

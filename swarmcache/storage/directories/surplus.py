@@ -10,13 +10,14 @@ from __future__ import annotations
 import os
 import stat
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from swarmcache.core.directories.recency import Owner, with_ancestors
-from swarmcache.core.directories.snapshot import Kind
+from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.locations import LINK_MTIME_NS
 from swarmcache.storage.directories.owners import ScanView, outdated
-from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_writable
 
@@ -53,6 +54,34 @@ class Survey:
     surplus: list[bytes] = field(default_factory=list)
 
 
+class Census:
+    """Compares the names in a copy with its entries. Each listed directory is read once."""
+
+    def __init__(self, record: Record, files: UserFiles) -> None:
+        self.listed = 0  # how many of the entries exist
+        self._record = record
+        self._files = files
+        self._unmatched = {b"": files.names(record.root)}  # by directory
+
+    def count(self, entries: Iterable[Entry]) -> None:
+        """Call it with all entries, in order."""
+        unmatched, directory = self._unmatched, Kind.DIRECTORY
+        for entry in entries:
+            parent, _, name = entry.name.rpartition(b"/")
+            if (names := unmatched.get(parent)) and name in names:
+                self.listed += 1
+                names.remove(name)
+                if not names:
+                    del unmatched[parent]
+                if entry.kind is directory:
+                    unmatched[entry.name] = self._files.names(self._record.path_of(entry.name))
+
+    def unlisted(self) -> list[bytes]:
+        """The paths in listed directories that have no entry."""
+        path_of, unmatched = self._record.path_of, self._unmatched
+        return sorted(path_of(each) + b"/" + name for each in unmatched for name in unmatched[each])
+
+
 class Surveyor:
     """For one thread. Methods raise OSError, LocalError; SourceChanged if a rescan is needed."""
 
@@ -66,31 +95,26 @@ class Surveyor:
         self._files = files
         self._copies = [cached, *disk.overlapping(cached)]
 
-    def survey(self, *, first: bool = False, lost: bool = False) -> Survey:
+    def survey(
+        self, census: Census | None = None, *, first: bool = False, lost: bool = False
+    ) -> Survey:
         """``first``: no build of it has finished, so symbolic links and empty directories are from
-        a copy that was made file by file. ``lost``: an earlier snapshot was, so all is surplus."""
+        a copy that was made file by file. ``lost``: an earlier snapshot was, so all is surplus.
+        ``census``: a complete one, if the caller has taken it."""
         record, found = self._record, Survey()
-        start = len(record.root) + 1
-
-        def is_listed_directory(path: bytes) -> bool:
-            entry = self._listing.get(path[start:])
-            return entry is not None and entry.kind is Kind.DIRECTORY
-
         if record.scope is Scope.SELECTION:
             for path in map(record.path_of, record.leftovers):
                 shared = any(other.owns(path) for other in self._copies[1:])
                 if not (shared or self._disk.remover.is_link(self._files, path)):
                     found.surplus.append(path)
-            paths = (record.path_of(entry.name) for entry in self._listing)
-            found.listed = sum(self._files.status(path) is not None for path in paths)
+            for entries in map(self._listing.segment, range(len(record.firsts))):
+                statuses = self._files.statuses(record.root, entries.values())
+                found.listed += len(statuses) - statuses.count(None)
             return found
-        unlisted = []
-        for path, _ in self._files.walk(record.root, is_listed_directory):
-            if self._listing.get(path[start:]) is None:
-                unlisted.append(path)
-            else:
-                found.listed += 1
-        for path in unlisted:
+        if census is None:
+            (census := Census(record, self._files)).count(self._listing)
+        found.listed = census.listed
+        for path in census.unlisted():
             found.surplus += self._surplus_at(path, first, lost)
         return found
 

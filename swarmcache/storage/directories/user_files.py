@@ -14,10 +14,12 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from typing import Self
 
+from swarmcache import procfs
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.cache_root import CacheRoot
 from swarmcache.storage.disk_calls import (
@@ -107,6 +109,38 @@ class UserFiles:
                 raise
             return None
 
+    def statuses(self, top: bytes, entries: Iterable[Entry]) -> list[os.stat_result | None]:
+        """The ``status`` of each of these entries below a directory."""
+        examine: Callable[..., os.stat_result] = os.lstat if self._has_no_mounts else status_within
+        found: list[os.stat_result | None] = []
+        opened, fd = None, -1
+        for entry in entries:
+            parent, _, name = entry.name.rpartition(b"/")
+            try:
+                if parent != opened:
+                    opened = None
+                    fd, opened = self.directory(top + b"/" + parent if parent else top), parent
+                found.append(examine(name, dir_fd=fd))
+            except OSError as error:
+                if error.errno not in _UNREACHABLE:
+                    raise
+                found.append(None)
+        return found
+
+    @cached_property
+    def _has_no_mounts(self) -> bool:
+        """Whether ``lstat``, which is one system call instead of three, would enter no mount.
+
+        Other users are not trusted: one could mount something after this look, to hang the daemon.
+        """
+        if self._user.uid not in (0, self._daemon_uid):
+            return False
+        below = self._tree.directory(self._user) + b"/"
+        with suppress(OSError):
+            points = (procfs.unescaped(each.point) for each in procfs.read_mountinfo())
+            return not any(point.startswith(below) for point in points)
+        return False
+
     def link_text(self, path: bytes) -> bytes | None:
         with _Ignoring(errno.EINVAL, *_UNREACHABLE):
             name, parent_fd = self._locate(path)
@@ -140,6 +174,15 @@ class UserFiles:
             return False
         same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
         return same and has_mtime(status, entry)
+
+    def names(self, directory: bytes) -> set[bytes]:
+        """The names in a directory; none if ``walk`` would not enter it."""
+        self.make_removable(directory)
+        with _Ignoring(*_UNREACHABLE):
+            fd = self.directory(directory)
+            if self._tree.is_for(self._user, fd) and (names := os.listdir(fd)):
+                return set(os.fsencode("/".join(names)).split(b"/"))
+        return set()
 
     def walk(self, top: bytes, descend: Callable[[bytes], bool]) -> Iterator[tuple[bytes, bool]]:
         """Yield the paths below a directory, and whether each is a directory; parents first."""
