@@ -285,11 +285,16 @@ class Registry:
         records = [cached.record for cached in self.all()]
         return [(each.user.name, copies_for(each.inodes), each.stored_bytes) for each in records]
 
+    def is_held_singly(self, version_id: bytes) -> bool:
+        """Whether a replica is held by anything but copies."""
+        with self.holds.lock:
+            return self.replicas.uses.holds(version_id) > (version_id in self.holds.counts)
+
     def is_held_for(self, user: str, version_id: bytes) -> bool:
         """Whether a replica is held by anything but the copies of other users."""
+        if self.is_held_singly(version_id):
+            return True
         with self.holds.lock:
-            if self.replicas.uses.holds(version_id) > (version_id in self.holds.counts):
-                return True
             cached_dirs = (cached for disk in self.holds.disks for cached in disk.all())
             return any(
                 each.record.user.name == user and version_id in each.kept for each in cached_dirs

@@ -91,8 +91,7 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
         if status is None or status.st_ino not in inodes:
             return
         if version_id := disk.remover.replica_at(path, status):
-            by_client = replicas.uses.holds(version_id) > (version_id in disk.holds.counts)
-            if by_client or user.uid in replicas.index.pinned_by(version_id):
+            if disk.is_held_singly(version_id) or user.uid in replicas.index.pinned_by(version_id):
                 return
         elif is_writable(status) or is_directory(status) or not is_listed(disk, user, path):
             return
@@ -136,33 +135,46 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
     """
     path = replica.path
     copies = disk.covering(user, path)
+    owners = [cached for cached in copies if cached.owns(path)]
     replaceable: list[int] = []
     if copies:
         if seen is not None:
             for claim in disk.owners.claims_after(user, seen[1]):
                 if claim.covers(path) and not _is_version(claim.state(path), seen[0]):
                     raise outdated(path)
-        replaceable = _clear(disk, user, path, copies)
-    owners = [cached for cached in copies if cached.owns(path)]
+        replaceable = _clear(disk, user, path, owners[0] if owners else None)
     if not all(seen and _is_version(each.entry_at(path), seen[0]) for each in owners):
         disk.owners.mark(user, path)
-    # The copies that have an earlier version, if only behind a symbolic link, need it too.
-    versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
-    held = {each for each in versions if each in disk.holds.counts} - {replica.version_id}
     # New files from ``cp`` are not held: a job's checkpoints would fill the cache.
     hosts = [cached for cached in copies if sees(cached, path)] if seen else owners
-    for other in disk.holds.disks if held else [disk]:
-        for cached in other.all() if held else hosts:
-            if cached in hosts or (cached.record.user == user and held & cached.kept):
-                _hold_guest(other, cached, replica, held & cached.kept)
+    former = _held_versions(disk, path) - {replica.version_id}
+    holders = dict.fromkeys(hosts, disk) | _holders_of(disk, user, former)
+    for cached, its_disk in holders.items():
+        _hold_guest(its_disk, cached, replica, former & cached.kept)
     return replaceable
 
 
-def _clear(disk: Registry, user: User, path: bytes, copies: list[CachedDirectory]) -> list[int]:
+def _held_versions(disk: Registry, path: bytes) -> set[bytes]:
+    versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
+    return {each for each in versions if each in disk.holds.counts}
+
+
+def _holders_of(disk: Registry, user: User, ids: set[bytes]) -> dict[CachedDirectory, Registry]:
+    """The user's copies on any disk that hold one of these replicas, if only behind a link."""
+    if not ids:
+        return {}
+    return {
+        cached: other
+        for other in disk.holds.disks
+        for cached in other.all()
+        if cached.record.user == user and ids & cached.kept
+    }
+
+
+def _clear(disk: Registry, user: User, path: bytes, owner: CachedDirectory | None) -> list[int]:
     with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
         make_parents(disk, files, user, path)
         status = files.status(path)
-        owner = next((cached for cached in copies if cached.owns(path)), None)
         if owner is None or status is None:
             return []
         if is_writable(status):
