@@ -44,6 +44,8 @@ SYNTHETIC_PREFIX = b".swarmcache-tree-"
 
 _PATH_MAX_BYTES = 4095
 _SEGMENT_MAX_BYTES = SEGMENT_ENTRIES_MAX * (3 * _PATH_MAX_BYTES + 64)
+_SLASH = ord("/")
+_NO_NAMES = frozenset((b"", b".", b".."))
 _LENGTH = struct.Struct("<I")
 _Path = Annotated[bytes, Meta(max_length=_PATH_MAX_BYTES)]
 _Time = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -57,6 +59,10 @@ class Kind(IntEnum):
     HARD_LINK = 2  # ``target`` names an earlier FILE entry
     SYMLINK = 3  # ``target`` is the link's text in the copy
     ORIGINAL = 4  # a symbolic link to the source's entry; ``target`` is the reason, for people
+
+
+# For code that runs once per file: on Python 3.11, looking a member up costs more than a call.
+_FILE, _DIRECTORY, _ORIGINAL = Kind.FILE, Kind.DIRECTORY, Kind.ORIGINAL
 
 
 class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
@@ -80,12 +86,12 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     @property
     def packed(self) -> bool:
         """Whether this is a file whose content is in its segment's pack."""
-        return self.kind is Kind.FILE and self.size_bytes <= PACKED_FILE_MAX_BYTES
+        return self.kind is _FILE and self.size_bytes <= PACKED_FILE_MAX_BYTES
 
     @property
     def large(self) -> bool:
         """Whether this is a file that is fetched as a file version of its own."""
-        return self.kind is Kind.FILE and self.size_bytes > PACKED_FILE_MAX_BYTES
+        return self.kind is _FILE and self.size_bytes > PACKED_FILE_MAX_BYTES
 
     def real_path(self, root: bytes) -> bytes:
         """The path of the entry at the source."""
@@ -147,7 +153,7 @@ class Snapshot:
             self._add(compressed, entries)
 
     def _add(self, compressed: bytes, entries: list[Entry]) -> None:
-        files = [entry for entry in entries if entry.kind is Kind.FILE]
+        files = [entry for entry in entries if entry.kind is _FILE]
         packed = [entry for entry in files if entry.size_bytes <= PACKED_FILE_MAX_BYTES]
         pack_bytes = sum(entry.size_bytes for entry in packed)
         self.entry_count += len(entries)
@@ -159,7 +165,7 @@ class Snapshot:
         self.segments.append(
             Segment(compressed, digest, pack_bytes, len(packed), identifying, first)
         )
-        self.originals += [entry for entry in entries if entry.kind is Kind.ORIGINAL]
+        self.originals += [entry for entry in entries if entry.kind is _ORIGINAL]
         self.files += len(files)
         self.size_bytes += sum(entry.size_bytes for entry in files)
 
@@ -297,7 +303,7 @@ def _split_segments(data: bytes) -> Iterator[bytes]:
 
 def is_safe_name(name: bytes) -> bool:
     """Whether a relative path is normalised and stays below its directory."""
-    return b"\0" not in name and {b"", b".", b".."}.isdisjoint(name.split(b"/"))
+    return b"\0" not in name and _NO_NAMES.isdisjoint(name.split(b"/"))
 
 
 class _NameCheck:
@@ -313,11 +319,11 @@ class _NameCheck:
         for entry in entries:
             name = entry.name
             parent, _, base = name.rpartition(b"/")
-            valid = name > self._last and parent in self._directories and name[0] != ord("/")
-            if not valid or base in (b"", b".", b"..") or b"\0" in base or not _is_valid(entry):
+            valid = name > self._last and parent in self._directories and name[0] != _SLASH
+            if not valid or base in _NO_NAMES or 0 in base or not _is_valid(entry):
                 shown = name.decode(errors="surrogateescape")
                 raise BadMessage(f"the snapshot has an invalid entry {shown!r}")
-            if entry.kind is Kind.DIRECTORY:
+            if entry.kind is _DIRECTORY:
                 self._directories.add(name)
             self._last = name
             self._name_bytes += len(name)
@@ -328,7 +334,7 @@ class _NameCheck:
 def _is_valid(entry: Entry) -> bool:
     if entry.source and not (entry.source.startswith(b"/") and is_safe_name(entry.source[1:])):
         return False
-    if entry.kind is Kind.FILE:
+    if entry.kind is _FILE:
         return True
     if entry.kind is Kind.HARD_LINK and not (
         is_safe_name(entry.target) and entry.target < entry.name
