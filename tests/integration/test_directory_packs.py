@@ -14,6 +14,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.directories import agent, packs
+from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX
 from swarmcache.errors import SourceChanged
 from tests.integration.test_directories import contents, put
 from tests.support.box import wait_until
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 SMALL_NODE = '[cache]\nmax_usage = "48MiB"\n[transfer]\nuploads_max = 1\n'
-# It keeps no recent packs, logs its queries for holders, and does not unpack while a file exists.
+# It keeps no recent packs, logs queries and unpackings, and does not unpack while a file exists.
 # It takes directories with "aliased" in their path for an export that has other names.
 DAEMON = """
 import os, sys, time
@@ -36,6 +37,7 @@ unpack, holders = Build.unpack, pending.PendingRequests.holders
 examine = source.SourceExaminer.examine_directory
 
 def paused_unpack(*arguments):
+    print("unpacking", file=sys.stderr, flush=True)
     while os.path.exists({top!r} + "/pause"):
         open({top!r} + "/paused", "w").close()
         time.sleep(0.02)
@@ -102,6 +104,7 @@ def test_a_directory_takes_its_own_size_on_the_disk_and_leaves_nothing_in_memory
 
 def test_a_pack_that_is_not_yet_unpacked_is_served(cluster, tree):
     put(tree / "a", 1000)
+    (cluster.top / "paused").unlink(missing_ok=True)
     with ThreadPoolExecutor() as threads:
         (cluster.top / "pause").touch()
         try:
@@ -112,6 +115,25 @@ def test_a_pack_that_is_not_yet_unpacked_is_served(cluster, tree):
             (cluster.top / "pause").unlink()
 
         assert (first.result().from_file_server_bytes, second.from_peers_bytes) == (1000, 1000)
+
+
+def test_packs_of_small_files_are_unpacked_one_at_a_time(cluster, tree):
+    for number in range(SEGMENT_ENTRIES_MAX + 1):
+        put(tree / str(number), 1)
+    node = cluster.nodes[0]
+    all_bytes = node.status()["node"]["read_bytes"] + SEGMENT_ENTRIES_MAX + 1
+    before = node.said().count("unpacking")
+    with ThreadPoolExecutor() as threads:
+        (cluster.top / "pause").touch()
+        try:
+            copy = threads.submit(cluster.a.get, tree, strict=True)
+            wait_until(lambda: node.status()["node"]["read_bytes"] >= all_bytes, 60, "all packs")
+            wait_until(lambda: node.said().count("unpacking") > before, 30, "the first pack")
+            begun = node.said().count("unpacking") - before
+        finally:
+            (cluster.top / "pause").unlink()
+
+        assert begun == 1 and contents(copy.result()) == contents(tree)
 
 
 def test_a_pack_whose_writable_file_was_changed_comes_from_the_file_server(cluster, tree):

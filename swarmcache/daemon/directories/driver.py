@@ -11,7 +11,7 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -53,6 +53,9 @@ from swarmcache.storage.directories.store import Build, FinishedCopy
 log = logging.getLogger(__name__)
 
 BUILDS_PER_USER_MAX = 2  # at a time; each has its snapshot in memory
+# A request unpacks one pack at a time of those whose files are smaller than this on average. Their
+# system calls are so short that a second thread mostly contends for the GIL.
+PARALLEL_FILE_MIN_BYTES = 32 << 10
 
 Result = TypeVar("Result")
 
@@ -114,6 +117,7 @@ class RequestDriver:
         self._turn = 0  # the number of the request for a scan
         self._build: Build | None = None
         self._versions: dict[int, FileVersion] = {}  # of the build's packs, by segment
+        self._unpacking = asyncio.Lock()  # see ``PARALLEL_FILE_MIN_BYTES``
 
     async def run(self) -> bytes:
         """Return the snapshot if it is wanted. Raises SwarmcacheError.
@@ -293,9 +297,11 @@ class RequestDriver:
             return ev.SegmentFilled(index, ev.Origin.THIS_NODE)
         version, server = self._versions[index], self._subject.file_server
         read = None if self._channel is None else partial(self._channel.read_pack, segment)
+        parallel = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
+        turn = nullcontext() if parallel else self._unpacking
         self.downloading.add(version.version_id)
         try:
-            async with packs.get(version, server, self._user.name, read) as (pack, origin):
+            async with packs.get(version, server, self._user.name, read) as (pack, origin), turn:
                 packs.announce(await self._in_thread(unpack, pack.data, pack.digest))
         finally:
             self.downloading.discard(version.version_id)

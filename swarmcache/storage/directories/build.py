@@ -219,7 +219,9 @@ class Build:
                     continue
                 writable = record.is_writable(entry.name)
                 path = prefix + entry.name
-                direct = plan.fresh and not writable and view.owner(path) is Owner.THIS
+                direct = plan.fresh and not writable
+                if direct and view.contested:
+                    direct = view.owner(path) is Owner.THIS
                 if direct and files.create(path, entry, data):
                     plain.append(data)
                 elif writer.put_small(entry, data, writable=writable):
