@@ -6,12 +6,15 @@ The mount is a stand-in; ``tests/cluster/test_nfs_client_hangs.py`` has real NFS
 from __future__ import annotations
 
 import asyncio
+import io
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -106,6 +109,56 @@ def test_a_timeout_ends_a_strict_read_through_fsspec(node, mount):
 
     with pytest.raises(swarmcache.NotCached, match=BLAME):
         files.cat_file(str(mount / "file"))
+
+
+FSSPEC_CALLS = {
+    **{
+        name: lambda files, path, name=name: getattr(files, name)(path)
+        for name in (
+            *("ls", "info", "exists", "isfile", "isdir", "find", "glob", "created", "modified"),
+            *("mkdir", "makedirs", "rmdir", "rm", "rm_file", "touch", "cat_file"),
+        )
+    },
+    "mv": lambda files, path: files.mv(path, f"{path}2"),
+    "cp_file": lambda files, path: files.cp_file(path, f"{path}2"),
+    "get_file": lambda files, path: files.get_file(path, io.BytesIO()),
+    "put_file": lambda files, path: files.put_file(__file__, path),
+}
+
+
+def test_a_timeout_ends_every_call_of_fsspec(node, mount, hung, monkeypatch):
+    """None may take the path for missing."""
+    monkeypatch.setattr(calls, "STUCK_MAX", 100)
+    files = SwarmcacheFileSystem(str(node.socket), timeout_s=1)
+
+    with ThreadPoolExecutor(len(FSSPEC_CALLS)) as threads:
+        running = {
+            name: threads.submit(function, files, str(mount / "file"))
+            for name, function in FSSPEC_CALLS.items()
+        }
+        wait(running.values(), PATIENCE_S)
+        errors = {name: each.done() and type(each.exception()) for name, each in running.items()}
+        hung.answering.set()
+
+    assert errors == dict.fromkeys(FSSPEC_CALLS, calls.TimedOut)
+
+
+def test_a_timeout_ends_the_use_of_files_that_fsspec_has_open(mount, hung, monkeypatch):
+    files = SwarmcacheFileSystem(str(mount.parent / "no.sock"), timeout_s=PATIENCE_S)
+    hung.answering.set()
+    monkeypatch.setattr(calls, "GRACE_S", PATIENCE_S)
+    original, upload = files.open(mount / "file"), files.open(mount / "new", "wb")
+    assert (original.seek(-4, os.SEEK_END), original.read(), original.seek(0)) == (2, b"mote", 0)
+    with pytest.raises(shutil.SameFileError):
+        files.get_file(mount / "file", mount / "file")
+    hung.answering.clear()
+    monkeypatch.setattr(calls, "GRACE_S", -PATIENCE_S)
+    monkeypatch.setattr(os, "pread", lambda *_: hung.wait())
+
+    with original, pytest.raises(swarmcache.SwarmcacheError, match=BLAME):
+        original.read(1)
+    with pytest.raises(swarmcache.CopyFailed, match=BLAME):
+        upload.close()
 
 
 @pytest.mark.usefixtures("hung")

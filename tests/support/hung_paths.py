@@ -29,7 +29,7 @@ run()
 
 
 class HungPaths:
-    """Makes ``open`` and ``stat`` below a directory wait until ``answering`` is set.
+    """Makes calls such as ``open`` and ``stat`` below a directory wait until ``answering`` is set.
 
     As on NFS, a signal ends the wait only if it has no handler. ``stuck``: the waiting threads.
     """
@@ -44,7 +44,7 @@ class HungPaths:
         self.stuck: set[int] = set()
         self._prefix = os.fsencode(directory)
         self._on_stuck = on_stuck
-        for name in ("open", "stat", "lstat"):
+        for name in ("open", "stat", "lstat", "readlink", "mkdir", "rmdir", "remove", "rename"):
             patch(os, name, self._hanging(getattr(os, name)))
 
     def wait(self) -> None:
