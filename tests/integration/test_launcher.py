@@ -51,6 +51,14 @@ def test_get_ignores_the_python_variables_of_the_job(tmp_path, job_env, editable
     assert printed.decode() == os.path.realpath(__file__) + "\n"
 
 
+def test_a_link_is_resolved_without_a_search_of_path(tmp_path, job_env):
+    """For a search bash examines the current directory, which may be on a hung mount."""
+    (tmp_path / "swarmcache").symlink_to(install(tmp_path / "venv"))
+    write_program(tmp_path / "readlink", "#!/bin/sh\nexit 1\n")
+
+    assert subprocess.call(["swarmcache", "get", __file__], env=job_env) == 0
+
+
 def test_sbatch_gets_the_environment_of_the_job(tmp_path, job_env):
     write_program(tmp_path / "sbatch", "#!/bin/bash -p\nexec env\n")
     write_program(tmp_path / "job.sh", "#!/bin/sh\n")
