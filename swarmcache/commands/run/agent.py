@@ -21,7 +21,7 @@ import msgspec
 from swarmcache.commands.run import messages
 from swarmcache.commands.run.directories import Directories, make_directories
 from swarmcache.commands.run.job_processes import users_of_swarm
-from swarmcache.commands.run.lifetime import Lifetime
+from swarmcache.commands.run.lifetime import ALIVE_S, Lifetime
 from swarmcache.commands.run.messages import Hello, Plan, Ready, send, send_problem
 from swarmcache.commands.run.prefetch import prefetch
 from swarmcache.commands.run.processes import die_with
@@ -80,6 +80,7 @@ def _stdin_is_open() -> bool:
 def _supervise(plan: Plan, server: _Server, unread: bytes) -> Lifetime:
     """Return when the job is over. If the server dies, the job may still be using its copies."""
     lifetime, users = Lifetime(time.monotonic()), users_of_swarm(plan.name, plan.job)
+    alive_s = time.monotonic()
     while True:
         *lines, unread = unread.split(b"\n")
         for line in lines:
@@ -91,6 +92,10 @@ def _supervise(plan: Plan, server: _Server, unread: bytes) -> Lifetime:
             lifetime.terminated = True
             send(messages.Terminated())
         server.check()
+        # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
+        if time.monotonic() >= alive_s + ALIVE_S and select.select([], [1], [], 0)[1]:
+            alive_s = time.monotonic()
+            send(messages.Alive())
         if lifetime.is_over(time.monotonic(), users.exist):
             return lifetime
         if select.select([] if lifetime.stdin_ended else [0], [], [], _POLL_S)[0]:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 HEARTBEAT_S = 0.5
+ALIVE_S = 2.0  # between the heartbeats of an agent
 # Short, because Slurm's SIGKILL follows SIGTERM after 30 s by default.
 SILENCE_MAX_S = 3.0
 

@@ -1,8 +1,9 @@
 """The messages between the coordinator and its agents, one line of JSON each.
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
-all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Serving``, ``Ready`` and
-finally ``Totals``. Its output may be mixed with other text, such as a login banner or a traceback.
+all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Serving``, ``Ready``,
+many ``Alive`` and finally ``Totals``. Its output may be mixed with other text, such as a login
+banner or a traceback.
 """
 
 from __future__ import annotations
@@ -83,6 +84,10 @@ class Ready(Message):
     """The node has finished prefetching."""
 
 
+class Alive(Message):
+    """The agent is alive. srun says in no usable form that one of its tasks was killed."""
+
+
 class Terminated(Message):
     """The agent has received SIGTERM."""
 
@@ -116,7 +121,7 @@ class Exited(Message):
 
 
 Order = Join | Heartbeat | Stop
-Report = Hello | Serving | Ready | Terminated | Problem | Totals | Exited
+Report = Hello | Serving | Ready | Alive | Terminated | Problem | Totals | Exited
 
 
 def encode(message: Message) -> bytes:

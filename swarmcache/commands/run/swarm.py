@@ -29,6 +29,12 @@ _LABEL = re.compile(rb" *(\d+): (.*)")
 _NO_DAEMON = "no daemon, so jobs there get the original paths"
 _STUCK = "not waiting for its --prefetch, which makes no progress: the file server may hang there"
 _VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
+# Counted in heartbeats rather than by the clock, because the whole job may have been suspended.
+_SILENT_BEATS = 20
+_SILENT = (
+    f"no sign of life for {_SILENT_BEATS * HEARTBEAT_S:g} s: if the daemon was killed, jobs there"
+    " get the original paths"
+)
 _ISOLATED = (
     "got nothing from peers, and read from the file server what other nodes also read:"
     " check that the nodes reach each other (--interface) and mount the same file system"
@@ -37,11 +43,15 @@ _ISOLATED = (
 
 @dataclass(slots=True)
 class _Node:
-    """``output``: the last line that was not a message. ``failure``: why it has no daemon."""
+    """``output``: the last line that was not a message. ``failure``: why it has no daemon.
+
+    ``silent_beats``: the coordinator's heartbeats since its last line.
+    """
 
     name: str
     heard_s: float = field(default_factory=time.monotonic)
     advanced_s: float = field(default_factory=time.monotonic)
+    silent_beats: int = 0
     launched: bool = False
     ready: bool = False
     exited: bool = False
@@ -243,6 +253,7 @@ class Swarm:
             for channel in self._channels:
                 if not channel.unsent:
                     self._queue(channel, messages.Heartbeat())
+            self._count_silence()
         events = self._selector.select(timeout_s)
         for key, _ in events:
             if key.data is not None:
@@ -250,6 +261,14 @@ class Swarm:
                     key.data, key.fd
                 )
         return any(key.data is None for key, _ in events)
+
+    def _count_silence(self) -> None:
+        """srun continues when all processes of one node are killed, so no output ends."""
+        for node in self._nodes if self._started and not self._stopping else ():
+            if node.ready and not (node.exited or node.failure or node.totals):
+                node.silent_beats += 1
+                if node.silent_beats == _SILENT_BEATS:
+                    self._problems.add(node.name, _SILENT)
 
     def _queue(self, channel: _Channel, message: messages.Message) -> None:
         assert channel.process.stdin is not None
@@ -301,8 +320,11 @@ class Swarm:
         self._launch(fallback, [node])
 
     def _on_line(self, node: _Node, line: bytes) -> None:
+        message, node.silent_beats = messages.decode_report(line), 0
+        if isinstance(message, messages.Alive):  # its daemon may hang at the start nevertheless
+            return
         node.heard_s = time.monotonic()
-        match message := messages.decode_report(line):
+        match message:
             case None:
                 node.output = line.decode(errors="replace").strip() or node.output
             case messages.Hello():

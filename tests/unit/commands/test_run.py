@@ -3,18 +3,33 @@
 import logging
 import os
 import resource
+import select
 import subprocess
 import sys
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from swarmcache.commands.app import run
-from swarmcache.commands.run import slurm
+from swarmcache.commands.run import agent, slurm
+from swarmcache.commands.run import swarm as coordinator
+from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.launchers import find_launchers
 from swarmcache.commands.run.lifetime import SILENCE_MAX_S, Lifetime
 from swarmcache.commands.run.limits import space_settings
-from swarmcache.commands.run.messages import Totals, decode_report
+from swarmcache.commands.run.messages import (
+    Alive,
+    Hello,
+    Options,
+    Plan,
+    Ready,
+    Stop,
+    Totals,
+    decode_report,
+    encode,
+)
 from swarmcache.commands.run.places import Place, best_first, examine
 from swarmcache.commands.run.problems import LINES_MAX, Problems, isolated
 from swarmcache.commands.run.removal import remove_tree
@@ -89,6 +104,45 @@ def test_hosts_beyond_the_descriptor_limit_are_started_and_reported_in_one_line(
         "swarmcache: host100, host101, host102 and 597 more: no daemon, so jobs there get the"
         " original paths: ssh: host100 is down\n"
     )
+
+
+@pytest.mark.slow
+def test_a_node_that_falls_silent_is_reported_while_the_job_runs(tmp_path, monkeypatch):
+    """The second agent is gone, but its launcher continues, as srun does."""
+    monkeypatch.setattr(coordinator, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(coordinator, "_GATHER_S", 0.0)
+    hello = [encode(Hello("n1", "")), encode(Hello("n2", "")), encode(Ready())]
+    (tmp_path / "start").write_bytes(b"0: %s1: %s0: %s1: %s" % (*hello, hello[-1]))
+    # The first answers each heartbeat; they wait for it, so no delay makes it silent.
+    script = f"cat {tmp_path}/start; while read -r _; do echo '0: {encode(Alive()).decode()}'; done"
+    plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
+    swarm, told = coordinator.Swarm(plan), []
+    never, unused = os.pipe()
+
+    try:
+        assert swarm.start([Launcher(["sh", "-c", script], ["a", "b"], {}, True)], 60, told.append)
+        (channel,), end_s = swarm._channels, time.monotonic() + 60
+        while not told and time.monotonic() < end_s:
+            swarm.serve(never, told.append)
+            if not channel.unsent and swarm._nodes[0].silent_beats > 2:
+                select.select([channel.process.stdout], [], [], 60)
+    finally:
+        swarm.stop()
+        swarm._channels[0].process.wait()
+        swarm._channels[0].process.stdout.close()
+        os.close(never)
+        os.close(unused)
+
+    assert [line.partition(" for ")[0] for line in told] == ["n2: no sign of life"]
+
+
+def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
+    monkeypatch.setattr(agent, "ALIVE_S", 0.0)
+    plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
+
+    agent._supervise(plan, SimpleNamespace(check=lambda: False), encode(Stop()))
+
+    assert decode_report(capfd.readouterr().out.encode()) == Alive()
 
 
 def job_on_slurm(version, tmp_path):
