@@ -19,14 +19,14 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
-from swarmcache.client.calls import CLEANUP_S, Call, TimedOut, call
+from swarmcache.client.calls import CLEANUP_S, Call, TimedOut, call, current_names
 from swarmcache.client.daemon_client import AnyPath, names_of
 from swarmcache.client.exchanges import (
     Answer,
@@ -35,6 +35,7 @@ from swarmcache.client.exchanges import (
     time_left_s,
 )
 from swarmcache.client.holds import Hold, HoldRequest
+from swarmcache.client.lanes import Lane
 from swarmcache.client.names import absolute, mount_points_of
 from swarmcache.client.route import Route, choose_route
 from swarmcache.client.timeouts import originals
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 
 THREADS_MAX = 4  # per mount, for open and stat; more would not make a file server faster
 Result = TypeVar("Result")
+_OnProgress = Callable[[Progress], None] | None
 GoOn = Callable[[object], None]  # unused, but a public name of earlier releases
 
 
@@ -118,23 +120,27 @@ class Client:
 
         forward = report if on_progress else None
         names = names_of(paths)
-        answers: list[Answer] = []
-        if choose_route(len(names)) == Route.FILE:
-            answers = await self._get_files(names, end_s, forward)
-        directories = [index for index, answer in enumerate(answers) if not answer.usable]
-        # The blocking client takes long lists, and tells directories from unreadable files.
-        if directories or len(answers) < len(names):
-            some = [names[index] for index in directories] or names
+        get_blocking = partial(self._blocking.get_many, max_stale_s=max_stale_s, writable=writable)
 
-            def get_again(left_s: float | None) -> list[Answer]:
-                return self._blocking.get_many(
-                    some, left_s, forward, max_stale_s=max_stale_s, writable=writable
-                )
+        async def get(some: list[bytes], relay: _OnProgress) -> list[Answer]:
+            answers: list[Answer] = []
+            if choose_route(len(some)) == Route.FILE:
+                answers = await self._get_files(some, end_s, relay)
+            directories = [index for index, answer in enumerate(answers) if not answer.usable]
+            # The blocking client takes long lists, and tells directories from unreadable files.
+            if directories or len(answers) < len(some):
+                again = [some[index] for index in directories] or some
+                found = await _in_thread(lambda left_s: get_blocking(again, left_s, relay), end_s)
+                answers = answers or found
+                for index, answer in zip(directories, found, strict=False):
+                    answers[index] = answer
+            return answers
 
-            found = await _in_thread(get_again, end_s)
-            answers = answers or found
-            for index, answer in zip(directories, found, strict=False):
-                answers[index] = answer
+        if end_s is None or len(names) < 2 or choose_route(len(names)) != Route.FILE:
+            answers = await get(names, forward)
+        else:
+            by_index = await self._get_lane(get, Lane.whole(names), end_s, forward)
+            answers = [by_index[index] for index in range(len(names))]
         return [answer.check() for answer in answers] if strict else answers
 
     @asynccontextmanager
@@ -231,6 +237,40 @@ class Client:
             self._threads[mount] = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="swarmcache")
         return self._threads[mount]
 
+    async def _get_lane(
+        self,
+        get: Callable[[list[bytes], _OnProgress], Awaitable[list[Answer]]],
+        lane: Lane,
+        end_s: float,
+        on_progress: _OnProgress,
+    ) -> dict[int, Answer]:
+        """The answers by index. See ``client/lanes.py``."""
+        if lane.final:
+            answers = await get(lane.paths, on_progress and lane.renumbering(on_progress))
+            return dict(zip(lane.indexes, answers, strict=True))
+        connections = self._blocking.connections
+        found: dict[int, Answer] = {}
+
+        def divide(_: object) -> list[Lane]:
+            try:
+                return lane.divide(connections, end_s - time.monotonic())
+            except TimedOut as error:
+                late = originals(connections, lane.paths, error)
+                found.update(zip(lane.indexes, late, strict=True))
+                return []
+
+        parts = await _in_thread(divide, end_s, self._pool(next(iter(lane.reached), None)))
+        tasks = [
+            asyncio.create_task(self._get_lane(get, part, end_s, on_progress)) for part in parts
+        ]
+        try:
+            for each in await asyncio.gather(*tasks):
+                found.update(each)
+        finally:
+            for task in tasks:
+                task.cancel()
+        return found
+
     async def _get_files(
         self,
         names: list[bytes],
@@ -242,6 +282,7 @@ class Client:
         steps, first = _Steps(exchanges), names[0] if names else None
 
         def advance(left_s: float | None) -> list[Answer] | None:
+            current_names().links = exchanges.links  # a timeout names the server behind them
             try:
                 done = call(lambda _: steps.advance(), names, left_s)
             except TimedOut as error:

@@ -100,7 +100,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if answer.cached:
             return open(answer.path, "rb")
         if self._timeout_s is None:
-            return call(lambda _: open(answer.path, "rb"), [asked])  # noqa: SIM115
+            return call(lambda _: open(answer.path, "rb"), [asked])
         # The ``get`` may have used up the timeout, so the open has only a call's time of grace.
         original = call(lambda _: _Original(answer.path, self._timeout_s), [asked], 0.0)
         return io.BufferedReader(original, _READ_BYTES)

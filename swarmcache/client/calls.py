@@ -19,7 +19,7 @@ import os
 import sys
 import time
 
-from swarmcache.client.names import Names, mount_points_of
+from swarmcache.client.names import Mounts, Names, mount_points_of
 from swarmcache.errors import ReasonCode, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -37,12 +37,17 @@ SLOW_S = 2.0  # see ``Call``; at most ``GRACE_S``, so that it precedes every tim
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
-EXITING_MAX = 8  # more than the threads of one ``hold``
+EXITING_MAX = 32  # more than the threads of one ``get_many``
 _NEVER = float("inf")
 
 _running: dict[int, Call] = {}  # by thread
 _cancelled: set[Call] = set()  # those whose threads have not ended
 _exiting: list[int] = []  # the kernel's ids of the latest threads whose calls have ended
+
+
+def _note_exit() -> None:
+    _exiting.append(_thread.get_native_id())
+    del _exiting[:-EXITING_MAX]
 
 
 def _await_exiting_threads() -> None:
@@ -73,6 +78,7 @@ class Call:
 
     ``paths``: those that it works on. ``supervises``: its thread is a caller like the main thread,
     so the calls that it makes get threads too. Otherwise they run as part of this call.
+    ``in_branch``: it is one of several that share the descriptors of one request; see ``Branches``.
     ``on_slow``: run once, in a thread, when the call has shown no sign of life for ``SLOW_S``.
     """
 
@@ -88,9 +94,11 @@ class Call:
         self._alive_s = time.monotonic()
         self.awaiting_daemon: set[int] = set()  # threads
         self._paths = paths
+        self.nested_paths: dict[object, Sequence[bytes]] = {}  # of the streams that run in it
         self._mount_points: frozenset[bytes] | None = None
         self._parent = _running.get(_thread.get_ident())
         self.names: Names = Names() if self._parent is None else self._parent.names
+        self.in_branch: bool = self._parent is not None and self._parent.in_branch
         self._cancelled = self._ended = False
         self._error: BaseException | None = None
         self._events: list[tuple[Report | None, Any]] = []  # a report, or else a result
@@ -140,7 +148,7 @@ class Call:
             self._abandon(cleanup_s)
             raise
         if not self._ended:
-            party = "the daemon" if self.awaiting_daemon else "the file server"
+            party = "the daemon" if self.awaiting_daemon else self._file_server()
             self._abandon(0.0)
             raise TimedOut(f"{party} did not answer in time")
         yield from self._receive(0.0)
@@ -156,9 +164,14 @@ class Call:
             if sum(each._mounts() == self._mounts() for each in list(_cancelled)) < STUCK_MAX:
                 return
             if time.monotonic() >= end_s:
-                raise TimedOut("the file server did not answer in time")
+                raise TimedOut(f"{self._file_server()} did not answer in time")
             check_cancelled()
             time.sleep(POLL_S)
+
+    def _file_server(self) -> str:
+        paths = [path for each in list(self.nested_paths.values()) for path in each]
+        servers = Mounts(self.names.links).file_servers(paths or self._paths)
+        return f"the file server {' or '.join(servers)}".rstrip()
 
     def _mounts(self) -> frozenset[bytes]:
         if self._mount_points is None:
@@ -204,8 +217,7 @@ class Call:
             self.run_here(self._post_all, produce)
         except BaseException as error:
             self._error = None if self._cancelled else error
-        _exiting.append(_thread.get_native_id())
-        del _exiting[:-EXITING_MAX]
+        _note_exit()
         self._ended = True
         _cancelled.discard(self)
         self._posted.set()
@@ -230,6 +242,59 @@ class Call:
         while not self._reported.wait(_NEVER):
             check_cancelled()
         check_cancelled()
+
+
+class Branches:
+    """Threads that make calls side by side for one caller. They touch no file server themselves."""
+
+    def __init__(self) -> None:
+        self._call = Call(supervises=True)
+        self._call.in_branch = True
+        self._running: set[object] = set()
+        self._events: list[Any] = []
+        self._posted = _Wakeup()
+
+    def start(self, function: Callable[..., None], *args: Any) -> None:
+        """A branch may start others."""
+        token = object()
+        self._running.add(token)
+        if not _start_thread(self._work, token, function, args):
+            self._work(token, function, args)
+
+    def post(self, event: object) -> None:
+        self._events.append(event)
+        self._posted.set()
+
+    def events(self) -> Generator[Any, None, None]:
+        """Yield what the branches post until all have ended, and raise their exceptions."""
+        while True:
+            ended, events = not self._running, self._events[:]
+            del self._events[: len(events)]
+            for event in events:
+                if isinstance(event, BaseException):
+                    raise event
+                yield event
+            if ended:
+                return
+            check_cancelled()
+            self._posted.wait(_NEVER)
+
+    def close(self) -> None:
+        """Cancel the calls that are left, and give them time to clean up."""
+        self._call.cancel()
+        end_s = time.monotonic() + CLEANUP_S
+        while self._running and time.monotonic() < end_s:
+            self._posted.wait(end_s)
+
+    def _work(self, token: object, function: Callable[..., None], args: tuple[Any, ...]) -> None:
+        try:
+            self._call.run_here(function, *args)
+        except BaseException as error:
+            if not self._call.cancelled:
+                self._events.append(error)
+        _note_exit()
+        self._running.remove(token)
+        self._posted.set()
 
 
 class _Wakeup:
@@ -275,7 +340,12 @@ def stream(
     itself after ``timeout_s``, and is abandoned if it does not.
     """
     if _is_nested():
-        yield from produce(on_progress)
+        nested_paths, token = _running[_thread.get_ident()].nested_paths, object()
+        nested_paths[token] = paths  # such as the members of a bundle, which may be elsewhere
+        try:
+            yield from produce(on_progress)
+        finally:
+            del nested_paths[token]
     else:
         yield from Call(paths, on_slow=on_slow).results(produce, timeout_s, on_progress, cleanup_s)
 
@@ -311,6 +381,11 @@ def current_names() -> Names:
     """The names that the current call has revalidated."""
     own = _running.get(_thread.get_ident())
     return Names() if own is None else own.names
+
+
+def is_in_branch() -> bool:
+    own = _running.get(_thread.get_ident())
+    return own is not None and own.in_branch
 
 
 def check_cancelled() -> None:

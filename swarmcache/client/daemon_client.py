@@ -26,6 +26,7 @@ from swarmcache.client.exchanges import (
     Progress,
     time_left_s,
 )
+from swarmcache.client.lanes import answers_by_mount
 from swarmcache.client.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
 from swarmcache.client.route import Route, choose_route, get_paths
 from swarmcache.client.source import Source, is_directory, open_source, real_path_of
@@ -138,6 +139,22 @@ class Client:
                 from swarmcache.client.directories.options import DirectoryOptions
 
             options = DirectoryOptions(max_stale_s, writable)
+
+        def get(
+            some: list[bytes], left_s: float | None, report: Callable[[Progress], None] | None
+        ) -> list[Answer]:
+            return self._get_in_time(some, left_s, report, options)
+
+        answers = list(answers_by_mount(self.connections, get, names, timeout_s, on_progress))
+        return [answer.check() for answer in answers] if strict else answers
+
+    def _get_in_time(
+        self,
+        names: list[bytes],
+        timeout_s: float | None,
+        on_progress: Callable[[Progress], None] | None,
+        options: DirectoryOptions | None,
+    ) -> list[Answer]:
         ready: dict[int, Answer] = {}
 
         def fill(report: Callable[[Progress], None] | None) -> None:
@@ -151,8 +168,7 @@ class Client:
             late = [index for index in range(len(names)) if index not in found]
             fallbacks = originals(self.connections, [names[index] for index in late], error)
             found.update(zip(late, fallbacks, strict=True))
-        answers = [found[index] for index in range(len(names))]
-        return [answer.check() for answer in answers] if strict else answers
+        return [found[index] for index in range(len(names))]
 
     def _get_into(
         self,

@@ -25,7 +25,7 @@ import stat
 import time
 from itertools import chain
 
-from swarmcache.client.calls import GRACE_S, await_daemon, current_names
+from swarmcache.client.calls import GRACE_S, await_daemon, current_names, is_in_branch
 from swarmcache.client.local_socket import (
     FOUND_MAX_BYTES,
     SILENCE_MAX_S,
@@ -347,11 +347,13 @@ class Exchanges:
         self._stream = stream
         self._trees = trees or {}
         self._names = current_names()
+        self.links = self._names.links
         self._waiting: Iterator[tuple[int, bytes]] = enumerate(paths)
         self._began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
         self._checked: set[tuple[str, bool]] = set()  # see ``_check_neighbours``
         self._shuffled = False
         self._look_up_files = FEW_FILES
+        self._look_up_files_max = FEW_FILES if is_in_branch() else LOOK_UP_FILES  # descriptors
         self._deferred: list[tuple[int, bytes]] = []
         self._on_progress = on_progress
         self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
@@ -565,7 +567,7 @@ class Exchanges:
         missing = [each for each, copy in zip(look_up.files, copies, strict=True) if copy is None]
         small = [each for each in missing if each.source.size_bytes <= SMALL_MAX_BYTES]
         scarce = 2 * len(small) >= len(copies)
-        self._look_up_files = FEW_FILES if scarce else LOOK_UP_FILES
+        self._look_up_files = FEW_FILES if scarce else self._look_up_files_max
         if scarce and not self._shuffled:
             self._shuffle()
         for place, (exchange, copy) in enumerate(zip(look_up.files, copies, strict=True)):

@@ -18,12 +18,16 @@ from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 LINKS_MAX = 40  # linux/namei.h: MAXSYMLINKS
 # How long the type of a device is remembered. The kernel reuses the number after an unmount.
 MOUNTS_KEPT_S = 2.0
 _NFS_TYPES = (b"nfs", b"nfs4")
+# Network file systems whose mount source names no host.
+_CLUSTER_TYPES = (b"afs", b"beegfs", b"dvs", b"fuse", b"gpfs", b"wekafs")
+# In a longer list, a path counts for the mount of its directory: each lookup delays the requests.
+FOLLOWED_MAX = 100
 
 # By device: when to read it again, and its mount options if it is NFS.
 _devices: dict[int, tuple[float, list[bytes] | None]] = {}
@@ -34,6 +38,7 @@ class Names:
 
     def __init__(self) -> None:
         self._real: dict[bytes, bytes] = {}  # the real path of each, by any absolute path
+        self.links: dict[bytes, bytes] = {}  # the targets that were read, by real path
 
     def lstat(self, path: bytes) -> os.stat_result:
         """``os.lstat``, after which the path is current, also if it is a link."""
@@ -87,7 +92,97 @@ class Names:
             links_left[0] -= 1
             if links_left[0] < 0:
                 raise ValueError("a loop of symbolic links")
-            path = os.path.join(directory, os.readlink(real))
+            self.links[real] = os.readlink(real)
+            path = os.path.join(directory, self.links[real])
+
+
+class Mounts:
+    """Finds the mounts of paths in the mount table, and touches only the mount that it is told to.
+
+    ``links``: the known targets of symbolic links, by real path; empty for what is no link.
+    """
+
+    def __init__(self, links: dict[bytes, bytes]) -> None:
+        self._links = links
+        self._by_point = {_unescaped(fields[4]): fields for fields in _mount_table()}
+
+    def locate(
+        self, paths: Sequence[bytes], device: bytes | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the device ("MAJOR:MINOR") of each path, and the path with known links resolved.
+
+        With ``device``, the links on that device are read. A path then counts for the first other
+        device on which a name is unknown, which is where its lookup goes on.
+        """
+        starts = paths if len(paths) <= FOLLOWED_MAX else list(map(os.path.dirname, paths))
+        reads_left = [2 * FOLLOWED_MAX]
+        found = {}
+        for start in dict.fromkeys(starts):
+            mount, path = self._follow(start, device, reads_left)
+            found[start] = mount[2] if mount else b"", path
+        return [found[start] for start in starts]
+
+    def file_servers(self, paths: Sequence[bytes]) -> list[str]:
+        """The sources of the network mounts of these paths, without touching any."""
+        devices = {device for device, _ in self.locate(paths)}
+        sources = {
+            fields[2]: os.fsdecode(_unescaped(fields[-2]))
+            for fields in reversed(self._by_point.values())  # the first, rather than a bind mount
+            if fields[2] in devices and _is_network(fields[-3], fields[-2])
+        }
+        return sorted(set(sources.values()))
+
+    def _follow(
+        self, path: bytes, device: bytes | None, reads_left: list[int]
+    ) -> tuple[list[bytes] | None, bytes]:
+        names = absolute(path).split(b"/")[::-1]
+        trail = [(b"", self._by_point.get(b"/"))]  # the real directories so far, with their mounts
+        links_left = LINKS_MAX
+        while names and links_left:
+            name = names.pop()
+            if name == b".." and len(trail) > 1:
+                trail.pop()
+            if name in (b"", b".", b".."):
+                continue
+            real, mount = trail[-1][0] + b"/" + name, trail[-1][1]
+            if real in self._by_point:
+                trail.append((real, self._by_point[real]))
+                continue
+            if device is not None and mount and real not in self._links:
+                if mount[2] != device and self._may_hang(mount):
+                    return mount, b"/".join([real, *reversed(names)])
+                if reads_left[0]:
+                    reads_left[0] -= 1
+                    self._links[real] = _target_of(real)
+            if target := self._links.get(real):
+                links_left -= 1
+                names += target.split(b"/")[::-1]
+                del trail[1 if target.startswith(b"/") else len(trail) :]
+            else:
+                trail.append((real, mount))
+        return trail[-1][1], trail[-1][0] or b"/"
+
+    def _may_hang(self, mount: list[bytes]) -> bool:
+        """Every path depends on the root file system, so there is no use in avoiding it."""
+        return mount is not self._by_point.get(b"/")
+
+
+def _target_of(path: bytes) -> bytes:
+    try:
+        return os.readlink(path)
+    except (OSError, ValueError):
+        return b""
+
+
+def _is_network(fs_type: bytes, source: bytes) -> bool:
+    has_host = b":" in source or source.startswith(b"//")
+    return has_host or fs_type.partition(b".")[0] in _CLUSTER_TYPES
+
+
+def _unescaped(field: bytes) -> bytes:
+    """As in ``procfs``, without ``re``."""
+    first, *rest = field.split(b"\\")
+    return first + b"".join(bytes([int(each[:3], 8)]) + each[3:] for each in rest)
 
 
 def absolute(path: bytes) -> bytes:

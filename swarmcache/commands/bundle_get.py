@@ -11,26 +11,34 @@ checked before the first download, and new copies are removed again if a member 
 from __future__ import annotations
 
 import os
+import time
 from contextlib import ExitStack, suppress
 from itertools import islice
 
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
+from swarmcache.client.calls import GRACE_S
 from swarmcache.client.daemon_client import Answer, open_source, real_path_of
 from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.exchanges import reported
+from swarmcache.client.lanes import answers_by_mount
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.mirror import DirectoryAnswer
 from swarmcache.client.route import get_paths
 from swarmcache.client.source import lexists, requested_path
+from swarmcache.client.timeouts import answers_in_time
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from swarmcache.client.calls import Report
     from swarmcache.client.daemon_client import Client, Progress
+    from swarmcache.client.lanes import Get
 
 REPORTED_MAX = 10  # uncached members that are reported by name, per bundle
+# Members on a hung mount are given up so much before the call is, to leave time to write the list.
+_WRITING_S = GRACE_S / 2
 
 
 class BundleAnswer(Answer):
@@ -88,6 +96,7 @@ def get_with_bundles(
     ``bundle`` says whether the files are bundles; None decides by their names. ``real_paths`` lists
     members that are symbolic links under the names of their targets, as CacheManager does.
     """
+    end_s = None if timeout_s is None else time.monotonic() + timeout_s - _WRITING_S
     requests = [_read(client, path, bundle) for path in paths]
     for request in requests:
         if real_paths and isinstance(request, Bundle):
@@ -95,15 +104,19 @@ def get_with_bundles(
         if all_or_nothing and isinstance(request, Bundle):
             request.error_text, request.reason_code = _precheck(client, request)
     wanted = [path for request in requests for path in _paths_of(request)]
-    answers = get_paths(
-        client,
-        wanted,
-        timeout_s,
-        on_progress,
-        options,
-        selections=not real_paths,  # callers of ``cf`` locate the members of a bundle one by one
-        per_file=all_or_nothing,  # a rollback must know which files were there before
-    )
+
+    def get(some: list[bytes], left_s: float | None, report: Report | None) -> Iterator[Answer]:
+        return get_paths(
+            client,
+            some,
+            left_s,
+            report,
+            options,
+            selections=not real_paths,  # callers of ``cf`` locate the members one by one
+            per_file=all_or_nothing,  # a rollback must know which files were there before
+        )
+
+    answers = _in_lanes(client, get, wanted, end_s, on_progress)
     returned: set[bytes] = set()  # copies in earlier results, which a rollback must keep
     for request in requests:
         found = [next(answers) for _ in _paths_of(request)]
@@ -128,6 +141,23 @@ def get_with_bundles(
         else:
             returned.update(new)
         yield _answer(client, request, usable)
+
+
+def _in_lanes(
+    client: Client, get: Get, paths: list[bytes], end_s: float | None, on_progress: Report | None
+) -> Iterator[Answer]:
+    """Call ``get`` for each mount. ``end_s`` is ``_WRITING_S`` before the timeout."""
+    if end_s is None:
+        return iter(get(paths, None, on_progress))
+
+    def in_time(some: list[bytes], left_s: float | None, report: Report | None) -> Iterator[Answer]:
+        def produce(relay: Report | None) -> Iterable[Answer]:
+            return get(some, end_s + _WRITING_S - time.monotonic(), relay)
+
+        return answers_in_time(client.connections, produce, some, left_s, report)
+
+    left_s = end_s - time.monotonic()
+    return answers_by_mount(client.connections, in_time, paths, left_s, on_progress)
 
 
 def _resolved(line: bytes) -> bytes:

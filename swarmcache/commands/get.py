@@ -11,6 +11,7 @@ import time
 
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.exchanges import Answer, time_left_s
+from swarmcache.client.lanes import answers_by_mount
 from swarmcache.client.route import get_paths
 from swarmcache.client.timeouts import answers_in_time
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, abandon_stdout, report
@@ -131,11 +132,16 @@ def run_get(
     """
     paths = [os.fsencode(name) for name in names]
 
-    def produce(on_progress: Callable[[Progress], None] | None) -> Iterator[Answer]:
-        return _answers(client, paths, timeout_s, on_progress, bundle, all_or_nothing, options)
+    def get(
+        some: list[bytes], left_s: float | None, show: Callable[[Progress], None] | None
+    ) -> Iterator[Answer]:
+        def produce(relay: Callable[[Progress], None] | None) -> Iterator[Answer]:
+            return _answers(client, some, left_s, relay, bundle, all_or_nothing, options)
+
+        return answers_in_time(client.connections, produce, some, left_s, show)
 
     def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
-        return answers_in_time(client.connections, produce, paths, timeout_s, on_progress or show)
+        return answers_by_mount(client.connections, get, paths, timeout_s, on_progress or show)
 
     return print_answers(answers, strict=strict, progress=progress, end=end, warn=warn)
 
@@ -184,12 +190,13 @@ def _answers(
 ) -> Iterator[Answer]:
     named = any(path.lower().endswith(b".bundle") for path in paths)
     if bundle or (named and bundle is None):
+        end_s = None if timeout_s is None else time.monotonic() + timeout_s
         from swarmcache.commands.bundle_get import get_with_bundles
 
         return get_with_bundles(
             client,
             paths,
-            timeout_s,
+            None if end_s is None else end_s - time.monotonic(),  # the import can take seconds
             on_progress,
             bundle=bundle,
             all_or_nothing=all_or_nothing,

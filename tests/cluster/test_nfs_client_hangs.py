@@ -6,7 +6,7 @@ from tests.support.nfs import MARKS
 
 pytestmark = MARKS
 
-BLAME = "the file server did not answer in time"
+BLAME = "the file server nfs01:/export did not answer in time"
 # Runs ``swarmcache ARGUMENTS`` or, for "api", ``swarmcache.cp``. It says so in the file MARK when
 # it has reached FUNCTION with a file open, and continues when the server is unreachable.
 PROGRAM = """

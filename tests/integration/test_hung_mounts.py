@@ -13,17 +13,21 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client import calls, timeouts
+from swarmcache.client import calls, names, timeouts
 from swarmcache.client.cp import copy
+from swarmcache.client.lanes import answers_by_mount
+from swarmcache.commands.get import run_get
 from swarmcache.filesystem import SwarmcacheFileSystem
 from tests.support import hung_paths
 from tests.support.box import wait_until
@@ -129,7 +133,7 @@ FSSPEC_CALLS = {
 def test_a_timeout_ends_every_call_of_fsspec(node, mount, hung, monkeypatch):
     """None may take the path for missing."""
     monkeypatch.setattr(calls, "STUCK_MAX", 100)
-    files = SwarmcacheFileSystem(str(node.socket), timeout_s=1)
+    files = SwarmcacheFileSystem(str(node.socket), timeout_s=0)
 
     with ThreadPoolExecutor(len(FSSPEC_CALLS)) as threads:
         running = {
@@ -307,6 +311,107 @@ def test_progress_is_reported_in_the_thread_of_the_caller(client, mount):
     client.cp(mount / "file", mount / "copy", lambda _: threads.add(threading.get_ident()))
 
     assert threads == {threading.get_ident()}
+
+
+# --- several mounts ------------------------------------------------------------------------------
+
+NAMED = "the file server nfs01:/export did not answer in time"
+LONG_S = 1000.0
+
+
+@pytest.fixture
+def home(mount: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A healthy mount with a link to the hung one. Both are entered in the mount table."""
+    home = mount.with_name("my home")
+    (home / "tree").mkdir(parents=True)
+    for name in ("file", "tree/file"):
+        (home / name).write_text("healthy")
+    (home / "link").symlink_to("../mount/file")
+    table = names._mount_table()
+    for minor, (point, source) in enumerate([(mount, "nfs01:/export"), (home, "nfs02:/home")]):
+        escaped = str(point).replace(" ", r"\040")
+        table.append(f"1 1 0:{9000 + minor} / {escaped} rw - nfs4 {source} rw".encode().split())
+    monkeypatch.setattr(names, "_mount_table", lambda: table)
+    return home
+
+
+@pytest.fixture
+def mixed(mount: Path, home: Path, hung: HungPaths, monkeypatch) -> list[str]:
+    """Paths that alternate between hung and healthy. ``LONG_S`` passes once the latter are done."""
+    paths = [mount / "file", home / "file", home / "link", mount.parent / "local"]
+    cached, make = set(), swarmcache.Answer.__new__
+
+    def note(cls, asked, path, **details):
+        cached.update([os.fsdecode(asked)] if details.get("cached") else [])
+        return make(cls, asked, path, **details)
+
+    def monotonic() -> float:
+        """Only the calls that are stuck see the time jump."""
+        waiter = sys._getframe(1).f_locals.get("self")
+        is_stuck = any(calls._running.get(thread) is waiter for thread in list(hung.stuck))
+        return time.monotonic() + 2 * LONG_S * (is_stuck and cached >= set(listed[1::2]))
+
+    listed = list(map(str, [*paths, mount, home / "tree"]))
+    monkeypatch.setattr(swarmcache.Answer, "__new__", note)
+    monkeypatch.setattr(calls, "time", SimpleNamespace(monotonic=monotonic, sleep=time.sleep))
+    return listed
+
+
+def test_a_timeout_names_the_file_server_also_behind_a_link(client, home, mixed):
+    client.get_many(mixed[1::2])  # so that the time passes once a call is stuck
+
+    assert client.get(home / "link", LONG_S).reason == NAMED
+
+
+@pytest.mark.parametrize("kind", ["blocking", "aio"])
+async def test_only_the_paths_on_the_hung_mount_fall_back(node, client, mixed, kind):
+    if kind == "blocking":
+        answers = client.get_many(mixed, LONG_S)
+    else:
+        async with aio.Client(node.socket) as other:
+            answers = await other.get_many(mixed, LONG_S)
+
+    assert [(each, each.reason) for each in answers[::2]] == [(path, NAMED) for path in mixed[::2]]
+    assert [each.asked for each in answers if each.cached] == mixed[1::2]
+
+
+@pytest.mark.parametrize("bundle", [False, True])
+def test_get_prints_the_copies_of_the_healthy_paths(node, client, home, mixed, capfd, bundle):
+    (home / "list.bundle").write_text("\n".join(mixed))
+
+    code = run_get([f"{home}/list.bundle"] if bundle else mixed, client=client, timeout_s=LONG_S)
+
+    printed, said = capfd.readouterr()
+    lines = (Path(printed.strip()).read_text() if bundle else printed).splitlines()
+    assert (code, lines[::2], said.count(NAMED)) == (0, mixed[::2], 3)
+    assert [line.startswith(str(node.cache_dir)) for line in lines] == [False, True] * 3
+
+
+def test_the_server_of_a_bundle_is_not_blamed_for_that_of_its_members(client, mount, home, mixed):
+    client.get_many(mixed[1::2])  # so that the time passes once a call is stuck
+    (home / "list.bundle").write_text(str(mount / "file"))
+    said = []
+
+    run_get([f"{home}/list.bundle"], client=client, timeout_s=LONG_S, warn=said.append)
+
+    assert [NAMED in line for line in said] == [True]
+
+
+def test_an_exception_in_a_callback_cancels_the_calls_on_all_mounts(client, mount, home, hung):
+    def get(paths, left_s, report):
+        if paths == [bytes(home)]:
+            wait_until(lambda: hung.stuck, PATIENCE_S, "the other call to hang")
+            report(SimpleNamespace(index=0))
+        return client.get_many(paths, left_s)
+
+    def fail(progress) -> None:
+        raise KeyError(progress.index, threading.get_ident())
+
+    with pytest.raises(KeyError) as raised:
+        list(answers_by_mount(client.connections, get, [bytes(mount), bytes(home)], LONG_S, fail))
+
+    assert raised.value.args == (1, threading.get_ident())
+    assert [calls._running[thread].cancelled for thread in hung.stuck] == [True]
 
 
 # --- commands ------------------------------------------------------------------------------------
