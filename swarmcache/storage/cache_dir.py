@@ -377,6 +377,7 @@ class CacheDir:
             self._uses.flush(self.index.touch)
             self.index.shorten_log()
         self.registry.flush()
+        self.registry.remove_replaced()
         self.evictor.remove_abandoned()
 
     def list_objects(self) -> Iterator[None]:

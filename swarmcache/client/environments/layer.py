@@ -88,7 +88,7 @@ class Layer:
     def _write_directory(self, name: bytes, directory: bytes, lock: StealableLock) -> None:
         """``directory`` is its path, which has a temporary name in it while it is new."""
         lock.advance()
-        wanted = {**self._mirror(name), **self._directories[name]}
+        wanted = {**self._mirror(name), **self._directories.get(name, {})}
         _make_accessible(directory)
         present = set(os.listdir(directory))
         if os.path.basename(name) == _BYTECODE:  # Python maintains what is there
@@ -97,8 +97,14 @@ class Layer:
         temporary = os.path.join(directory, _TEMPORARY + os.urandom(4).hex().encode())
         for base, entry in wanted.items():
             path = os.path.join(directory, base)
-            if _is_current(path, entry):
-                if entry is None:
+            # A real directory mirrors as well as a link does, and a job's lookup may be within it.
+            stays_real = (
+                base not in self._directories.get(name, ())
+                and _is_current(path, None)
+                and _is_current(os.path.join(self.copy, name, base), None)
+            )
+            if stays_real or _is_current(path, entry):
+                if stays_real or entry is None:
                     self._write_directory(os.path.join(name, base), path, lock)
                 continue
             _make(temporary, entry)

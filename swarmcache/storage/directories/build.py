@@ -37,7 +37,6 @@ from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.record import CachedDirectory, LargeFile, Listing, Record, Scope
 from swarmcache.storage.directories.registry import Registry, held_replicas
-from swarmcache.storage.directories.removal import aside_path
 from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
@@ -178,7 +177,6 @@ class Build:
         self._allowance.spend(self.own_bytes - plan.missing_bytes.total())
         disk.holds.keep_only(cached, [*held_replicas(record), *plan.present])
         with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-            disk.remover.erase(files, record.user, aside_path(record))
             writer = self._writer(files)
             writer.make_root()
             self.directory.links.make_directories(record.root + b"/x", record.user)

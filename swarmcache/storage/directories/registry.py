@@ -108,6 +108,7 @@ class Registry:
             self._add(cached := CachedDirectory(record, self.records.listing(record)))
             self.packs.update(cached)
             self.owners.mark(record.user, record.root)
+            self.remover.expect_aside(record)
             if record.digest and not record.complete:  # it may have been answered before a crash
                 record.used_s = time.time()
 
@@ -262,6 +263,12 @@ class Registry:
         with self._saving:
             self.records.remove(record.directory_id.hex(), record.snapshot_name)
             self._forget(cached)
+
+    def remove_replaced(self) -> None:
+        """Remove the directories that updates have replaced a while ago, or before a restart."""
+        for user, top in self.remover.asides():
+            with self.visiting(user, "remove a replaced directory") as files:
+                self.remover.clear_aside(files, user, top)
 
     def remove_orphans(self) -> None:
         """Remove the copies whose record a cleaner has deleted; later they would not be counted."""

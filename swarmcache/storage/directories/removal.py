@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import secrets
 import stat
+import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
@@ -18,6 +20,10 @@ from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.user_links import UserLinks
 from swarmcache.storage.user_tree import User
 
+# A path lookup that was within a directory when that was replaced goes on in the old one, so the
+# old one stays this long. It takes microseconds, unless its process is waiting for a CPU.
+REPLACED_KEPT_S = 3.0
+
 
 class Remover:
     """Thread-safe. Methods raise OSError and LocalError."""
@@ -25,6 +31,10 @@ class Remover:
     def __init__(self, replicas: ReplicaStore, links: UserLinks) -> None:
         self.replicas = replicas
         self._links = links
+        # Below each ``aside_path`` that may exist: the paths that a job may still be looking at,
+        # with the monotonic time since which they are out of its way; None until they are.
+        self._aside_s: dict[tuple[User, bytes], dict[bytes, float | None]] = {}
+        self._aside_lock = threading.Lock()
 
     def replica_at(self, path: bytes, status: os.stat_result | None) -> bytes | None:
         """The version id of the replica, if the file at a path is a link to one."""
@@ -133,15 +143,15 @@ class Remover:
         with self.replicas.lock, self._replacing(files, user, [path]):
             files.rename(scratch, path)
 
-    def swap_in(self, files: UserFiles, user: User, path: bytes, aside: bytes) -> None:
-        """Put what is at ``aside`` in the place of anything, and remove that."""
+    def _swap_in(self, files: UserFiles, user: User, path: bytes, aside: bytes) -> None:
+        """Exchange what is at ``aside`` with anything. Replicas in that become links to sources."""
         found = [path, *(each for each, _ in files.walk(path, lambda _: True))]
         linked = [each for each in found if self.is_link(files, each)]
         with self.replicas.lock, self._replacing(files, user, linked):
             files.exchange(aside, path)
             for each in linked:
-                files.unlink(aside + each[len(path) :])
-        self.erase(files, user, aside)
+                with files.new_symlink(each) as scratch:
+                    files.rename(scratch, aside + each[len(path) :])
 
     def link_to_original(
         self, files: UserFiles, record: Record, path: bytes, source: bytes
@@ -153,7 +163,7 @@ class Remover:
                 return
             with self._aside(files, record) as aside:
                 files.rename(scratch, aside)
-                self.swap_in(files, record.user, path, aside)
+                self._swap_in(files, record.user, path, aside)
 
     def make_skeleton(
         self, files: UserFiles, record: Record, path: bytes, entries: Iterable[Entry]
@@ -171,17 +181,46 @@ class Remover:
                 else:
                     with files.new_symlink(entry.real_path(record.root)) as scratch:
                         files.rename(scratch, place)
-            self.swap_in(files, record.user, path, aside)
+            self._swap_in(files, record.user, path, aside)
 
     @contextmanager
     def _aside(self, files: UserFiles, record: Record) -> Iterator[bytes]:
-        """A free path. One that a crash has left is removed by the next build, or with the copy."""
-        aside = aside_path(record) + b"/" + secrets.token_hex(8).encode()
+        """A free path. What the block leaves there is removed by a later ``clear_aside``."""
+        top = aside_path(record)
+        aside = top + b"/" + secrets.token_hex(8).encode()
+        with self._aside_lock:
+            paths = self._aside_s.setdefault((record.user, top), {})
+            paths[aside] = None
         try:
             yield aside
         finally:
-            self.erase(files, record.user, aside)
-            files.rmdir(aside_path(record))
+            with self._aside_lock:
+                paths[aside] = time.monotonic()
+
+    def expect_aside(self, record: Record) -> None:
+        """An earlier daemon may have left something at the ``aside_path`` of a copy."""
+        with self._aside_lock:
+            self._aside_s.setdefault((record.user, aside_path(record)), {})
+
+    def asides(self) -> list[tuple[User, bytes]]:
+        """Where ``clear_aside`` may have work to do. Does not block."""
+        return list(self._aside_s)
+
+    def clear_aside(self, files: UserFiles, user: User, top: bytes) -> None:
+        """Remove what was replaced in a copy, except within ``REPLACED_KEPT_S``."""
+        found = [path for path, _ in files.walk(top, lambda _: False)]
+        with self._aside_lock:
+            paths = self._aside_s.get((user, top), {})
+            for path, since_s in list(paths.items()):
+                if since_s is not None and time.monotonic() >= since_s + REPLACED_KEPT_S:
+                    del paths[path]
+            going = [path for path in found if path not in paths]
+        for path in going:
+            self.erase(files, user, path)
+        with self._aside_lock:  # so that no new path is being made in it
+            if not self._aside_s.get((user, top)):
+                files.rmdir(top)
+                self._aside_s.pop((user, top), None)
 
     def _replacing(
         self, files: UserFiles, user: User, paths: Iterable[bytes]

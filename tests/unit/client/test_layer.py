@@ -29,6 +29,21 @@ def test_a_module_stays_while_its_directory_changes_between_link_and_real(tmp_pa
     assert os.listdir(plain.path) == [b"lib"]
 
 
+def test_a_real_directory_stays_for_the_lookups_that_are_within_it(tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/module.py").touch()
+    plain, overriding = Layer(bytes(tmp_path)), Layer(bytes(tmp_path))
+    overriding.override(b"site/extra.pth", Text(b"relocated"))
+    overriding.write()
+    fd = os.open(overriding.path + b"/site", os.O_PATH)
+
+    plain.write()
+
+    found = [os.access(name, os.F_OK, dir_fd=fd) for name in ("module.py", "extra.pth")]
+    os.close(fd)
+    assert found == [True, False]
+
+
 def test_a_suspended_writer_is_overtaken_and_starts_again(tmp_path, monkeypatch):
     monkeypatch.setattr(lock, "STALL_S", 0.05)
     (tmp_path / "file").write_bytes(b"original")

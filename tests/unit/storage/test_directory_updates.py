@@ -1,5 +1,6 @@
 """Copies of directories that overlap, are updated under a running job, or are edited by one."""
 
+import math
 import os
 import random
 import shutil
@@ -18,8 +19,11 @@ from swarmcache.client.link_names import replace_link
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.daemon import scrub
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
+from swarmcache.locations import ASIDE_PREFIX
 from swarmcache.storage import disk_calls
+from swarmcache.storage.directories import removal
 from swarmcache.storage.directories.scrub import scrub_stalest
+from swarmcache.storage.directories.writer import Writer
 from tests.support.box import wait_until
 from tests.unit.storage import test_directories
 from tests.unit.storage.test_directories import (
@@ -236,7 +240,38 @@ def test_a_name_is_whole_after_every_system_call_of_an_update(open_cache, tmp_pa
 
         assert content(Tree(str(source), files).get(cache)) == files
         assert seen == []
+    monkeypatch.setattr(removal, "REPLACED_KEPT_S", 0.0)
+    cache.look_after()
     assert [each.name for each in (tmp_path / "cache/me").iterdir()] == [source.parts[1]]
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_lookup_within_a_directory_that_becomes_a_link_still_ends_well(
+    open_cache, tmp_path, monkeypatch, killed
+):
+    """A descriptor stands for the kernel's place in a path, which no process shows as a use."""
+    monkeypatch.setattr(removal, "REPLACED_KEPT_S", math.inf)
+    monkeypatch.setattr(Writer, "_is_entered", lambda *_: False)
+    cache, source, data = open_cache(), tmp_path / "source", {"small": b"1", "large": bytes(2 * MIB)}
+    target = {f"b/{name}": each for name, each in data.items()}
+    write_source(source, target | {"a": Link(b"b")})
+    top = Tree(str(source), target | {f"a/{name}": each for name, each in data.items()}).get(cache)
+    fd = os.open(top / "a", os.O_PATH)
+    try:
+        for added in ({}, {"new": b""}):
+            Tree(str(source), target | {"a": Link(b"b")} | added).get(cache)
+            cache.look_after()
+        assert (top / "a").is_symlink()
+        assert {name: Path(f"/proc/self/fd/{fd}/{name}").read_bytes() for name in data} == data
+    finally:
+        os.close(fd)
+
+    if killed:
+        cache = open_cache(killed=True)
+    else:
+        monkeypatch.setattr(removal, "REPLACED_KEPT_S", 0.0)
+    cache.look_after()
+    assert list(tmp_path.glob(f"cache/*/{ASIDE_PREFIX}*")) == []
 
 
 def test_an_update_that_is_given_up_removes_nothing_and_the_next_one_finishes_it(open_cache):
