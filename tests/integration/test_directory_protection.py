@@ -146,16 +146,3 @@ def test_the_path_that_env_prints_can_be_pinned(node, tmp_path):
     printed = node.run("env", "--strict", tmp_path / "env").stdout.decode().strip()
 
     assert [node.run(command, printed).returncode for command in ("pin", "unpin")] == [0, 0]
-
-
-def test_env_warns_of_a_package_that_a_job_has_installed_into_the_copy(node, client, tmp_path):
-    site = "lib/python3.11/site-packages"
-    put(tmp_path / "env/conda-meta/history", "")
-    put(tmp_path / "env" / site / "old-1.0.dist-info/METADATA")
-    first = node.run("env", "--strict", tmp_path / "env")
-    put(Path(first.stdout.decode().strip(), site, "new-2.0.dist-info/METADATA"))
-
-    second = node.run("env", "--strict", tmp_path / "env")
-
-    assert (first.stderr, second.returncode) == (b"", 0)
-    assert b"a job has installed new-2.0 into the copy" in second.stderr

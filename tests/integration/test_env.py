@@ -1,5 +1,6 @@
 """``swarmcache env`` with small environments. Moving the source away shows that it is unused."""
 
+import importlib.util
 import json
 import os
 import shutil
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import sysconfig
 import venv
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -244,3 +246,57 @@ def test_a_long_shebang_keeps_arguments_and_encoding(tmp_path):
     write(tmp_path / "tool", Relocation([b"/env"], bytes(new)).text(script), 0o755)
 
     assert shell('"$1" 2>&1', tmp_path / "tool") == ["233 False"]
+
+
+def wheel(directory, name, version, files):
+    info = f"{name}-{version}.dist-info"
+    files = files | {
+        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
+        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
+    }
+    files[f"{info}/RECORD"] = "".join(f"{each},,\n" for each in [*files, f"{info}/RECORD"])
+    path = directory / f"{name}-{version}-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as archive:
+        for each, content in files.items():
+            archive.writestr(each, content)
+    return path
+
+
+def pip_install(prefix, *wheels):
+    """With the pip of the tests, since a venv with its own takes seconds to make and cache."""
+    options = ["--isolated", "install", "--no-index", "--no-cache-dir", "--upgrade", "--quiet"]
+    pip = importlib.util.find_spec("pip").submodule_search_locations[0]
+    subprocess.run([f"{prefix}/bin/python", pip, *options, *wheels], check=True)
+
+
+def packages(prefix):
+    site = Path(prefix, SITE)
+    return {
+        os.path.relpath(path, site): path.read_bytes()
+        for parent, _, names in os.walk(site, followlinks=True)
+        for path in (Path(parent, name) for name in names)
+        if "__pycache__" not in path.parts and path.suffix != ".pth"
+    }
+
+
+@pytest.mark.parametrize("relocated_pth", [False, True])
+def test_what_a_job_has_installed_with_pip_is_gone_for_the_next(client, tmp_path, relocated_pth):
+    """With a relocated file, site-packages is a real directory of the layer."""
+    prefix = tmp_path / "venv"
+    venv.create(prefix, symlinks=True)
+    with zipfile.ZipFile(wheel(tmp_path, "lib", 1, {"lib/__init__.py": "", "lib/a.py": ""})) as old:
+        old.extractall(prefix / SITE)
+    if relocated_pth:
+        write(prefix / SITE / "extra.pth", f"{prefix}/src\n")
+    printed = client.env(prefix, strict=True)
+    upgrade = wheel(tmp_path, "lib", 2, {"lib/__init__.py": "two = 2", "lib/a/__init__.py": ""})
+    pip_install(printed, upgrade, wheel(tmp_path, "new", 1, {"new/__init__.py": ""}))
+    assert packages(printed) != packages(prefix)
+
+    repaired = client.env(prefix)
+
+    assert repaired == printed and "lib-2, new-1" in repaired.reason
+    assert packages(printed) == packages(prefix)
+    assert not any(Path(printed, each).exists() for each in ("bin/new", f"{SITE}/new"))
+    assert client.env(prefix).reason == ""

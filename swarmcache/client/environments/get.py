@@ -10,13 +10,13 @@ import glob
 import os
 import re
 import shlex
-import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 import msgspec
 
 from swarmcache.client.directories.scan import SYSTEM_PREFIXES
+from swarmcache.client.environments.installed import remove_added_packages
 from swarmcache.client.environments.layer import Derived, Layer, Link, Text, read
 from swarmcache.client.environments.prefixes import Relocation
 from swarmcache.client.exchanges import Answer
@@ -88,30 +88,19 @@ def get_environment(asked: bytes, get: Get) -> Answer:
         return copy
     try:
         layer = Layer(os.fsencode(copy))
+        removed = remove_added_packages(layer, source)
         note = _plan(layer, source, get)
         layer.write()
     except (OSError, ValueError) as error:
         reason = f"cannot relocate it: {error}"
         return Answer(asked, source, reason=reason, reason_code=ReasonCode.COPY_UNUSABLE)
     answer = copy.at(layer.path)
-    answer.reason = "; ".join(filter(None, [copy.reason, note, _added_packages(layer)]))
-    return answer
-
-
-def _added_packages(layer: Layer) -> str:
-    """A warning if a job has run pip in the copy. The daemon's own directories are sticky."""
-    added = set()
-    for name in _matches(layer, b"lib/python*/site-packages/*.dist-info"):
-        with suppress(OSError):
-            mode = os.lstat(os.path.join(layer.copy, name)).st_mode
-            if stat.S_ISDIR(mode) and not mode & stat.S_ISVTX:
-                added.add(os.fsdecode(os.path.basename(name).removesuffix(b".dist-info")))
-    if not added:
-        return ""
-    return (
-        f"a job has installed {', '.join(sorted(added))} into the copy, which now differs from the"
-        " source: remove the copy with 'swarmcache rm'"
+    undone = removed and (
+        f"removed {', '.join(removed)}, which a job had installed into the copy: install packages"
+        f" in {os.fsdecode(source)!r}"
     )
+    answer.reason = "; ".join(filter(None, [copy.reason, note, undone or ""]))
+    return answer
 
 
 def _plan(layer: Layer, source: bytes, get: Get) -> str:

@@ -1,0 +1,84 @@
+"""Takes out of an environment's copy what a job has installed there with pip or uv.
+
+The ``get`` of the copy has restored the files of the source. It leaves the files that jobs add,
+which would mix two versions of a package. The installer's ``RECORD`` names them.
+
+Invariant: nothing is removed that the source has, or that lies outside the copy.
+"""
+
+from __future__ import annotations
+
+import csv
+import glob
+import os
+import shutil
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
+
+from swarmcache.client.environments.layer import Layer, read
+
+_SUFFIX = b".dist-info"
+_PACKAGES = b"lib/python*/site-packages/*" + _SUFFIX
+
+
+def remove_added_packages(layer: Layer, source: bytes) -> list[str]:
+    """Returns their names and versions. The next ``Layer.write`` does the rest. Raises OSError."""
+
+    @cache
+    def is_added(name: bytes) -> bool:
+        try:
+            os.lstat(os.path.join(source, name))
+        except (FileNotFoundError, NotADirectoryError):
+            return True
+        return False
+
+    packages = [
+        (top, name)
+        for top in (layer.copy, layer.path)  # site-packages may be a real directory of the layer
+        for name in glob.glob(_PACKAGES, root_dir=top)
+        if _is_of_a_job(os.path.join(top, name)) and is_added(name)
+    ]
+    names = {each for top, package in packages for each in _recorded(top, package)}
+    going = {_first_added(name, is_added) for name in names} | {name for _, name in packages}
+    # The records go last, so that the next call completes an interrupted one.
+    for name in sorted(filter(None, going), key=lambda each: each.endswith(_SUFFIX)):
+        _remove(os.path.join(os.path.realpath(layer.copy), name))
+    return sorted({os.fsdecode(os.path.basename(n).removesuffix(_SUFFIX)) for _, n in packages})
+
+
+def _is_of_a_job(path: bytes) -> bool:
+    """The daemon's directories are sticky. This saves asking the file server about each."""
+    try:
+        mode = os.lstat(path).st_mode
+    except FileNotFoundError:
+        return False
+    return stat.S_ISDIR(mode) and not mode & stat.S_ISVTX
+
+
+def _recorded(top: bytes, package: bytes) -> Iterator[bytes]:
+    """The files of a package, relative to the environment."""
+    with suppress(FileNotFoundError, csv.Error):
+        lines = os.fsdecode(read(os.path.join(top, package, b"RECORD"))).splitlines()
+        for row in filter(None, csv.reader(lines)):
+            name = os.path.normpath(os.path.join(os.path.dirname(package), os.fsencode(row[0])))
+            if name.split(b"/")[0] not in (b"", b".", b".."):
+                yield name
+
+
+def _first_added(name: bytes, is_added: Callable[[bytes], bool]) -> bytes:
+    """The name or its topmost parent that the source lacks; empty if the source has it."""
+    parts = name.split(b"/")
+    parents = (b"/".join(parts[: depth + 1]) for depth in range(len(parts)))
+    return next(filter(is_added, parents), b"")
+
+
+def _remove(path: bytes) -> None:
+    """Other tasks may be doing the same. Nothing is removed through a link."""
+    if os.path.realpath(parent := os.path.dirname(path)) != parent:
+        return
+    if os.path.isdir(path):
+        shutil.rmtree(path, ignore_errors=True)
+    with suppress(FileNotFoundError):
+        os.unlink(path)  # also raises for a directory that could not be removed
