@@ -99,6 +99,7 @@ def ls(
     counts the other nodes that hold it ("-" if the tracker is unreachable). "state" shows whether a
     process has it open; an "unverified" copy is hashed again before its next use. Root sees all
     files and, under "cached by", the users who asked for them. Other users see only their own.
+    A version that the source has replaced or lost stays listed until it is evicted or removed.
 
     Exit code 1: nothing is cached at a PATH.
     """

@@ -314,7 +314,11 @@ class CacheDir:
     def removal(self, version_id: bytes, user: User | None, even_pinned: bool) -> Removal:
         """What ``remove`` would do."""
         links = self.index.links(version_id)
-        if (user is not None and user not in links) or self.index.find(version_id) is None:
+        if user is not None and user not in links:
+            if links or user.name not in self.index.charged([version_id]).get(version_id, ()):
+                return Removal.ABSENT
+            links = [user]
+        if self.index.find(version_id) is None:
             return Removal.ABSENT
         pinned_by = self.index.pinned_by(version_id)
         if not even_pinned and (pinned_by if user is None else user.uid in pinned_by):

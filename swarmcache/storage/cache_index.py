@@ -357,7 +357,7 @@ class CacheIndex:
     ) -> Iterator[list[Entry]]:
         """The replicas whose source is ``below`` or under it, in pages.
 
-        With ``name`` (and ``uid``), only those linked for that user, and no other users are listed.
+        With ``name`` (and ``uid``), only those charged to that user, and no other users are listed.
         Each page scans a bounded number of rows, so lookups are not delayed by the listing of a
         user who has few files.
         """
@@ -370,10 +370,20 @@ class CacheIndex:
             while True:
                 rows = self._rows(_ENTRIES, uid, uid, name, name, *after, end, LISTED_ROWS)
                 found = [self._entry(row) for row in rows]
-                yield [entry for entry in found if entry.links or name is None]
+                yield found if name is None else self._charged_to(name, found)
                 if len(rows) < LISTED_ROWS:
                     break
                 after = (found[-1].replica.path, rows[-1][0])
+
+    def _charged_to(self, name: str, entries: list[Entry]) -> list[Entry]:
+        """Those of a page that have a link, or for which a user is charged without one."""
+        ids = [each.replica.version_id for each in entries if not each.links]
+        query = (
+            "SELECT version_id FROM requester"  # noqa: S608 (marks)
+            f" WHERE name = ? AND version_id IN ({', '.join('?' * len(ids))})"
+        )
+        unlinked = {version_id for (version_id,) in self._rows(query, name, *ids)} if ids else ()
+        return [each for each in entries if each.links or each.replica.version_id in unlinked]
 
     def survey(self) -> Iterator[list[Surveyed]]:
         """All replicas, a page at a time, in the order of their version ids."""
@@ -660,6 +670,18 @@ class CacheIndex:
             connection.executemany(
                 "UPDATE replica SET last_used_s = ? WHERE version_id = ?",
                 [(at_s, version_id) for version_id, at_s in last_used_s.items()],
+            )
+
+    def retire(self, version_id: bytes, user: User, last_used_s: float) -> None:
+        """Charge a replica without links to its last user, and set its time of use."""
+        with self._transaction() as connection:
+            connection.execute(
+                "UPDATE replica SET last_used_s = ? WHERE version_id = ?", (last_used_s, version_id)
+            )
+            connection.execute(
+                "INSERT OR IGNORE INTO requester SELECT version_id, ? FROM replica"
+                " WHERE version_id = ?",
+                (user.name, version_id),
             )
 
     def limit_uses(self, now_s: float) -> None:

@@ -82,7 +82,7 @@ class CacheListing:
         """The replicas that a path selects, in pages that are each quick to read.
 
         ``path``: a source, a cached copy, or a directory of either. ``user``: list only what this
-        user has links to; None lists everything.
+        user is charged for; None lists everything.
         """
         name = self.owner_of(path)
         below = path

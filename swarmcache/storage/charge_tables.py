@@ -1,7 +1,8 @@
 """The tables of the cache index that say which user is charged for which replica.
 
-A replica is charged to each user with a link to it. One without links, such as a prefetched file,
-is charged to the user who requested it, until any user gets a link.
+A replica is charged to each user with a link to it. One without links is charged to its
+*requester* until any user gets a link: the user who prefetched it, or who last had a link to a
+version that is now outdated.
 
 Triggers maintain the tables, so a user's total and oldest copies are found without a scan. They
 need no new schema version: older releases ignore the tables, and their changes fire the triggers.

@@ -62,7 +62,7 @@ class UserLinks:
         paths: dict[int, str] = {}
         failed: dict[int, LocalError] = {}
         displaced = self._doubt_displaced(replica, users)
-        linked = [other for other in displaced if self._index.links(other.version_id)]
+        former_users = [self._index.links(other.version_id) for other in displaced]
         self._index.doubt(version_id, users)
         if executable is not None:
             self._objects.set_executable(version_id, executable)
@@ -72,9 +72,9 @@ class UserLinks:
             except LocalError as error:
                 failed[user.uid] = error
         self._settle(replica, [user for user in users if user.uid in paths])
-        for other in displaced:
-            if other in linked and not self._index.links(other.version_id):
-                self._outdated(other)
+        for other, former in zip(displaced, former_users, strict=True):
+            if former and not self._index.links(other.version_id):
+                self._outdated(other, former[0])
             self._settle(other)
         return paths, failed
 
@@ -96,7 +96,7 @@ class UserLinks:
             self._index.unlink(replica.version_id, user)
             if checked is not None:
                 if outdated and not self._index.links(replica.version_id):
-                    self._outdated(checked)
+                    self._outdated(checked, user)
                 self._settle(checked)
 
     def clear_scratch(self) -> None:
@@ -128,15 +128,16 @@ class UserLinks:
         trust = max(replica.trust, Trust.WRITTEN)
         self._index.settle(replica.version_id, stamp, trust, linked)
 
-    def _outdated(self, replica: Replica) -> None:
+    def _outdated(self, replica: Replica, last_user: User) -> None:
         """Make a superseded replica evictable as soon as no process has it open.
 
-        All its users now have another version, so no job is about to open it.
+        All its users now have another version, so no job is about to open it. Until then it
+        belongs to its last user.
         """
         old_s = self.newest_evictable_s() - 1  # a disk may round times up
         self._objects.set_read(replica.version_id, old_s)
         self._store.uses.forget(replica.version_id)
-        self._index.touch({replica.version_id: old_s})
+        self._index.retire(replica.version_id, last_user, old_s)
 
     def _link_one(self, replica: Replica, user: User, seen: Seen | None) -> str:
         path = self._tree.path(user, replica.path)
@@ -178,7 +179,8 @@ class UserLinks:
         with self._store.lock:
             replicas = map(self._index.find, chain(*map(self._index.versions_of, above)))
             below = self._index.entries(path + b"/", name=user.name, uid=user.uid)
-            for replica in chain(replicas, (entry.replica for page in below for entry in page)):
+            linked = (entry.replica for page in below for entry in page if entry.links)
+            for replica in chain(replicas, linked):
                 if replica is not None and not self._store.uses.held(replica.version_id):
                     self.unlink(replica, user)
                     made = True

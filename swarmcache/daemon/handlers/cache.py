@@ -1,6 +1,6 @@
 """Handles requests about this node's cache: ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify``.
 
-root and the daemon's user see and change everything; other users only the copies linked for them.
+root and the daemon's user see and change everything; other users only what they are charged for.
 Paths are expanded page by page, with backpressure from the client. Listing a million files
 therefore takes no more memory than listing a hundred, and delays neither lookups nor downloads.
 """

@@ -135,7 +135,8 @@ class GetHandler:
             return Hit(path, source.version.size_bytes)
         if get.tree is not None:
             self._cache.keep_together(get.tree, source.version.path)
-        linked = any(self._cache.entries(source.version.path, user))
+        pages = self._cache.entries(source.version.path, user)
+        linked = any(entry.links for page in pages for entry in page)
         return Miss(source, linked or self._cache.trees.has_other_version(source.version, user))
 
     def _source(self, connection: LocalConnection, fd: int) -> SourceFile:

@@ -131,7 +131,7 @@ class FilePage:
                 version_id=entry.replica.version_id.hex(),
                 size_bytes=entry.replica.stamp.size_bytes,
                 age_s=round(max(now_s - entry.replica.created_s, 0.0), 3),
-                idle_s=round(max(now_s - entry.replica.last_used_s, 0.0), 3),
+                idle_s=round(max(now_s - _last_used_s(entry), 0.0), 3),
                 copies=entry.copies,
                 pinned_by=[names[uid] for uid in entry.pinned_by],
                 verified=entry.replica.trusted,
@@ -149,3 +149,12 @@ class FilePage:
         uids = {uid for item in self.items for uid in item.entry.pinned_by}
         names = dict(zip(uids, user_names(uids), strict=True))
         return self.context.cache.in_use(version_ids), names
+
+
+def _last_used_s(entry: Entry) -> float:
+    """An outdated version is backdated, so that it is evicted first. It was within its users' reach
+    until it lost its last link, which set its ctime."""
+    replica = entry.replica
+    if entry.links:
+        return replica.last_used_s
+    return max(replica.last_used_s, replica.created_s, replica.stamp.ctime_ns / 1e9)

@@ -90,7 +90,9 @@ class Selection:
         """The path of a copy stands for the link of its user only."""
         context, is_copy = self._context, self._cache.contains(named)
         files = [
-            StoredFile(context, self._verifier, each, each.links if is_copy else [self._visible_to])
+            StoredFile(
+                context, self._verifier, each, (is_copy and each.links) or [self._visible_to]
+            )
             for each in map(self._with_pins, filter(self._remains, entries))
         ]
         return FilePage(context, files)
@@ -102,6 +104,10 @@ class Selection:
         if is_synthetic(replica.path) and not entry.links:
             kept = replica.version_id in self._cache.trees.holds.counts
             return isinstance(self._request, Rm) and not (kept or self._selected)
+        # A user's version without a link is mostly outdated, and not worth a pin or a checksum.
+        of_one_user = self._visible_to is not None or self._cache.contains(self._path)
+        if of_one_user and not entry.links and not isinstance(self._request, Ls | Rm):
+            return False
         return replica.version_id not in self._answered
 
     def _with_pins(self, entry: Entry) -> Entry:

@@ -252,7 +252,11 @@ def test_a_lookup_within_a_directory_that_becomes_a_link_still_ends_well(
     """A descriptor stands for the kernel's place in a path, which no process shows as a use."""
     monkeypatch.setattr(removal, "REPLACED_KEPT_S", math.inf)
     monkeypatch.setattr(Writer, "_is_entered", lambda *_: False)
-    cache, source, data = open_cache(), tmp_path / "source", {"small": b"1", "large": bytes(2 * MIB)}
+    cache, source, data = (
+        open_cache(),
+        tmp_path / "source",
+        {"small": b"1", "large": bytes(2 * MIB)},
+    )
     target = {f"b/{name}": each for name, each in data.items()}
     write_source(source, target | {"a": Link(b"b")})
     top = Tree(str(source), target | {f"a/{name}": each for name, each in data.items()}).get(cache)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from pathlib import Path
 from random import Random
@@ -26,8 +27,10 @@ from swarmcache.daemon.handlers import cache as cache_requests
 from swarmcache.daemon.handlers.cache import REQUESTS_PER_USER_MAX, CacheHandler
 from swarmcache.daemon.ipc import LocalServer
 from swarmcache.daemon.source import SourceExaminer
+from swarmcache.daemon.stored import selection
 from swarmcache.daemon.transfers import Transfers
-from swarmcache.disk import Cache, Entry
+from swarmcache.daemon.user_names import user_name
+from swarmcache.disk import Cache, Entry, User
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.local import (
     AboutCache,
@@ -51,6 +54,7 @@ from swarmcache.storage.cache_index import LISTED_ROWS, Replica, Trust
 from swarmcache.storage.disk_calls import Stamp
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
+from tests.unit.storage.test_directories import Tree
 
 DEADLINE_S = 20.0
 FILES = 10_000
@@ -72,7 +76,7 @@ class Pages(Cache):
 class Daemon:
     """A cache handler on a real socket. ``events``: what the state machine received."""
 
-    def __init__(self, cache: Pages, socket: Path) -> None:
+    def __init__(self, cache: Cache, socket: Path) -> None:
         self.cache = cache
         self.events: list[NodeEvent] = []
         self.tasks: set[asyncio.Task[None]] = set()
@@ -236,6 +240,30 @@ async def test_a_listing_ends_on_disconnect(
     again = await Client.connect(daemon)
     assert isinstance((await again.answers(Ls([b"/none"])))[-1], End)
     again.close()
+
+
+@pytest.mark.parametrize("how", ["replaced", "deleted"])
+async def test_a_version_that_a_directory_has_lost_is_still_its_users_to_list_and_remove(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    monkeypatch.setattr(selection, "is_admin", lambda _: False)
+    user, old = User(os.geteuid(), user_name(os.geteuid())), bytes(3 << 20)
+    cache = Cache.open([tmp_path / "c"], min_free=lambda _: 0, max_usage=int, min_age_s=3600)
+    Tree("/d", {"large": old}, user=user).get(cache)
+    Tree("/d", {"large" if how == "replaced" else "other": bytes(2 << 20)}, user=user).get(cache)
+    daemon = Daemon(cache, tmp_path / "run/daemon.sock")
+    client = await Client.connect(daemon)
+
+    files = [each for each in await client.answers(Ls([b"/d"])) if isinstance(each, CachedFile)]
+    await client.answers(Rm([b"/d"]))
+    left = [entry for page in cache.entries(b"/") for entry in page]
+    client.close()
+    await daemon.close()
+    cache.close()
+
+    (former,) = [each for each in files if each.size_bytes == len(old)]
+    assert former.copies == [] and former.idle_s <= former.age_s
+    assert left == []
 
 
 # --- limits --------------------------------------------------------------------------------------
