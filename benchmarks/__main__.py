@@ -45,7 +45,6 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "tracker_scale": tracker_scale.measure,
     "dashboard": dashboard.measure,
 }
-PARTS = {"directory_costs"}  # of another benchmark, so they run alone only if they are named
 
 
 def main() -> int:
@@ -65,7 +64,7 @@ def main() -> int:
     skipped: dict[str, str] = {}
     failed: list[str] = []
     before = machine()
-    for name in arguments.names or [each for each in BENCHMARKS if each not in PARTS]:
+    for name in arguments.names or BENCHMARKS:
         print(f"measuring: {name}", file=sys.stderr, flush=True)
         try:
             figures += BENCHMARKS[name](options)

@@ -47,8 +47,7 @@ def measure(options: Options) -> list[Figure]:
         for run in range(options.choose_runs(RUNS)):
             bench.run(f"run{run}", count)
         bench.run_large(count * LARGE_FACTOR, options.choose_runs(RUNS))
-        costs = directory_costs.measure(options)
-    return _figures(bench.samples, count, len(bench.nodes)) + costs
+    return _figures(bench.samples, count, len(bench.nodes))
 
 
 class _Bench:

@@ -1,4 +1,4 @@
-"""The work per file of ``swarmcache get DIR``; also a part of ``directories``.
+"""The work per file of ``swarmcache get DIR``.
 
 The source is on the local disk, because a file server's latency would hide that work. CPU time is
 counted until the answer, so neither the daemon's nor that of ``tar`` includes a sync. The user is
