@@ -914,7 +914,7 @@ sys.exit(main())
         process.send_signal(signal.SIGCONT)
 
         assert copy.wait(PATIENCE_S) == 4
-    assert b"the file server did not answer in time" in said
+    assert os.fsencode(f"the file server :{served} did not answer in time") in said
     assert names_in(served) == set()
 
 
