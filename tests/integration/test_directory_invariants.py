@@ -201,7 +201,8 @@ class Node(RuleBasedStateMachine):
             if request.how == "extract":
                 self.model.check_extraction(path, entries)
             elif request.how == "env":
-                self.model.check_layer(path, entries, exact=exact)
+                cached = os.path.realpath(f"{path}/bin/python").startswith(self.model.copy)
+                self.model.check_layer(path, entries, exact=exact, with_base=cached or not killed)
             else:
                 single = alone and len(request.names) == 1 and entries[""].content == "directory"
                 self.model.check_answer(name, path, entries, exact=exact, alone=single)

@@ -157,12 +157,15 @@ class Model:
             same = seen.own_mtime_ns == now.own_mtime_ns
             require(same, 3, path, f"has the time {seen.own_mtime_ns}, not {now.own_mtime_ns}")
 
-    def check_layer(self, path, entries, *, exact):
-        """``entries`` are in the layer of the environment, with links followed."""
+    def check_layer(self, path, entries, *, exact, with_base):
+        """``entries`` are in the layer of the environment, with links followed.
+
+        Unless ``with_base``, it runs the original base Python, and ``.base`` is for older jobs.
+        """
         wanted = {join("lib", name) for name in self.source.below(f"{VENV}/lib")}
         wanted |= {join(".base/lib", name) for name in self.source.below("base/lib")}
         for below in sorted(wanted | entries.keys()):
-            name = name_in_layer(below)
+            name = name_in_layer(below) if with_base or not is_within(below, ".base") else None
             if name is not None and exact and self._is_ours(name):
                 self._check_entry(name, join(path, below), entries.get(below, ABSENT), exact=True)
         for name in ("bin/tool", "bin/python"):

@@ -19,7 +19,7 @@ from functools import cache
 
 from swarmcache.client.environments.lock import LockLost, StealableLock
 from swarmcache.lazy_imports import IMPORTING
-from swarmcache.protocol.layers import LAYER_NAME
+from swarmcache.protocol.layers import BASE_NAME, LAYER_NAME
 
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
 MTIME_OFFSET_NS = 2_000_000_000
@@ -112,7 +112,8 @@ class Layer:
                 self._write_directory(os.path.join(name, base), temporary, lock)
             lock.advance()
             _replace(path, temporary)
-        for base in present - wanted.keys() - {_BYTECODE, _LOCK}:
+        # A running job may use a base Python that this call could not cache.
+        for base in present - wanted.keys() - {_BYTECODE, _LOCK, BASE_NAME}:
             lock.advance()
             _remove(os.path.join(directory, base))
 

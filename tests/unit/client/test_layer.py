@@ -44,6 +44,16 @@ def test_a_real_directory_stays_for_the_lookups_that_are_within_it(tmp_path):
     assert found == [True, False]
 
 
+def test_a_running_job_keeps_its_base_python_when_a_later_call_cannot_cache_it(tmp_path):
+    with_base, without = Layer(bytes(tmp_path)), Layer(bytes(tmp_path))
+    with_base.override(b".base/bin/python", Text(b"cached"))
+    with_base.write()
+
+    without.write()
+
+    assert layer.read(without.path + b"/.base/bin/python") == b"cached"
+
+
 def test_a_suspended_writer_is_overtaken_and_starts_again(tmp_path, monkeypatch):
     monkeypatch.setattr(lock, "STALL_S", 0.05)
     (tmp_path / "file").write_bytes(b"original")
