@@ -73,19 +73,19 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
         "srun": '#!/bin/sh\nssh n2 "cd $PWD; $*" & "$@"; wait\n',
         "train.sh": TRAIN,
     }
-    enter = f"cd /nfs/work; export PATH=/local/bin:{conda}:/usr/bin:/bin TMPDIR=/var/tmp"
+    enter = f"cd /nfs/job; export PATH=/local/bin:{conda}:/usr/bin:/bin TMPDIR=/var/tmp"
     with nfs._guest(systemd=False) as guest:
 
         def start(node, script):
             return guest.start(f"as ann {node} bash -ec {shlex.quote(f'{enter}; {script}')}")
 
         guest.run(
-            f"""server; node n1; node n2; mkdir -p /local/bin /export/work /export/models/llama
+            f"""server; node n1; node n2; mkdir -p /local/bin /export/job /export/models/llama
             cd /export/models/llama
             {"; ".join(f"head -c {size} /dev/urandom >{name}" for name, size in SIZES.items())}
             cd /local/bin
             {"; ".join(f"printf %s {shlex.quote(text)} >{name}" for name, text in programs.items())}
-            chmod +x *; chown ann: . /export/work; ln -s $PWD/train.sh /export/work"""
+            chmod +x *; chown ann: . /export/job; ln -s $PWD/train.sh /export/job"""
         )
         start("n2", f"python -IS -c {shlex.quote(SSHD)} /local/bin/ssh.n2")
         guest.run("wait_for 60 test -S /local/bin/ssh.n2")
@@ -99,6 +99,6 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
         assert served_bytes == sum(SIZES.values())
         assert re.fullmatch("swarmcache: 2 nodes got 3.0 MiB from the file server.*\n", job.stderr)
         for node in ("n1", "n2"):
-            guest.run(f"cmp /export/models/llama/weights /export/work/checkpoint.{node}")
-            assert guest.run(f"cat /export/work/log.{node}") == "saved"
+            guest.run(f"cmp /export/models/llama/weights /export/job/checkpoint.{node}")
+            assert guest.run(f"cat /export/job/log.{node}") == "saved"
         assert guest.run("find /local/n?/tmp /tmp -maxdepth 1 -user ann") == ""
