@@ -21,6 +21,7 @@ from benchmarks import (
     memory,
     pair,
     single,
+    sizes,
     slow_reads,
     swarm,
     tracker_scale,
@@ -28,6 +29,7 @@ from benchmarks import (
 from benchmarks.local_cluster import clean_environment
 from benchmarks.report import Figure, Options, Skipped, machine, table
 from benchmarks.tools import TOOLS
+from swarmcache.quantities import parse_size
 
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,
@@ -38,6 +40,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "job_start": job_start.measure,
     "hit": hit.measure,
     "api": api.measure,
+    "sizes": sizes.measure,
     "directories": directories.measure,
     "directory_costs": directory_costs.measure,
     "memory": memory.measure,
@@ -59,6 +62,7 @@ def main() -> int:
         arguments.size_mib,
         arguments.round_trip_ms,
         arguments.tools,
+        arguments.file_sizes,
     )
     figures: list[Figure] = []
     skipped: dict[str, str] = {}
@@ -97,11 +101,14 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(BENCHMARKS))
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--runs", type=int, help="repetitions; default: per benchmark")
-    parser.add_argument("--files", type=int, help="files of many_files, directories")
+    parser.add_argument("--files", type=int, help="files of many_files, directories, sizes")
     parser.add_argument("--rate-mbit", type=int, help="link rate; default: per benchmark")
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument("--round-trip-ms", type=float, nargs="+", default=(), help="of the links")
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
+    parser.add_argument(
+        "--file-sizes", type=parse_size, nargs="+", default=(), help="rows of sizes, such as 16KiB"
+    )
     parser.add_argument("--quick", action="store_true", help="tiny sizes, as a smoke test")
     arguments = parser.parse_args()
     for name in arguments.names:
@@ -115,6 +122,8 @@ def _parse() -> argparse.Namespace:
         parser.error(f"--rate-mbit: expected at least {swarm.RATE_MIN_MBIT}")
     if arguments.size_mib is not None and arguments.size_mib < 1:
         parser.error("--size-mib: expected at least 1")
+    if not all(arguments.file_sizes):
+        parser.error("--file-sizes: expected at least 1 byte")
     if not all(0 <= each <= 1000 for each in arguments.round_trip_ms):
         parser.error("--round-trip-ms: expected numbers from 0 to 1000")
     return arguments

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from benchmarks.local_cluster import LocalCluster, Node, children_cpu_s, process_cpu_s, run_timed
 from benchmarks.report import Figure, Options, Spread, in_turns
-from swarmcache.client.daemon_client import Client
 
 FILES = 5000
 QUICK_FILES = 32
@@ -88,9 +87,8 @@ def _from_a_peer(directory: Path, nodes: Sequence[Node], count: int, runs: int) 
 
 
 def _require_only_peers(node: Node) -> None:
-    with Client(bytes(node.socket)) as client:
-        if client.status()["node"]["read_bytes"]:
-            raise ChildProcessError("the second node has read the source")
+    if node.read_bytes():
+        raise ChildProcessError("the second node has read the source")
 
 
 def _large(source: Path, node: Node, count: int, runs: int) -> list[Figure]:

@@ -70,6 +70,12 @@ def process_cpu_s(pid: int) -> float:
     return time.clock_gettime((~pid << 3) | 2)  # the id that clock_getcpuclockid(3) returns
 
 
+def process_user_s(pid: int) -> float:
+    """The part of ``process_cpu_s`` outside the kernel, in steps of a clock tick."""
+    after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
+    return int(after_name.split()[11]) / os.sysconf("SC_CLK_TCK")  # proc(5): utime
+
+
 def children_cpu_s() -> float:
     """The CPU time of the child processes that have ended."""
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -95,6 +101,15 @@ class Node:
         if copy == file.resolve():
             raise ChildProcessError(f"{file} was not cached; the reason is above")
         return copy, elapsed_s
+
+    def remove(self, source: Path) -> None:
+        """``swarmcache rm``."""
+        run_timed([self._script, "rm", source], self.socket)
+
+    def read_bytes(self) -> int:
+        """What the node has read from file servers since it started."""
+        with Client(bytes(self.socket)) as client:
+            return int(client.status()["node"]["read_bytes"])
 
     def wait_until_connected(self) -> None:
         """Poll until the daemon is connected to the tracker. Raises TimeoutError."""

@@ -31,6 +31,7 @@ class Options:
     size_mib: int | None = None
     round_trips_ms: Sequence[float] = ()
     tools: Sequence[str] = ()
+    file_sizes_bytes: Sequence[int] = ()
 
     def choose_runs(self, usual: int) -> int:
         """The number of repetitions, given the benchmark's default."""
