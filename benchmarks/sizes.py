@@ -55,9 +55,10 @@ MEMORY_MAX_MIB = 300
 PYTHON_MAX = {16 * KIB: 2.0, 110 * KIB: 0.6, 8 * MIB: 0.3}
 
 TIME, PYTHON = "last node", "Python"
-# $0 is the source. Each further argument is a target, with a FIFO beside it.
+# $0 is the source. Each further argument is a target, with a FIFO beside it. Without -i, tar
+# exits before the padding of the archive, and the writer gets SIGPIPE.
 _TAR = """set -e -o pipefail
-for each; do tar -C "$each" -xf "$each.fifo" & readers+=($!); done
+for each; do tar -C "$each" -ixf "$each.fifo" & readers+=($!); done
 fifos=("${@/%/.fifo}")
 tar -C "$0" -c . | tee "${fifos[@]:1}" >"${fifos[0]}"
 for each in "${readers[@]}"; do wait "$each"; done"""
