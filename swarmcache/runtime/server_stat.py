@@ -13,6 +13,7 @@ from typing import NamedTuple
 _AT_SYMLINK_NOFOLLOW = 0x100
 _AT_EMPTY_PATH = 0x1000
 _AT_STATX_FORCE_SYNC = 0x2000
+_AT_STATX_DONT_SYNC = 0x4000
 _STATX_MTIME_CTIME_SIZE = 0x40 | 0x80 | 0x200
 # stx_mask, stx_size, stx_ctime and stx_mtime of struct statx, which is equal on all architectures.
 _STATX = struct.Struct("=I36xQ48xqI4xqI132x")
@@ -32,8 +33,16 @@ def server_stat(fd: int) -> Attributes:
 
     Falls back to ``fstat`` where ``statx`` is missing or a seccomp filter denies it.
     """
+    return _stat(fd, _AT_EMPTY_PATH | _AT_STATX_FORCE_SYNC)
+
+
+def cached_stat(fd: int) -> Attributes:
+    """What the kernel has cached. After a read on NFS 4, ``fstat`` asks the server for atime."""
+    return _stat(fd, _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC)
+
+
+def _stat(fd: int, flags: int) -> Attributes:
     buffer = ctypes.create_string_buffer(_STATX.size)
-    flags = _AT_EMPTY_PATH | _AT_STATX_FORCE_SYNC
     while _statx is not None:
         if _statx(fd, b"", flags, _STATX_MTIME_CTIME_SIZE, buffer) == 0:
             mask, size_bytes, ctime_s, ctime_ns, mtime_s, mtime_ns = _STATX.unpack(buffer.raw)

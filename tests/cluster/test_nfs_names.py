@@ -130,3 +130,88 @@ def test_a_relative_path_names_the_same_file_after_its_directory_was_renamed(nfs
 
     assert job.output().split() == ["old", "old"]
     assert nfs.server.run("echo a*/b/result") == "a.old/b/result"
+
+
+# Runs on a node. It edits the files on the server's disk, of which its NFS client learns nothing.
+EDIT_AND_LOOK = """
+import json, os, sys, time, swarmcache
+
+exported, plain = sys.argv[1:]
+client, fadvise, readv, missed = swarmcache.Client(), os.posix_fadvise, os.readv, {}
+names = ["few/a", "some/link", *(f"some/{n}" for n in range(12))]
+names += [f"many/{name}" for name in os.listdir(f"{exported}/tree/many")[::-37]]
+
+def calls():
+    text = open("/proc/self/mountstats").read().split(f" on /{os.getcwd().split('/')[1]} ")[1]
+    lines = text.split("device ")[0].split("per-op statistics")[1].strip().splitlines()
+    return sum(int(line.split()[1]) for line in lines)
+
+def edit(name):
+    with open(f"{exported}/tree/{name}", "r+") as file:
+        file.write(os.urandom(4).hex())
+
+def look(case, tree="tree"):
+    copy = client.get(tree, strict=True)
+    read = lambda top, name: open(f"{top}/{name}").read()
+    missed[case] = [name for name in names if read(copy, name) != read(f"{exported}/tree", name)]
+
+def edit_and_look(case, tree="tree"):
+    for name in names:
+        edit(name)
+    look(case, tree)
+
+look("cold")
+before = calls()
+look("unchanged")
+calls_of_a_hit = calls() - before
+edit_and_look("warm")
+time.sleep(1)
+edit_and_look("a second later")
+for kept in ([True], [False, True], [True, False]):
+    drops = {}
+    def drop(fd, *rest):
+        count = drops[os.fstat(fd).st_ino] = drops.get(os.fstat(fd).st_ino, -1) + 1
+        kept[count % len(kept)] or fadvise(fd, *rest)
+    os.posix_fadvise = drop
+    edit_and_look(f"pages kept: {kept}")
+
+def list_too(fd, *rest):
+    fadvise(fd, *rest)
+    os.listdir(f"/proc/self/fd/{fd}")
+os.posix_fadvise = list_too
+edit_and_look("beside another listing")
+os.posix_fadvise = fadvise
+
+look("cold, nordirplus", plain + "/tree")
+edit_and_look("nordirplus", plain + "/tree")
+
+for name in ("some/5", "few/a"):
+    def read_and_edit(fd, buffers):
+        count = readv(fd, buffers)
+        if os.readlink(f"/proc/self/fd/{fd}").endswith(name):
+            os.readv = readv
+            edit(name)
+        return count
+    if os.getcwd().startswith("/nfs/"):  # NFS 3 checks within the reply to READ
+        os.readv = read_and_edit
+        edit_and_look(f"{name} while it is open")
+print(json.dumps([calls_of_a_hit, missed]))
+"""
+
+
+def test_a_scan_takes_attributes_from_listings_and_misses_no_edit(nfs):
+    entries = 320  # with such names, three batches of the scan
+    nfs.server.run(f"""
+        mkdir -p tree/{{few,some,many}}; ln -s 0 tree/some/link
+        touch tree/few/a tree/some/{{0..11}} tree/many/{"x" * 200}{{1..{entries}}}
+        chown -R ann: .
+        on n1 mount --mkdir -t nfs -o vers={nfs.version},nolock,actimeo=3600,nordirplus \\
+            nfs01:$PWD /run/plain{nfs.version}
+    """)
+    nfs.n1.run(f"cat >/var/tmp/edit.py <<'END'\n{EDIT_AND_LOOK}\nEND")
+
+    output = nfs.n1.run(f"python /var/tmp/edit.py {nfs.server.directory} /run/plain{nfs.version}")
+
+    calls_of_a_hit, missed = json.loads(output)
+    assert missed == {case: [] for case in missed}
+    assert calls_of_a_hit < entries / 8

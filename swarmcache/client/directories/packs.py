@@ -1,22 +1,35 @@
-"""Reads the small files of one segment into a pack, many at a time."""
+"""Reads the small files of one segment into a pack, many at a time.
+
+Each file is compared with its entry after it is read. The reply to a READ of NFS 4 has no
+attributes, so there all files are compared once more at the end, by a listing where that is cheaper
+than a call for each.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
 import time
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from swarmcache.chunks import FileVersion
 from swarmcache.client import open_files
-from swarmcache.client.directories.root import FILE, Root, matches
+from swarmcache.client.directories.listings import Listings
+from swarmcache.client.directories.root import DIRECTORY, FILE, Root, matches
 from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.local_socket import reason_of
+from swarmcache.client.names import nfs_options
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
+from swarmcache.runtime.server_stat import refresh_attributes
 
 FILES_PER_TASK = 8
+# A check by listing costs about four calls, and one more per 200 entries of the directory.
+LISTED_FILES_MIN = 6
+LISTED_ENTRIES_PER_FILE_MAX = 16
 # After these errors a new scan lists the entry differently.
 _OUTDATED: dict[int | None, type[SourceChanged]] = {
     **dict.fromkeys((errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE), SourceChanged),
@@ -26,10 +39,14 @@ _OUTDATED: dict[int | None, type[SourceChanged]] = {
 
 
 class Pack:
-    """The content of a pack, and the entries that have not been read into it, by offset."""
+    """The content of a pack, and the entries that have not been read into it, by offset.
+
+    ``unchecked``: by path, those that were read but not compared with the file server afterwards.
+    """
 
     def __init__(self, entries: list[Entry]) -> None:
         self.unread: dict[int, Entry] = {}
+        self.unchecked: dict[bytes, Entry] = {}
         size_bytes = 0
         for entry in entries:
             if entry.packed and entry.size_bytes:
@@ -51,6 +68,7 @@ def read_pack(
     for start in range(0, len(offsets), FILES_PER_TASK):
         group.submit(_read_files, root, pack, offsets[start : start + FILES_PER_TASK], gate, step)
     group.wait()
+    _check_unchecked(root, pack, group, gate, step)
     return pack.data
 
 
@@ -67,23 +85,101 @@ def _read_files(
     for offset in offsets:
         entry = pack.unread[offset]
         gate()
-        try:
-            unchanged = _read_file(root, entry, buffer[offset : offset + entry.size_bytes])
-        except OSError as error:
-            kind = _OUTDATED.get(error.errno, SourceFailed)
-            raise kind(f"{os.fsdecode(entry.name)!r} in it: {reason_of(error)}") from error
-        if not unchanged:
-            raise SourceChanged(f"{os.fsdecode(entry.name)!r} in it changed after the scan")
+        with _reported_for(entry):
+            if not _read_file(root, entry, buffer[offset : offset + entry.size_bytes]):
+                pack.unchecked[entry.source or entry.name] = entry
         del pack.unread[offset]
         step()
 
 
 def _read_file(root: Root, entry: Entry, buffer: memoryview) -> bool:
-    """Fill the buffer, and return whether the file still matches its entry afterwards."""
+    """Fill the buffer, and return whether the file is known to match its entry afterwards.
+
+    Raises SourceChanged, OSError.
+    """
     fd = open_files.track(os.open(entry.source or entry.name, FILE, dir_fd=root.fd))
     try:
+        # The open has refreshed the attributes, and the read invalidates the atime among them.
+        before = os.fstat(fd) if _is_nfs4(root.status.st_dev) else None
         while buffer and (count := os.readv(fd, [buffer])):
             buffer = buffer[count:]
-        return not buffer and matches(entry, os.fstat(fd))
+        if buffer:
+            raise _changed(entry)
+        status = before if before and _is_nfs4(before.st_dev) else os.fstat(fd)
+        _compare(entry, status)
+        return not _is_nfs4(status.st_dev)
     finally:
         open_files.close(fd)
+
+
+def _is_nfs4(device: int) -> bool:
+    return any(option.startswith(b"vers=4") for option in nfs_options(device) or ())
+
+
+def _check_unchecked(
+    root: Root, pack: Pack, group: TaskGroup, gate: Callable[[], None], step: Callable[[], None]
+) -> None:
+    def advance() -> None:
+        gate()
+        step()
+
+    listings, directories = Listings(advance), defaultdict(list)
+    for path in pack.unchecked:
+        directories[os.path.dirname(path)].append(path)
+    for paths in directories.values():
+        if len(paths) >= LISTED_FILES_MIN:
+            group.submit(_check_by_listing, root, pack, paths, listings, advance)
+    group.wait()
+    paths = list(pack.unchecked)
+    for start in range(0, len(paths), FILES_PER_TASK):
+        group.submit(_check_each, root, pack, paths[start : start + FILES_PER_TASK], advance)
+    group.wait()
+
+
+def _check_by_listing(
+    root: Root, pack: Pack, paths: list[bytes], listings: Listings, gate: Callable[[], None]
+) -> None:
+    """Check those files of one directory whose attributes its listing refreshes."""
+    by_name = {os.path.basename(path): path for path in paths}
+    gate()
+    with suppress(OSError):  # the check of each file reports it
+        fd = os.open(os.path.dirname(paths[0]) or b".", DIRECTORY, dir_fd=root.fd)
+        try:
+            device = os.fstat(fd).st_dev
+            if not listings.may_refresh(device):
+                return
+            for listed in listings.read(fd, device, LISTED_ENTRIES_PER_FILE_MAX * len(paths)):
+                if listed.name in by_name and (status := listed.current_status(fd)):
+                    path = by_name.pop(listed.name)
+                    _compare(pack.unchecked[path], status)
+                    del pack.unchecked[path]
+        finally:
+            os.close(fd)
+
+
+def _check_each(root: Root, pack: Pack, paths: list[bytes], gate: Callable[[], None]) -> None:
+    for path in paths:
+        entry = pack.unchecked[path]
+        gate()
+        with _reported_for(entry):
+            refresh_attributes(path, root.fd)
+            _compare(entry, os.lstat(path, dir_fd=root.fd))
+        del pack.unchecked[path]
+
+
+def _compare(entry: Entry, status: os.stat_result) -> None:
+    if not matches(entry, status):
+        raise _changed(entry)
+
+
+def _changed(entry: Entry) -> SourceChanged:
+    return SourceChanged(f"{os.fsdecode(entry.name)!r} in it changed after the scan")
+
+
+@contextmanager
+def _reported_for(entry: Entry) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        kind = _OUTDATED.get(error.errno, SourceFailed)
+        raise kind(f"{os.fsdecode(entry.name)!r} in it: {reason_of(error)}") from error

@@ -1,8 +1,9 @@
 """Scans a directory tree into a snapshot, with many operations in flight.
 
-A file costs one ``lstat``. Afterwards the directories are checked again, and the scan is repeated
-if one has changed, so that a subdirectory that was swapped does not give a mixture. Symbolic links
-are resolved here; the daemon never looks at the source.
+A file costs one ``lstat``, for which NFS needs no call if the listing has refreshed the attributes
+(``listings.py``). Afterwards the directories are checked again, and the scan is repeated if one has
+changed, so that a subdirectory that was swapped does not give a mixture. Symbolic links are
+resolved here; the daemon never looks at the source.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from swarmcache.client import open_files
+from swarmcache.client.directories.listings import Listed, Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.local_socket import reason_of
@@ -116,6 +118,7 @@ class _Scanner:
         self._types = FileSystemTypes()
         # NFS answers ``stat`` and lookups from a cache for up to a minute.
         self._refresh_first = nfs_options(root.status.st_dev) is not None
+        self._listings = Listings(gate)
         self._names = Names()  # not those of the request: they are older than the scan
         self._uid = os.geteuid()
         self._records: list[bytes] = []
@@ -197,11 +200,12 @@ class _Scanner:
             why = reason_of(why)
         self._add(Entry(name, Kind.ORIGINAL, target=why.encode()))
 
-    def _status(self, path: bytes) -> os.stat_result:
+    def _status(self, path: bytes, refreshed: bool = False) -> os.stat_result:
+        """``refreshed``: this scan has already refreshed the cached attributes."""
         self._gate()
-        if not self._refresh_first:
+        if refreshed or not self._refresh_first:
             status = os.lstat(path, dir_fd=self._root.fd)
-            if nfs_options(status.st_dev) is None:
+            if refreshed or nfs_options(status.st_dev) is None:
                 return status
         refresh_attributes(path, self._root.fd)
         return os.lstat(path, dir_fd=self._root.fd)
@@ -221,30 +225,60 @@ class _Scanner:
             if name:
                 self._add(Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source))
             self._directories.append((path, _marks(status)))
-            prefix = name + b"/" if name else b""
-            names = [prefix + each for each in self._names_in(fd) if not is_transient(each)]
+            stale, current = self._read(region, name + b"/" if name else b"", fd, status.st_dev)
         finally:
             os.close(fd)
-        for start in range(0, len(names), NAMES_PER_TASK):
-            self._group.submit(self._examine, region, names[start : start + NAMES_PER_TASK])
+        for names, refreshed in ((stale, False), (current, True)):
+            for start in range(0, len(names), NAMES_PER_TASK):
+                batch = names[start : start + NAMES_PER_TASK]
+                self._group.submit(self._examine, region, batch, refreshed)
 
-    def _names_in(self, fd: int) -> Iterator[bytes]:
-        """List a directory. Old NFS clients start again if an entry is refreshed meanwhile."""
+    def _read(
+        self, region: Region, prefix: bytes, fd: int, device: int
+    ) -> tuple[list[bytes], list[bytes]]:
+        """List a directory, and add the files that need no call. Returns the other names: those
+        whose attributes may be stale, and those that the listing has refreshed.
+
+        They wait, because old NFS clients start a listing again if an entry is refreshed meanwhile.
+        """
+        stale: list[bytes] = []
+        current: list[bytes] = []
+        for count, listed in enumerate(self._listing(fd, device)):
+            if not count % NAMES_PER_TASK:
+                self._gate()
+            if max(count, len(self._records)) > self._records_max:
+                raise _TooLarge
+            name, status = prefix + listed.name, listed.current_status(fd)
+            if is_transient(listed.name):
+                continue
+            # An automount point has the device and inode of the listing, but is not refreshed.
+            if status is None or stat.S_ISDIR(status.st_mode):
+                stale.append(name)
+            elif self._needs_no_call(status):
+                self._add_file(name, region.source_of(name), status)
+            else:
+                current.append(name)
+        return stale, current
+
+    def _listing(self, fd: int, device: int) -> Iterator[Listed]:
+        if self._listings.may_refresh(device):
+            yield from self._listings.read(fd, device, self._records_max + 1)
+            return
         with os.scandir(fd) as listing:
-            for count, entry in enumerate(listing):
-                if not count % NAMES_PER_TASK:
-                    self._gate()
-                if count > self._records_max:
-                    raise _TooLarge
-                yield os.fsencode(entry.name)
+            yield from (Listed(os.fsencode(entry.name)) for entry in listing)
 
-    def _examine(self, region: Region, names: list[bytes]) -> None:
+    def _needs_no_call(self, status: os.stat_result) -> bool:
+        """Whether ``_add_file`` neither waits nor fails."""
+        plain = stat.S_ISREG(status.st_mode) and abs(status.st_mtime_ns) < 2**63
+        return plain and not self._task.careful and self._mode_grants_reading(status)
+
+    def _examine(self, region: Region, names: list[bytes], refreshed: bool) -> None:
         if len(self._records) + len(names) > self._records_max:
             raise _TooLarge
         for name in names:
             source = region.source_of(name)
             try:
-                status = self._status(source or name)
+                status = self._status(source or name, refreshed)
                 if self._task.shared and self._is_other_local_disk(status):
                     self._add_original(name, "a file system of this node is mounted there")
                 elif stat.S_ISREG(status.st_mode):
@@ -304,11 +338,14 @@ class _Scanner:
         Access through a group is checked at the source. The mode does not tell which group an ACL
         admits, and when a user leaves it the file does not change, so a peer would send its pack.
         """
-        if status.st_uid == self._uid:
-            return bool(status.st_mode & stat.S_IRUSR)
-        if status.st_mode & _READABLE_BY_ALL == _READABLE_BY_ALL:
+        if self._mode_grants_reading(status):
             return True
-        return os.access(path, os.R_OK, dir_fd=self._root.fd, effective_ids=True)
+        is_own = status.st_uid == self._uid
+        return not is_own and os.access(path, os.R_OK, dir_fd=self._root.fd, effective_ids=True)
+
+    def _mode_grants_reading(self, status: os.stat_result) -> bool:
+        needed = stat.S_IRUSR if status.st_uid == self._uid else _READABLE_BY_ALL
+        return status.st_mode & needed == needed
 
     # --- symbolic links -------------------------------------------------------------------------
 
