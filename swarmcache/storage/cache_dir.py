@@ -554,9 +554,9 @@ class CacheDir:
     def status(self) -> DiskStatus:
         """The disk's space; reservations count as used. Raises LocalError."""
         file_count, stored_bytes = self.index.totals()
-        for record in (cached.record for cached in self.registry.all()):
-            file_count += record.files - len(record.large_files)
-            stored_bytes += record.stored_bytes
+        for size in self.registry.charges.of(cached.record for cached in self.registry.all()):
+            file_count += size.files
+            stored_bytes += size.size_bytes
         with disk_errors("query free space"):
             disk = os.fstatvfs(self.root.fd)
         return DiskStatus(
@@ -585,6 +585,7 @@ class CacheDir:
         if not self.index.complete:
             return  # until then all used space counts as cached
         self._remove_idle_spares()
+        self.evictor.recount()
         excess_bytes = self.account.excess_bytes()
         if excess_bytes:
             with suppress(NoSpace):  # some are in use; the next call tries again

@@ -87,6 +87,13 @@ class Evictor:
         job_start_s = self.hooks.job_start_s
         return time.time() - self._min_age_s if job_start_s is None else job_start_s
 
+    def recount(self) -> None:
+        """Bring the charges of the directories up to date, before they decide on an eviction.
+
+        Raises LocalError.
+        """
+        self._registry.charges.settle()
+
     def why_young(self) -> str:
         """What protects the young copies, for messages."""
         if self.hooks.job_start_s is not None:

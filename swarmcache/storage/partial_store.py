@@ -130,6 +130,7 @@ class PartialStore:
             return attempt()
         except NoSpace as error:
             refusal = error
+        self._evictor.recount()
         with self._eviction_lock:
             self.account.claim = claim = demand()
             try:

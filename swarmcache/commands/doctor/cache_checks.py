@@ -36,7 +36,8 @@ from swarmcache.locations import RESULTS_DIRECTORY
 from swarmcache.protocol.status import Document
 from swarmcache.storage.cache_index import Trust
 from swarmcache.storage.cache_root import open_cache_root
-from swarmcache.storage.directories.record_files import read_records
+from swarmcache.storage.directories.charges import Charges
+from swarmcache.storage.directories.record_files import RecordFiles, read_records
 from swarmcache.storage.disk_calls import OPEN_DIRECTORY, reserve, status_within
 from swarmcache.storage.in_use import UseCheck
 from swarmcache.storage.own_directory import check_ours
@@ -290,7 +291,11 @@ class _Directory:
         unseen: list[str] = []
         foreign_bytes = 0
         records = list(read_records(self._root))
-        self._used_bytes += sum(record.stored_bytes for record in records)
+        charges = Charges(os.fstatvfs(root_fd).f_frsize)
+        for record in records:
+            charges.expect(record, RecordFiles(root_fd).listing(record))
+        charges.settle()
+        self._used_bytes += sum(size.size_bytes for size in charges.of(records))
         cached_dirs = {record.user.name + os.fsdecode(record.root) for record in records}
 
         def note(error: OSError) -> None:

@@ -19,18 +19,20 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from enum import Enum
 
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.admission import Allowance
+from swarmcache.storage.directories.charges import Sharer
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.disk import Disk
@@ -68,7 +70,8 @@ class Room(Enum):
     """Where a build finds its room, in order of preference."""
 
     FREE = "without eviction"
-    EVICTED = "by evicting other copies"
+    EVICTED = "by evicting copies that it shares no file with"
+    UNSHARED = "by evicting any other copies, so it needs room for the shared files too"
     REUSED = "also from the former versions of its large files, unless the copy is in use"
     ON_ALL_DISKS = "the large files find their own, on several disks"
 
@@ -109,6 +112,12 @@ class Build:
                 disk, disks(), cached, record, snapshot, self._listing, self._view, files
             )
             self._old_is_lost = bool(self._old.digest) and disk.records.snapshot(self._old) is None
+            replicas = {*record.large_files, *self._plan.fetched}
+            self._sharer = Sharer(record, self._listing, replicas, reserved=True)
+            disk.charges.settle()
+            self._common = disk.charges.compare(self._sharer)
+        self._lenders = ExitStack()  # holds the copies whose files the admission counts on
+        self._own = NOTHING  # the reserved room, without that of the large files
         self._downloads: dict[bytes, int] = {}  # the reserved bytes, by real path
         self._reuses_room = False
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
@@ -126,12 +135,34 @@ class Build:
 
     @property
     def own_bytes(self) -> int:
-        """The room that the rest needs; files shared with another copy are charged again."""
-        return max(self._plan.missing_bytes.total(), self._total[0] - self._old.stored_bytes)
+        """The room that the rest needs, if the copies that it shares files with stay."""
+        return self._needed(self._common.total).size_bytes
+
+    def _needed(self, shared: Size) -> Size:
+        """What is missing on the disk or what the charges grow by, whichever is more."""
+        plan, record = self._plan, self._record
+        whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
+        growth = whole - shared - self._disk.charges.exclusive(self._old)
+        missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
+        return missing + (growth - missing)
+
+    def _hold_lenders(self) -> Size:
+        """Keep the copies that have some of the entries until the start; returns those entries."""
+        disk, held = self._disk, set()
+        for key in {each.directory_id for some in self._common.sizes for each in some}:
+            disk.replicas.uses.hold(key)
+            self._lenders.callback(disk.replicas.uses.release, key)
+            with disk.lock:
+                if (lender := disk.get(key)) is not None and not lender.busy:
+                    held.add(key)
+        return self._common.with_any(held)
 
     def admit(self, room: Room) -> bool:
         """Reserve the room. False if this kind has no more than the last one. Raises NoSpace."""
         plan = self._plan
+        self._lenders.close()
+        if room is Room.UNSHARED and not self._common.sizes:
+            return False
         if room is Room.REUSED:
             has_former = any(former for _, former in plan.downloads.values())
             self._reuses_room = has_former and not is_in_use(self._disk, self._cached)
@@ -142,12 +173,16 @@ class Build:
             path: 0 if room is Room.ON_ALL_DISKS else size_bytes - former * self._reuses_room
             for path, (size_bytes, former) in plan.downloads.items()
         }
-        inodes = max(plan.missing_inodes.total(), self._total[1] - self._old.inodes)
+        if room is Room.UNSHARED:  # what it has already stays if the others go
+            shared = self._common.total.at_most(self._disk.charges.shared(self._old))
+        else:
+            shared = self._hold_lenders()
+        self._own = self._needed(shared)
         self._allowance = Allowance(
             self.directory,
             self._record,
-            self.own_bytes + sum(self._downloads.values()),
-            inodes + INODES_PER_COPY * len(plan.downloads),
+            self._own.size_bytes + sum(self._downloads.values()),
+            self._own.inodes + INODES_PER_COPY * len(plan.downloads),
             may_evict=room is not Room.FREE,
         )
         return True
@@ -162,19 +197,25 @@ class Build:
             self._plan,
         )
         disk.records.save_snapshot(record, self._snapshot.data)
-        with disk.lock:
+        self._sharer.listing = disk.records.listing(record)
+        with disk.charges.joining(self._sharer, self._common) as join, disk.lock:
+            join()
+            record.stored_bytes -= plan.missing_bytes.total()
+            record.inodes -= plan.missing_inodes.total()
             record.pinned_by, record.used_s = old.pinned_by, old.used_s
             if not self._reuses_room:
                 record.guests = list(cached.kept - {old.snapshot_id, *held_replicas(record)})
-            cached.record, cached.listing = record, disk.records.listing(record)
+            cached.record, cached.listing = record, self._sharer.listing
             self._view.publish(cached.listing)
+        assert self._allowance is not None, "started before it was admitted"
+        self._allowance.spend(
+            self._own.size_bytes - plan.missing_bytes.total(),
+            self._own.inodes - plan.missing_inodes.total(),
+        )
+        self._lenders.close()
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)
-        record.stored_bytes -= plan.missing_bytes.total()
-        record.inodes -= plan.missing_inodes.total()
-        assert self._allowance is not None, "started before it was admitted"
-        self._allowance.spend(self.own_bytes - plan.missing_bytes.total())
         disk.holds.keep_only(cached, [*held_replicas(record), *plan.present])
         with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
             writer = self._writer(files)
@@ -352,6 +393,8 @@ class Build:
     def _end(self) -> None:
         with self._lock:
             self.ended = True
+        self._sharer.reserved = False
+        self._lenders.close()
         if self._allowance is not None:
             self._allowance.close()
         self._disk.release(self._cached)

@@ -10,6 +10,7 @@ busy, so a copy that was handed out since it was chosen stays.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -45,23 +46,30 @@ class DirectoryEviction:
         self._protection = registry.protection
 
     def summaries(self) -> list[Summary]:
-        """All copies, with their large files."""
+        """All copies, with their large files.
+
+        Small files that several have count for the one that would be evicted last.
+        """
         now_s = time.time()
         summaries = []
         pins, held = self._protection.pins(), self._protection.held()
-        for cached in self._registry.all():
-            record = cached.record
+        copies = {cached.record.directory_id: cached for cached in self._registry.all()}
+        records = [cached.record for cached in copies.values()]
+        worth = {key: (key in pins, key in held, e.record.used_s) for key, e in copies.items()}
+        ranks = {key: rank for rank, key in enumerate(sorted(worth, key=worth.__getitem__))}
+        sizes = self._registry.charges.of(records, lambda key: ranks.get(key, math.inf))
+        for key, record, size in zip(copies, records, sizes, strict=True):
             record.used_s = min(record.used_s, now_s)  # the clock may have been set back
             summaries.append(
                 Summary(
-                    record.directory_id,
-                    record.stored_bytes + record.large_bytes,
-                    copies_for(record.inodes) + len(cached.kept),
+                    key,
+                    size.size_bytes + record.large_bytes,
+                    copies_for(size.inodes) + len(copies[key].kept),
                     record.used_s,
                     record.user.name,
-                    pinned=record.directory_id in pins,
-                    held=record.directory_id in held,
-                    own_bytes=record.stored_bytes,
+                    pinned=key in pins,
+                    held=key in held,
+                    own_bytes=size.size_bytes,
                 )
             )
         return summaries
@@ -86,22 +94,22 @@ class DirectoryEviction:
     ) -> tuple[Summary, list[bytes]] | None:
         """Remove a copy unless it is pinned, held or was used after ``newest_s``.
 
-        Returns what it took without its large files, and their version ids.
+        Returns what that frees without its large files, and their version ids.
         """
         cached = self._claim(directory_id, newest_s, even_pinned=even_pinned)
         if cached is None:
             return None
         record = cached.record
         try:
-            large_files = list(cached.kept)
+            large_files, freed = list(cached.kept), self._registry.charges.exclusive(record)
             self._registry.remove(cached)
         finally:
             self._registry.release(cached)
         log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
         # The downloads of a build that never completed were not handed out, so min_age is void.
         used_s = record.used_s or cached.aborted_s
-        copies = copies_for(record.inodes)
-        summary = Summary(directory_id, record.stored_bytes, copies, used_s, record.user.name)
+        copies = copies_for(freed.inodes)
+        summary = Summary(directory_id, freed.size_bytes, copies, used_s, record.user.name)
         return summary, large_files
 
     def evict_parts(

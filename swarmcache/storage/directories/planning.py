@@ -16,6 +16,7 @@ from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import MAGIC, DirectorySource, Entry, Kind, Snapshot
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_index import Replica
+from swarmcache.storage.directories.charges import entry_bytes
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.owners import ScanView, outdated
 from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
@@ -25,7 +26,6 @@ from swarmcache.storage.directories.user_files import UserFiles, is_stored_time,
 
 # The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
 MANIFEST_SHARE = 8192
-INLINE_LINK_MAX_BYTES = 59  # ext4 stores a longer link text in a block
 
 
 class Plan:
@@ -58,7 +58,7 @@ class Plan:
         self._disk, self._disks, self._cached = disk, disks, cached
         self._old, self._record, self._listing = cached.record, record, listing
         self._view, self._files = view, files
-        self._block_bytes = os.fstatvfs(disk.replicas.root.fd).f_frsize
+        self._block_bytes = disk.charges.block_bytes
         self._check = CopyCheck(disk, record, listing, files)
         old = self._old
         self._old_check = CopyCheck(disk, old, cached.listing, files)
@@ -80,6 +80,7 @@ class Plan:
                 record.pack_sizes[index] = segment.pack_bytes
             self._plan_segment(index, written.get(record.packs[index]))
         record.leftovers = self._leftovers(snapshot)
+        record.planned = (record.stored_bytes, record.inodes)
 
     def _plan_segment(self, index: int, former: int | None) -> None:
         """``former``: the segment of the old record with the same pack, if that was written."""
@@ -219,12 +220,8 @@ class Plan:
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:
         record = self._record
-        size_bytes = self._block_bytes if len(entry.target) > INLINE_LINK_MAX_BYTES else 0
         replica = self.is_replica(entry)
-        if entry.kind is Kind.DIRECTORY:
-            size_bytes = self._block_bytes
-        elif entry.kind is Kind.FILE and (not replica or record.is_writable(entry.name)):
-            size_bytes = self._blocks(entry.size_bytes)
+        size_bytes = entry_bytes(entry, record, self._block_bytes, replica=replica)
         record.stored_bytes += size_bytes
         record.inodes += 1
         if status is None:

@@ -91,6 +91,9 @@ class Record(Struct, omit_defaults=True):
     stored_bytes: int = 0  # without the large files
     inodes: int = 0
     large_bytes: int = stored_as(default=0, name="member_bytes")
+    planned: tuple[int, int] | None = None  # ``stored_bytes`` and ``inodes`` once all is written
+    added_bytes: int = 0  # by jobs, as last counted
+    added_inodes: int = 0
 
     @property
     def directory_id(self) -> bytes:
@@ -115,8 +118,10 @@ class Record(Struct, omit_defaults=True):
         return self.pack_digests.get(index, checksum) if checksum else None
 
     def without_claims(self) -> Record:
-        """The part that stays true if the files of the copy never reach the disk."""
-        return structs.replace(self, complete=False, checksums={}, stamps={}, contents={})
+        """The part that stays true whichever files of the copy reach the disk."""
+        record = structs.replace(self, complete=False, checksums={}, stamps={}, contents={})
+        record.stored_bytes, record.inodes = self.planned or (self.stored_bytes, self.inodes)
+        return record
 
     def path_of(self, name: bytes) -> bytes:
         """The path of an entry below the user's directory; ``b""`` names the root."""

@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from swarmcache.storage.cache_root import CacheRoot
 from swarmcache.storage.directories.record import Listing, Record
 from swarmcache.storage.disk_calls import disk_errors, unlink_if_there, write_all
 
@@ -31,8 +30,9 @@ def read_records(cache_path: str) -> Iterator[Record]:
 class RecordFiles:
     """Methods raise LocalError. The caller serialises the writes of one copy."""
 
-    def __init__(self, root: CacheRoot) -> None:
-        self._fd = root.fd
+    def __init__(self, root_fd: int) -> None:
+        """``root_fd``: the cache directory."""
+        self._fd = root_fd
 
     def load(self) -> list[Record]:
         """Read all records, and remove the files that belong to none."""

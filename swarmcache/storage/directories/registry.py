@@ -6,7 +6,7 @@ Invariants:
   says so before one of them is changed. A kill or a power cut therefore leaves no partial copy that
   is answered.
 - A copy has a record before it has files, and until they are removed.
-- Copies may overlap. Each is charged in full, and a file stays while any copy lists it.
+- Copies may overlap. A file stays while any copy lists it, and is charged once (``charges.py``).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.chunk_sources import ChunkSource
+from swarmcache.storage.directories.charges import Charges
 from swarmcache.storage.directories.owners import Owners
 from swarmcache.storage.directories.packs import Packs
 from swarmcache.storage.directories.protection import Protection
@@ -94,7 +95,9 @@ class Registry:
         self.gate = replicas.partials.gate
         self.remover = Remover(replicas, links)
         self.owners = Owners()
-        self.records = RecordFiles(replicas.root)
+        self.records = RecordFiles(replicas.root.fd)
+        with disk_errors("query the block size"):
+            self.charges = Charges(os.fstatvfs(replicas.root.fd).f_frsize)
         self.holds = LargeFileHolds()  # replaced by those of the node, see ``set_disks``
         # Guards the copies, and is never held during I/O. Notified when one is no longer busy.
         self.lock = threading.Condition()
@@ -107,6 +110,7 @@ class Registry:
         for record in sorted(self.records.load(), key=lambda each: each.used_s):
             self._add(cached := CachedDirectory(record, self.records.listing(record)))
             self.packs.update(cached)
+            self.charges.expect(record, cached.listing)
             self.owners.mark(record.user, record.root)
             self.remover.expect_aside(record)
             if record.digest and not record.complete:  # it may have been answered before a crash
@@ -157,6 +161,7 @@ class Registry:
     def _forget(self, cached: CachedDirectory) -> None:
         record = cached.record
         with self.lock:
+            self.charges.leave(record.directory_id)
             del self._by_id[record.directory_id]
             place = (record.user, record.root)
             self._by_root[place] = [each for each in self._by_root[place] if each is not cached]
@@ -290,7 +295,10 @@ class Registry:
     def usage(self) -> list[tuple[str, int, int]]:
         """For each copy without its large files: its user, its inodes as copies, and its bytes."""
         records = [cached.record for cached in self.all()]
-        return [(each.user.name, copies_for(each.inodes), each.stored_bytes) for each in records]
+        charged = zip(records, self.charges.of(records), strict=True)
+        return [
+            (each.user.name, copies_for(size.inodes), size.size_bytes) for each, size in charged
+        ]
 
     def is_held_singly(self, version_id: bytes) -> bool:
         """Whether a replica is held by anything but copies."""
