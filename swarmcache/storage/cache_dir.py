@@ -579,13 +579,13 @@ class CacheDir:
     def keep_limits(self) -> None:
         """Evict until the limits hold again, as far as possible. Slow. Raises LocalError.
 
-        Needed when other programs fill the disk or the limits were lowered. Also removes the
-        idle ``SpareReplicas``.
+        Needed when other programs fill the disk, jobs write into copies or the limits were lowered.
+        Also removes the idle ``SpareReplicas``.
         """
         if not self.index.complete:
             return  # until then all used space counts as cached
         self._remove_idle_spares()
-        self.evictor.recount()
+        self.evictor.recount(even_quiet=False)
         excess_bytes = self.account.excess_bytes()
         if excess_bytes:
             with suppress(NoSpace):  # some are in use; the next call tries again

@@ -25,6 +25,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
 from swarmcache.storage.cache_index import Replica
+from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.replica_store import ReplicaStore
@@ -75,6 +76,7 @@ class Evictor:
         self._account = store.partials.account
         self._registry = registry
         self.directories = DirectoryEviction(registry)
+        self._additions = Additions(registry)
         self._index = store.index
         self._uses = store.uses
         self._min_age_s = min_age_s
@@ -87,12 +89,13 @@ class Evictor:
         job_start_s = self.hooks.job_start_s
         return time.time() - self._min_age_s if job_start_s is None else job_start_s
 
-    def recount(self) -> None:
-        """Bring the charges of the directories up to date, before they decide on an eviction.
+    def recount(self, *, even_quiet: bool = True) -> None:
+        """Update the charges of the directories, before they decide on an eviction.
 
-        Raises LocalError.
+        ``even_quiet``: see ``Additions.count``. Raises LocalError.
         """
         self._registry.charges.settle()
+        self._additions.count(even_quiet=even_quiet)
 
     def why_young(self) -> str:
         """What protects the young copies, for messages."""

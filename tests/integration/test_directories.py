@@ -104,6 +104,16 @@ def test_a_directory_is_read_once_and_a_change_costs_one_pack(cluster, tree):
     assert contents(changed) == contents(tree)
 
 
+def test_a_sparse_file_is_admitted_by_its_data(tmp_path):
+    image = put(tmp_path / "sources/tree/image", 4096)
+    os.truncate(image, 24 << 20)
+    settings = f'[file_servers.nfs]\npaths = ["{tmp_path}/sources"]\n[cache]\nmax_usage = "16MiB"\n'
+    with LocalDaemons(tmp_path) as daemons:
+        daemons.start_tracker()
+        with Client(daemons.start_daemon("a", settings).socket) as client:
+            assert contents(client.get(image.parent, strict=True)) == contents(image.parent)
+
+
 def test_max_stale_uses_the_snapshot_of_another_node(cluster, tree, scans):
     put(tree / "a", b"old")
     cluster.a.get(tree, strict=True)

@@ -19,6 +19,7 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
+from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client import open_files
 from swarmcache.client.directories.listings import Listed, Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
@@ -89,7 +90,7 @@ def scan_directory(root: Root, task: Scan, workers: Workers, gate: Callable[[], 
         changed, swapped = scanner.recheck()
         # A directory in which a job keeps creating files never settles, and is taken as it was.
         if not changed or (attempt == SCANS_MAX and not swapped):
-            return encode_snapshot(scanner.entries())
+            return encode_snapshot(scanner.entries(), scanner.sparse)
     raise SourceChanged("its subdirectories keep being replaced")
 
 
@@ -126,6 +127,7 @@ class _Scanner:
         self._directories: list[tuple[bytes, Marks]] = []
         self._regions = {root.path: Region(root.path, b"")}
         self._linked_directories: list[tuple[Entry, bytes]] = []  # with the real target
+        self.sparse: dict[bytes, int] = {}  # see ``Snapshot``
 
     def scan(self) -> None:
         try:
@@ -328,6 +330,8 @@ class _Scanner:
             bool(status.st_mode & 0o111),
             source=source,
         )
+        if entry.large and (data_bytes := sparse_data_bytes(status)) is not None:
+            self.sparse[name] = data_bytes
         # A large file from outside is stored once in any case, under its real path.
         linked = entry.packed if source else status.st_nlink > 1
         self._add(entry, _file_key(source, status) if linked else _UNIQUE)

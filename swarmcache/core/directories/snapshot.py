@@ -9,7 +9,10 @@ produces their bytes with its user's rights, so their version ids include the ui
 another user. For the same reason ``Snapshot`` validates everything that it decodes.
 
 Format: ``MAGIC``, then for each segment a 4-byte length and a zlib-compressed msgpack array of
-``Entry``. Pure values: nothing here opens a file or a socket.
+``Entry``. If it has large sparse files, a msgpack map from their names to the bytes of their data
+follows the zlib stream, where 0.3.0 ignores it. That is an estimate, so it is no part of an entry.
+
+Pure values: nothing here opens a file or a socket.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
+_decode_sparse = msgspec.msgpack.Decoder(dict[bytes, Annotated[int, Meta(ge=0)]])
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +141,7 @@ class Snapshot:
     Names are unique, sorted bytewise and free of ``.`` and ``..``; the parent of each is the root
     or an earlier DIRECTORY. ``files`` and ``size_bytes`` count FILE entries, large ones included.
     ``originals`` are the ORIGINAL entries. Hard link targets are safe names but may not exist.
+    ``sparse``: the ``FileVersion.data_bytes`` of large files, by name.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -145,10 +150,12 @@ class Snapshot:
         self.digest = blake3(data).digest()
         self.segments: list[Segment] = []
         self.originals: list[Entry] = []
+        self.sparse: dict[bytes, int] = {}
         self.entry_count = self.files = self.size_bytes = 0
         names = _NameCheck()
         for compressed in _split_segments(data):
-            entries = decode_segment(compressed)
+            entries, sparse = _decode_with_sparse(compressed)
+            self.sparse |= sparse
             names.check(entries)
             self._add(compressed, entries)
 
@@ -233,12 +240,14 @@ def is_of_a_directory(version: FileVersion) -> bool:
     return version.origin.partition(" ")[2].startswith("tree-of-")
 
 
-def encode_snapshot(entries: Iterable[Entry]) -> bytes:
-    """Encode entries that are sorted by name."""
+def encode_snapshot(entries: Iterable[Entry], sparse: Mapping[bytes, int] | None = None) -> bytes:
+    """Encode entries that are sorted by name. ``sparse``: see ``Snapshot``."""
     parts = [MAGIC]
     for run in _runs(entries):
         for segment in _bounded(run):
             compressed = encode_segment(segment)
+            if sparse and (names := [e.name for e in segment if e.name in sparse and e.large]):
+                compressed += _encode({name: sparse[name] for name in names})
             parts += (_LENGTH.pack(len(compressed)), compressed)
     return b"".join(parts)
 
@@ -280,13 +289,17 @@ def encode_segment(entries: list[Entry]) -> bytes:
 
 def decode_segment(compressed: bytes) -> list[Entry]:
     """Raises BadMessage."""
+    return _decode_with_sparse(compressed)[0]
+
+
+def _decode_with_sparse(compressed: bytes) -> tuple[list[Entry], dict[bytes, int]]:
+    stream = zlib.decompressobj()
     try:
-        entries: list[Entry] = _decode.decode(
-            zlib.decompressobj().decompress(compressed, _SEGMENT_MAX_BYTES)
-        )
+        entries = _decode.decode(stream.decompress(compressed, _SEGMENT_MAX_BYTES))
+        sparse = _decode_sparse.decode(stream.unused_data) if stream.unused_data else {}
     except (zlib.error, msgspec.MsgspecError) as error:
         raise BadMessage(f"the snapshot is corrupt: {error}") from error
-    return entries
+    return entries, sparse
 
 
 def _split_segments(data: bytes) -> Iterator[bytes]:
@@ -377,4 +390,4 @@ def with_originals(snapshot: Snapshot, reasons: Mapping[bytes, str], *, omit: bo
             if not omit:
                 yield Entry(entry.name, Kind.ORIGINAL, target=reason.encode())
 
-    return Snapshot(encode_snapshot(entries()))
+    return Snapshot(encode_snapshot(entries(), snapshot.sparse))

@@ -101,8 +101,8 @@ class DirectoryEviction:
             return None
         record = cached.record
         try:
-            large_files, freed = list(cached.kept), self._registry.charges.exclusive(record)
-            self._registry.remove(cached)
+            large_files = list(cached.kept)
+            freed = self._registry.remove(cached)
         finally:
             self._registry.release(cached)
         log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)

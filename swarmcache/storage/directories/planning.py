@@ -57,7 +57,7 @@ class Plan:
         self.missing_inodes: Counter[int] = Counter()
         self._disk, self._disks, self._cached = disk, disks, cached
         self._old, self._record, self._listing = cached.record, record, listing
-        self._view, self._files = view, files
+        self._view, self._files, self._sparse = view, files, snapshot.sparse
         self._block_bytes = disk.charges.block_bytes
         self._check = CopyCheck(disk, record, listing, files)
         old = self._old
@@ -213,9 +213,8 @@ class Plan:
                         return
                     if disk is self._disk and replica.version_id in self._cached.kept:
                         former_bytes = replica.stored_bytes
-        size_bytes = self._blocks(entry.size_bytes) + self._blocks(
-            entry.size_bytes // MANIFEST_SHARE
-        )
+        data_bytes = min(entry.size_bytes, self._sparse.get(entry.name, entry.size_bytes))
+        size_bytes = self._blocks(data_bytes) + self._blocks(entry.size_bytes // MANIFEST_SHARE)
         self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:

@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
 
+from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.chunk_sources import ChunkSource
@@ -134,6 +135,10 @@ class Registry:
             for cached in self._by_root.get((user, each), ())
         ]
 
+    def directories_around(self, user: User, path: bytes) -> list[CachedDirectory]:
+        """Those among ``covering`` that are whole directories, innermost first."""
+        return [each for each in self.covering(user, path) if each.record.scope is Scope.DIRECTORY]
+
     def overlapping(self, cached: CachedDirectory) -> list[CachedDirectory]:
         user, root = cached.record.user, cached.record.root
         return [
@@ -144,8 +149,8 @@ class Registry:
             and (is_within(other.record.root, root) or is_within(root, other.record.root))
         ]
 
-    def files(self, user: User) -> UserFiles:
-        return UserFiles(self.replicas.root, self.replicas.tree, user)
+    def files(self, user: User, *, chmod: bool = True) -> UserFiles:
+        return UserFiles(self.replicas.root, self.replicas.tree, user, chmod=chmod)
 
     def copy_path(self, record: Record) -> bytes:
         return self.replicas.tree.path(record.user, record.root)
@@ -249,14 +254,17 @@ class Registry:
 
     # --- removal ------------------------------------------------------------------------------
 
-    def remove(self, cached: CachedDirectory) -> None:
-        """Remove a busy copy with what jobs added to it. Its large files stay as replicas."""
+    def remove(self, cached: CachedDirectory) -> Size:
+        """Remove a busy copy with what jobs added to it; returns what that frees.
+
+        Its large files stay as replicas.
+        """
         record = cached.record
         try:
             self.invalidate(cached, list(record.checksums))
         except NoSpace:
             self.records.remove(record.directory_id.hex())
-        others = self.overlapping(cached)
+        others, freed = self.overlapping(cached), self.charges.exclusive(record)
         with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
             self.remover.remove_copy(files, cached, others)
         with self.lock:
@@ -265,9 +273,15 @@ class Registry:
                 whole = heir.record.scope is record.scope is Scope.DIRECTORY
                 if whole and heir.record.created_s > record.created_s > 0:
                     heir.record.created_s, heir.saved = record.created_s, False
+            around = self.directories_around(record.user, record.root)
+            for heir in [each for each in around if each is not cached][:1]:
+                heir.record.added_bytes += record.added_bytes
+                heir.record.added_inodes += record.added_inodes
+                heir.saved, freed = False, freed - Size(record.added_bytes, record.added_inodes)
         with self._saving:
             self.records.remove(record.directory_id.hex(), record.snapshot_name)
             self._forget(cached)
+        return freed
 
     def remove_replaced(self) -> None:
         """Remove the directories that updates have replaced a while ago, or before a restart."""

@@ -62,8 +62,10 @@ class UserFiles:
     """A context manager for one thread; it keeps the last directory open. Methods raise OSError,
     and those that create something CacheDirUnusable as well."""
 
-    def __init__(self, root: CacheRoot, tree: UserTree, user: User) -> None:
+    def __init__(self, root: CacheRoot, tree: UserTree, user: User, *, chmod: bool = True) -> None:
+        """``chmod``: if false, ``make_removable`` does nothing."""
         self._root = root
+        self._chmod = chmod
         self._tree = tree
         self._user = user
         self._name = os.fsencode(user.name)
@@ -328,7 +330,7 @@ class UserFiles:
 
     def make_removable(self, path: bytes) -> None:
         """Undo a job's ``chmod`` of a directory, which stops a daemon that is not root."""
-        if self._daemon_uid == 0 or not path:
+        if self._daemon_uid == 0 or not (path and self._chmod):
             return
         with suppress(OSError):
             name, parent_fd = self._locate(path)

@@ -1,6 +1,7 @@
 """The snapshot format and the planning of packs."""
 
 import random
+import zlib
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +12,9 @@ from swarmcache.core.directories.snapshot import (
     Entry,
     Kind,
     Snapshot,
+    encode_segment,
     encode_snapshot,
+    with_originals,
 )
 from swarmcache.errors import BadMessage
 
@@ -31,6 +34,18 @@ def test_round_trip_with_bounded_packs(size_bytes):
     assert list(snapshot.entries()) == entries
     assert (snapshot.files, snapshot.size_bytes) == (3000, 3000 * size_bytes)
     assert max(each.pack_bytes for each in snapshot.segments) <= PACK_MAX_BYTES
+
+
+def test_the_data_of_sparse_files_changes_no_entry_and_follows_the_zlib_stream():
+    entries = files(3, 1 << 30)
+    snapshot = Snapshot(encode_snapshot(entries, {b"f000001": 4096, b"absent": 0}))
+
+    assert snapshot.sparse == {b"f000001": 4096} and list(snapshot.entries()) == entries
+    as_released = zlib.decompressobj().decompress(snapshot.segments[0].data)
+    assert as_released == zlib.decompress(encode_segment(entries))
+    assert with_originals(snapshot, {b"f000000": "why"}, omit=False).sparse == snapshot.sparse
+    with pytest.raises(BadMessage):
+        Snapshot(encode_snapshot(entries, {b"f000001": -1}))
 
 
 def test_a_change_affects_only_the_packs_around_it():

@@ -1,14 +1,22 @@
 """What cached directories count against the limits."""
 
 import math
+import os
 import random
 import stat
+import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from swarmcache.errors import NoSpace
+from swarmcache.storage.directories import additions
+from swarmcache.storage.directories.extraction import Extractions
+from tests.support.watched_disk import watched
 from tests.unit.storage import test_directories
 from tests.unit.storage.test_directories import ME, MIB, Tree, content, store
+from tests.unit.storage.test_directory_costs import CallsOnFiles
 
 open_cache = test_directories.open_cache
 
@@ -142,3 +150,92 @@ def test_a_build_that_is_killed_stays_charged_for_what_it_may_have_written(open_
     tree.fill(cache, tree.begin(cache))
 
     assert units(open_cache(killed=True)) == 4
+
+
+# --- what jobs write -----------------------------------------------------------------------------
+
+
+def recount(cache):
+    cache.all_directories[0].evictor.recount()
+    return units(cache)
+
+
+def test_what_a_job_adds_counts_until_it_is_removed_and_after_a_restart(open_cache):
+    cache = open_cache()
+    copy = Tree("/d", files_of(1, "sub/") | {"large": bytes(8 * UNIT)}).get(cache)
+    (copy / "new/deep").mkdir(parents=True)
+    for name in ("top", "sub/beside", "new/deep/file"):
+        (copy / name).write_bytes(bytes(UNIT))
+    (copy / "new/second name").hardlink_to(copy / "top")
+    (copy / "link").symlink_to("large")
+    store(cache, b"/d/single", bytes(UNIT))
+
+    assert recount(cache) == 9 + 3 + 1
+    Tree("/d", files_of(2, "sub/") | {"large": bytes(8 * UNIT)}).get(cache)
+    cache = open_cache()
+    assert units(cache) == 10 + 3 + 1
+    (copy / "sub/beside").unlink()
+    assert recount(cache) == 10 + 2 + 1
+
+
+def test_the_growth_of_a_writable_file_counts_once(open_cache):
+    cache = open_cache()
+    copy = Tree("/d", files_of(1, "sub/")).get(cache, [b"0"])
+    Tree("/d/sub", files_of(1)).get(cache, [b"0"])
+    (copy / "sub/0").write_bytes(bytes(3 * UNIT))
+
+    assert recount(cache) == 3
+
+
+@pytest.mark.parametrize("evicted", [0, 1], ids=["parent", "part"])
+def test_an_addition_counts_once_for_nested_copies_and_stays_with_the_other(open_cache, evicted):
+    cache, trees = open_cache(), [Tree("/d", {"sub/a": b"1"}), Tree("/d/sub", files_of(1))]
+    copy = [tree.get(cache) for tree in trees][1]
+    Tree("/d", files_of(1, "listed/"), selection=b"s").get(cache)
+    (copy / "added").write_bytes(bytes(4 * UNIT))
+
+    assert recount(cache) == 6
+    evict(cache, trees[evicted])
+    assert units(cache) == recount(cache) == units_on_disk(copy.parent) >= 5
+
+
+def test_an_addition_to_an_extraction_counts(open_cache):
+    build = Extractions((cache := open_cache()).trees).begin(ME, b"archive", UNIT, 2)
+    (path := Path(os.fsdecode(build.path))).joinpath("a").write_bytes(bytes(UNIT))
+    build.commit()
+    assert recount(cache) == 1
+
+    (path / "added").write_bytes(bytes(2 * UNIT))
+
+    assert recount(cache) == 3
+
+
+def test_additions_make_other_copies_go_and_stale_counts_do_not(open_cache):
+    cache = open_cache(room_mib=3)
+    old = [store(cache, b"/old%d" % number, bytes(4 * UNIT)) for number in range(2)]
+    added = Tree("/d", {"a": b"1"}).get(cache) / "added"
+    added.write_bytes(bytes(6 * UNIT))
+
+    cache.keep_limits()
+    assert [path.exists() for path in old] == [False, True]
+    added.unlink()
+    store(cache, b"/new", bytes(6 * UNIT))
+    assert old[1].exists()
+
+
+def test_a_walk_ends_with_its_tokens_and_continues_when_there_are_more(open_cache, monkeypatch):
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: now_s)
+    now_s = 0.0
+    monkeypatch.setattr(additions, "time", clock)
+    monkeypatch.setattr(additions, "TOKENS_MAX", 10 * additions.STATUS_TOKENS)
+    cache = open_cache()
+    copy = Tree("/d", {"a": b"1"}).get(cache)
+    for number in range(24):
+        (copy / f"file{number}").write_bytes(bytes(UNIT * (number == 0)))
+
+    examined = []
+    for now_s in (0.0, 0.0, 100.0, 200.0):  # noqa: B007
+        with watched(calls := CallsOnFiles()):
+            examined.append((recount(cache), calls.total()))
+
+    assert examined == [(0, 10), (0, 0), (0, 10), (1, 4)]

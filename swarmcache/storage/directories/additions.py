@@ -1,0 +1,169 @@
+"""Counts what jobs have added to copies, and how much writable files have grown.
+
+No event tells the daemon of such writes, so it walks the copies. A token bucket bounds the cost,
+and a walk that runs out of tokens continues in the next call.
+
+Invariant: a path counts for at most one copy, the innermost directory that contains it.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import stat
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from weakref import WeakKeyDictionary
+
+from swarmcache.core.directories.overlaps import NOTHING, Size
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.storage.directories.charges import entry_bytes
+from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.surplus import Census
+from swarmcache.storage.directories.user_files import is_writable
+from swarmcache.storage.disk_calls import disk_errors
+
+# A token is the work for one listed name, about 2 microseconds. So the walks take up to 2 % of a
+# core, and 0.1 s at a time.
+TOKENS_PER_S = 10_000
+TOKENS_MAX = 50_000
+STATUS_TOKENS = 10
+# A copy is counted again after this part of the time for which it has been unused and unchanged.
+QUIET_SHARE = 0.25
+PAUSE_MAX_S = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Counted:
+    """When a copy was last counted, and when the result last changed."""
+
+    at_s: float = -math.inf
+    changed_s: float = 0.0
+
+
+class Additions:
+    """For one cache directory. Thread-safe."""
+
+    def __init__(self, disk: Registry) -> None:
+        self._disk = disk
+        self._lock = threading.Lock()
+        self._tokens, self._filled_s = float(TOKENS_MAX), time.monotonic()
+        self._counted: WeakKeyDictionary[CachedDirectory, _Counted] = WeakKeyDictionary()
+        self._walk: _Walk | None = None
+
+    def count(self, *, even_quiet: bool) -> None:
+        """Update the charges of some copies, least recently counted first. Raises LocalError.
+
+        ``even_quiet``: also of those that are not due.
+        """
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            now_s = time.monotonic()
+            self._tokens = min(TOKENS_MAX, self._tokens + (now_s - self._filled_s) * TOKENS_PER_S)
+            self._filled_s = now_s
+            due = deque(each for each in self._in_order() if even_quiet or self._is_due(each))
+            while self._tokens > 0 and (self._walk or due):
+                walk, self._walk = self._walk or _Walk(self._disk, due.popleft()), None
+                self._advance(walk)
+        finally:
+            self._lock.release()
+
+    def _in_order(self) -> list[CachedDirectory]:
+        current = self._walk.cached if self._walk else None
+        others = (each for each in self._disk.all() if each is not current)
+        return sorted(others, key=lambda each: self._counted.get(each, _Counted()).at_s)
+
+    def _is_due(self, cached: CachedDirectory) -> bool:
+        counted = self._counted.get(cached, _Counted())
+        quiet_s = counted.at_s - max(counted.changed_s, cached.record.used_s)
+        return abs(time.time() - counted.at_s) >= min(PAUSE_MAX_S, quiet_s * QUIET_SHARE)
+
+    def _advance(self, walk: _Walk) -> None:
+        disk, cached, record = self._disk, walk.cached, walk.record
+        if not walk.is_current():
+            return
+        last = self._counted.get(cached, _Counted())
+        self._counted[cached] = _Counted(time.time(), last.changed_s)
+        with disk.gate.visit(), disk_errors(f"measure {os.fsdecode(record.root)}"), walk.files:
+            for tokens in walk.steps:
+                self._tokens -= tokens
+                if self._tokens <= 0:
+                    self._walk = walk
+                    return
+        with disk.lock:
+            if walk.is_current() and walk.added != Size(record.added_bytes, record.added_inodes):
+                record.added_bytes, record.added_inodes = walk.added.size_bytes, walk.added.inodes
+                cached.saved = False
+                self._counted[cached] = _Counted(time.time(), time.time())
+
+
+class _Walk:
+    """One pass over a copy. ``steps`` yields the tokens of each step, and raises OSError."""
+
+    def __init__(self, disk: Registry, cached: CachedDirectory) -> None:
+        self.cached, self.record = cached, cached.record
+        self.files = disk.files(self.record.user, chmod=False)
+        self.added = NOTHING
+        self.steps = self._steps()
+        self._disk = disk
+
+    def is_current(self) -> bool:
+        cached, record = self.cached, self.record
+        present = self._disk.get(record.directory_id) is cached
+        return present and cached.record is record and not cached.busy
+
+    def _steps(self) -> Iterator[int]:
+        record, listing = self.record, self.cached.listing
+        # What lies beside the files of a list is not removed with it, so it is the user's own.
+        census = None if record.scope is Scope.SELECTION else Census(record, self.files)
+        for index in range(len(listing.firsts)):
+            entries = listing.segment(index).values()
+            if census is not None:
+                census.count(entries)
+            writable = [e for e in entries if e.kind is Kind.FILE and record.is_writable(e.name)]
+            for entry in writable:
+                self._add_growth(entry)
+            directories = sum(entry.kind is Kind.DIRECTORY for entry in entries)
+            yield len(entries) + STATUS_TOKENS * (directories + len(writable))
+        for top in census.unlisted() if census and not listing.lost else ():
+            is_directory = self._add(top)
+            yield STATUS_TOKENS
+            for path, _ in self.files.walk(top, self._is_own) if is_directory else ():
+                self._add(path)
+                yield STATUS_TOKENS
+        if record.scope is Scope.EXTRACTION:  # it lists nothing, and has counted its top too
+            self.added -= Size(record.stored_bytes, record.inodes - 1)
+        yield STATUS_TOKENS
+
+    def _add_growth(self, entry: Entry) -> None:
+        path = self.record.path_of(entry.name)
+        for other in self._disk.covering(self.record.user, path):
+            if other is self.cached:
+                break
+            if other.owns(path) and other.record.is_writable(other.record.name_of(path) or b""):
+                return
+        if (status := self.files.status(path)) is not None and is_writable(status):
+            listed = entry_bytes(entry, self.record, self._disk.charges.block_bytes, replica=False)
+            self.added += Size(512 * status.st_blocks) - Size(listed)
+
+    def _is_own(self, path: bytes) -> bool:
+        """Whether no directory within this one contains a path."""
+        return self._disk.directories_around(self.record.user, path)[:1] in ([], [self.cached])
+
+    def _add(self, path: bytes) -> bool:
+        """Count an unlisted path, unless something else does; whether to look into it."""
+        status = self.files.status(path) if self._is_own(path) else None
+        if status is None:
+            return False
+        is_directory = stat.S_ISDIR(status.st_mode)
+        others = self._disk.covering(self.record.user, path)
+        listed = any(each is not self.cached and each.owns(path) for each in others)
+        if not (listed or self._disk.remover.replica_at(path, status)):
+            names = 1 if is_directory else status.st_nlink or 1
+            self.added += Size(512 * status.st_blocks // names, 1)
+        return is_directory
