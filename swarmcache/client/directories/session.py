@@ -43,6 +43,9 @@ from swarmcache.protocol.directories import (
 if TYPE_CHECKING:
     from swarmcache.client.directories.agent import Agent
 
+# The daemon's event loop wakes once per buffer. The kernel grants up to ``net.core.wmem_max``.
+SEND_BUFFER_BYTES = 4 << 20
+
 _REQUEST = b'{"op":"get_tree"}\n'
 _ACCEPTED = b'{"answer":"end"}'
 
@@ -89,6 +92,7 @@ class Session:
             raise NoDescriptor(f"cannot create a socket: {reason_of(error)}") from error
         try:
             self._socket.settimeout(SILENCE_MAX_S)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             with theirs:
                 self._send(request)
                 if not self._open(theirs.fileno()):
