@@ -36,12 +36,12 @@ pack_memory.RECENT_MAX_BYTES = 0
 unpack, holders = Build.unpack, pending.PendingRequests.holders
 examine = source.SourceExaminer.examine_directory
 
-def paused_unpack(*arguments):
+def paused_unpack(*arguments, **options):
     print("unpacking", file=sys.stderr, flush=True)
     while os.path.exists({top!r} + "/pause"):
         open({top!r} + "/paused", "w").close()
         time.sleep(0.02)
-    return unpack(*arguments)
+    return unpack(*arguments, **options)
 
 def logged_holders(*arguments):
     print("query for holders", file=sys.stderr, flush=True)

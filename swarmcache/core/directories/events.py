@@ -97,8 +97,11 @@ class Planned:
 
 @dataclass(slots=True)
 class SegmentFilled:
+    """``reused_bytes``: the part of the pack that came from other cached files."""
+
     index: int
     origin: Origin
+    reused_bytes: int = 0
 
 
 @dataclass(slots=True)

@@ -12,6 +12,7 @@ from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT
 
 DAEMON_MAX_BYTES = 128 << 20
 REQUEST_MAX_BYTES = DAEMON_MAX_BYTES // 2  # a request that is stuck leaves half to the others
+REFILL_AT = 0.75  # of the limits of a request
 
 
 class PackBudget:
@@ -19,6 +20,17 @@ class PackBudget:
 
     def __init__(self) -> None:
         self.used_bytes = 0
+
+    @staticmethod
+    def is_time_to_refill(held_bytes: Collection[int]) -> bool:
+        """Whether a request whose packs have these sizes should begin further ones.
+
+        Packs that begin together share the frames of their messages to the tracker and the peers.
+        """
+        return (
+            len(held_bytes) <= REFILL_AT * PACKS_IN_FLIGHT
+            and sum(held_bytes) <= REFILL_AT * REQUEST_MAX_BYTES
+        )
 
     def take(self, size_bytes: int, held_bytes: Collection[int]) -> bool:
         """Take room for a pack, if a request whose packs have these sizes may have another."""

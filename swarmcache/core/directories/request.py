@@ -252,7 +252,8 @@ class DirectoryRequest:
                 self.totals.from_file_server_bytes += event.from_file_server_bytes
         if self._large and not isinstance(event, ev.SegmentFilled):
             effects.append(ev.GetLargeFiles(self._large[:SEGMENT_ENTRIES_MAX]))
-        while self._segments:
+        refill = self._budget.is_time_to_refill(self._filling.values())
+        while refill and self._segments:
             size_bytes = snapshot.segments[self._segments[0]].pack_bytes
             if not self._budget.take(size_bytes, self._filling.values()):
                 break
@@ -274,19 +275,19 @@ class DirectoryRequest:
         size_bytes = sum(e.size_bytes for e in event.large) + sum(e.pack_bytes for e in missing)
         self.progress = Tick({}, "", snapshot.files, snapshot.files - files, snapshot.size_bytes)
         self.progress.present_bytes = snapshot.size_bytes - size_bytes
-        self.totals.hit &= not any(each.pack_files for each in missing)
 
     def _count_pack(self, snapshot: Snapshot, event: ev.SegmentFilled) -> None:
         segment = snapshot.segments[event.index]
         self.progress.done_files += segment.pack_files
-        if event.origin is ev.Origin.THIS_NODE:
-            self.progress.present_bytes += segment.pack_bytes
-            return
+        self.totals.hit &= not segment.pack_files or 0 < event.reused_bytes == segment.pack_bytes
+        here = event.origin is ev.Origin.THIS_NODE
+        moved_bytes = 0 if here else segment.pack_bytes - event.reused_bytes
+        self.progress.present_bytes += segment.pack_bytes - moved_bytes
         for figures in (self.progress, self.totals):
             if event.origin is ev.Origin.PEER:
-                figures.from_peers_bytes += segment.pack_bytes
+                figures.from_peers_bytes += moved_bytes
             else:
-                figures.from_file_server_bytes += segment.pack_bytes
+                figures.from_file_server_bytes += moved_bytes
 
     # --- failures and the end -------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
+from itertools import accumulate
 from typing import Annotated
 
 import msgspec
@@ -122,8 +123,20 @@ class Segment:
     self_identifying: bool = False
     first_name: bytes = b""
 
+    @classmethod
+    def of(cls, files: list[Entry]) -> Segment:
+        """A segment of these packed files alone."""
+        size_bytes = sum(entry.size_bytes for entry in files)
+        return cls(encode_segment(files), blake3(_encode(files)).digest(), size_bytes, len(files))
+
     def entries(self) -> list[Entry]:
         return decode_segment(self.data)
+
+    def files_by_offset(self) -> dict[int, Entry]:
+        """The files that take room in the pack."""
+        files = [entry for entry in self.entries() if entry.packed and entry.size_bytes]
+        offsets = accumulate((entry.size_bytes for entry in files), initial=0)
+        return dict(zip(offsets, files, strict=False))
 
     def unpack(self, pack: bytes | memoryview) -> Iterator[tuple[Entry, memoryview]]:
         """Yield each packed file with its content."""

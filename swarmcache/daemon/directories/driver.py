@@ -11,9 +11,8 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -32,6 +31,7 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.channel import Channel
+from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS
@@ -48,14 +48,12 @@ from swarmcache.protocol.control import SnapshotId
 from swarmcache.protocol.directories import GetFiles, Scan
 from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.runtime.driver import Driver
+from swarmcache.storage.directories.local_files import LocalFiles
 from swarmcache.storage.directories.store import Build, FinishedCopy
 
 log = logging.getLogger(__name__)
 
 BUILDS_PER_USER_MAX = 2  # at a time; each has its snapshot in memory
-# A request unpacks one pack at a time of those whose files are smaller than this on average. Their
-# system calls are so short that a second thread mostly contends for the GIL.
-PARALLEL_FILE_MIN_BYTES = 32 << 10
 
 Result = TypeVar("Result")
 
@@ -116,8 +114,7 @@ class RequestDriver:
         self._held = AsyncExitStack()  # until ``Release``
         self._turn = 0  # the number of the request for a scan
         self._build: Build | None = None
-        self._versions: dict[int, FileVersion] = {}  # of the build's packs, by segment
-        self._unpacking = asyncio.Lock()  # see ``PARALLEL_FILE_MIN_BYTES``
+        self._filler: Filler | None = None
 
     async def run(self) -> bytes:
         """Return the snapshot if it is wanted. Raises SwarmcacheError.
@@ -175,7 +172,7 @@ class RequestDriver:
         try:
             await asyncio.gather(*self._operations, return_exceptions=True)
             async with self._held:
-                build, self._build = self._build, None
+                build, self._build, self._filler = self._build, None, None
                 if build is not None and not build.ended:
                     await self._in_thread(build.abort)
         except Exception as error:
@@ -203,7 +200,9 @@ class RequestDriver:
             case ev.BeginBuild():
                 return await self._begin(operation)
             case ev.FillSegment():
-                return await self._fill(operation)
+                assert self._filler is not None, "filling without a build"
+                segment = operation.snapshot.segments[operation.index]
+                return await self._filler.fill(operation.index, segment)
             case ev.GetLargeFiles():
                 task = GetFiles(self._client.next_task(), self._client.threads)
                 reply, _ = await self._client.run(task, encode_segment(list(operation.entries)))
@@ -277,35 +276,19 @@ class RequestDriver:
     # --- the build ------------------------------------------------------------------------------
 
     async def _begin(self, effect: ev.BeginBuild) -> ev.Planned:
-        def begin() -> ev.Planned:
+        def begin() -> tuple[Build, LocalFiles]:
             arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable)
             # Kept by the thread, so that a cancellation cannot lose it.
             build = self._build = self._store.begin(self._source, self._user, *arguments)
-            return ev.Planned(list(build.segments), build.large_files())
+            return build, LocalFiles(self._store.disks(), self._source, self._user)
 
-        planned = await self._in_thread(begin)
-        segments = {index: effect.snapshot.segments[index] for index in planned.segments}
-        self._versions = await self._shared.packs.choose_versions(self._source, segments)
-        return planned
-
-    async def _fill(self, effect: ev.FillSegment) -> ev.SegmentFilled:
-        assert self._build is not None, "filling without a build"
-        index, packs = effect.index, self._shared.packs
-        segment, unpack = effect.snapshot.segments[index], partial(self._build.unpack, index)
-        if not segment.pack_bytes:
-            await self._in_thread(unpack, b"")
-            return ev.SegmentFilled(index, ev.Origin.THIS_NODE)
-        version, server = self._versions[index], self._subject.file_server
-        read = None if self._channel is None else partial(self._channel.read_pack, segment)
-        parallel = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
-        turn = nullcontext() if parallel else self._unpacking
-        self.downloading.add(version.version_id)
-        try:
-            async with packs.get(version, server, self._user.name, read) as (pack, origin), turn:
-                packs.announce(await self._in_thread(unpack, pack.data, pack.digest))
-        finally:
-            self.downloading.discard(version.version_id)
-        return ev.SegmentFilled(index, origin)
+        build, local = await self._in_thread(begin)
+        packs, server = self._shared.packs, self._subject.file_server
+        segments = {index: effect.snapshot.segments[index] for index in build.segments}
+        versions = await packs.choose_versions(self._source, segments)
+        request = (server, self._user.name, self._channel, self._in_thread, self.downloading)
+        self._filler = Filler(packs, build, local, versions, *request)
+        return ev.Planned(list(build.segments), build.large_files())
 
     # --- the copy; these run in a thread --------------------------------------------------------
 

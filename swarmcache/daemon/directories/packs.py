@@ -27,8 +27,9 @@ from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX
 from swarmcache.storage.directories.packs import Pack, PackSource, is_pack, pack_layout
 
-# Has a client read the pack under the lease with this id.
-PackReader = Callable[[int], Awaitable[memoryview]]
+# Has a client read the pack under the lease with this id. Returns the pack, and how much of it came
+# from the file server.
+PackReader = Callable[[int], Awaitable[tuple[memoryview, int]]]
 
 
 @dataclass(slots=True)
@@ -106,12 +107,12 @@ class PackTransfers:
         chunk_size_bytes, origin = pack_layout(version.size_bytes).chunk_size_bytes, Origin.PEER
         event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
 
-        async def read(lease_id: int) -> memoryview:
+        async def read(lease_id: int) -> tuple[memoryview, int]:
             nonlocal origin
             assert reader is not None
-            data = await reader(lease_id)
+            result = await reader(lease_id)
             origin = Origin.FILE_SERVER
-            return data
+            return result
 
         if reader is not None:
             event.stall_factor = PACK_STALL_FACTOR if self._context.state.tracker_connected else 1
@@ -187,12 +188,12 @@ class PackTransfers:
         try:
             if not (readers := self._readers.get(effect.version_id)):
                 raise LeaseExpired("no client on this node can read the pack")
-            data = await readers[-1](effect.lease_id)
+            data, read_bytes = await readers[-1](effect.lease_id)
             pack = await self._context.on_disk(Pack.of, data)
         except Exception as error:
             self._submit(read_failure(effect, error))
             return
         download.pack = download.pack or pack
-        self._context.traffic.read_bytes += len(data)
+        self._context.traffic.read_bytes += read_bytes
         self._submit(events.ChunksRead(*lease, {0: pack.digest}))
-        self._submit(events.RangeReadDone(*lease, len(data), now_s() - began_s))
+        self._submit(events.RangeReadDone(*lease, read_bytes, now_s() - began_s))

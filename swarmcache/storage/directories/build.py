@@ -240,13 +240,17 @@ class Build:
             self._downloads[version.path] = 0
             return True
 
+    def is_replica(self, entry: Entry) -> bool:
+        """Whether ``unpack`` skips a small file, because the user has it singly."""
+        return self._plan.is_replica(entry)
+
     def unpack(
-        self, index: int, pack: bytes | memoryview, digest: bytes | None = None
+        self, index: int, pack: bytes | memoryview, digest: bytes = b"", *, serve: bool = True
     ) -> list[bytes]:
         """Write the small files of a segment. ``digest``: that of the pack, to save a hash.
 
-        Returns both ids of a pack that has an alias and can now be served from the copy. Several
-        threads may call this.
+        Returns the ids under which the pack can now be served from the copy. Several threads may
+        call this.
         """
         record, plan, segment = self._record, self._plan, self._snapshot.segments[index]
         plain: list[memoryview] = []
@@ -271,8 +275,9 @@ class Build:
         checksum = digest if len(plain) == segment.pack_files else blake3(b"".join(plain)).digest()
         with self._lock, self._disk.lock:
             record.checksums[index], record.written_ns[index] = checksum, written_ns
-            if checksum != digest:
-                record.pack_digests[index] = digest
+            record.pack_digests.pop(index, None)
+            if checksum != digest or not serve:
+                record.pack_digests[index] = digest if serve else b""
             plan.fetched.update((entry.name, entry) for entry in adopted)
             self._disk.packs.add(self._cached, [index])
             used = plan.missing_bytes.pop(index, 0), plan.missing_inodes.pop(index, 0)
@@ -280,8 +285,7 @@ class Build:
             record.inodes += used[1]
             if self._allowance is not None:
                 self._allowance.spend(*used)
-        served = index in record.aliases and index in record.pack_sizes
-        return record.ids_of_pack(index) if served else []
+        return record.ids_of_pack(index) if serve and index in record.pack_sizes else []
 
     # --- end ----------------------------------------------------------------------------------
 

@@ -78,6 +78,7 @@ class Record(Struct, omit_defaults=True):
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
     # The digest of each written pack that has further files, so that it is not that checksum.
+    # It is empty for a pack that was assembled unverified, and is not served.
     pack_digests: dict[int, bytes] = {}
     large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
     # The version ids of replicas that requests for single files have put into the copy.
@@ -113,7 +114,7 @@ class Record(Struct, omit_defaults=True):
         return [self.packs[index], alias] if alias else [self.packs[index]]
 
     def pack_digest(self, index: int) -> bytes | None:
-        """The digest of a pack that has been unpacked."""
+        """The digest of a pack that has been unpacked; empty if it is not served."""
         checksum = self.checksums.get(index)
         return self.pack_digests.get(index, checksum) if checksum else None
 

@@ -8,6 +8,7 @@ from collections.abc import Collection
 
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.locations import LINK_MTIME_NS
@@ -30,7 +31,7 @@ def lookup_file(disk: Registry, version: FileVersion, user: User) -> str | None:
     """
     for cached in disk.covering(user, version.path):
         entry = _plain_entry(disk, cached, version.path)
-        if entry is None or cached.record.home != version.home or not _is_version(entry, version):
+        if entry is None or cached.record.home != version.home or not is_version(entry, version):
             continue
         with disk.lock:
             if disk.replicas.uses.held(version.version_id):
@@ -61,7 +62,7 @@ def pack_of(disk: Registry, version: FileVersion, user: User) -> bytes | None:
     """The version id of the pack that has a file version, as far as the user's copies tell."""
     for cached in disk.covering(user, version.path):
         record, listing, entry = cached.record, cached.listing, cached.entry_at(version.path)
-        if entry is not None and entry.packed and _is_version(entry, version):
+        if entry is not None and entry.packed and is_version(entry, version):
             return record.packs[listing.index_of(entry.name)]
     return None
 
@@ -69,7 +70,7 @@ def pack_of(disk: Registry, version: FileVersion, user: User) -> bytes | None:
 def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
     """Whether a copy has a small file at the path of a file version, but not that version."""
     entries = [cached.entry_at(version.path) for cached in disk.covering(user, version.path)]
-    if all(entry is None or _is_version(entry, version) for entry in entries):
+    if all(entry is None or is_version(entry, version) for entry in entries):
         return False
     with disk.visiting(user, f"look at the copy of {os.fsdecode(version.path)}") as files:
         status = files.status(version.path)
@@ -116,16 +117,6 @@ def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry 
         return entry if intact and cached.record is record else None
 
 
-def _is_version(entry: Entry | None, version: FileVersion) -> bool:
-    if entry is None:
-        return False
-    fields = version.origin.split(" ")
-    inode = fields[2].rpartition(":")[2] if len(fields) > 2 else ""
-    marks = (version.size_bytes, version.mtime_ns, version.ctime_ns)
-    same_inode = not entry.inode or inode == str(entry.inode)
-    return same_inode and marks == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns)
-
-
 def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -> list[int]:
     """Prepare the copies of directories for a link to a replica. Needs the lock of the replicas.
 
@@ -140,10 +131,10 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
     if copies:
         if seen is not None:
             for claim in disk.owners.claims_after(user, seen[1]):
-                if claim.covers(path) and not _is_version(claim.state(path), seen[0]):
+                if claim.covers(path) and not is_version(claim.state(path), seen[0]):
                     raise outdated(path)
         replaceable = _clear(disk, user, path, owners[0] if owners else None)
-    if not all(seen and _is_version(each.entry_at(path), seen[0]) for each in owners):
+    if not all(seen and is_version(each.entry_at(path), seen[0]) for each in owners):
         disk.owners.mark(user, path)
     # New files from ``cp`` are not held: a job's checkpoints would fill the cache.
     hosts = [cached for cached in copies if sees(cached, path)] if seen else owners
