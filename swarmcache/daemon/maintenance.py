@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 import threading
 from collections.abc import Callable, Sequence
@@ -27,6 +28,9 @@ DISK_STATUS_S = 5.0
 KEEP_LIMITS_S = 5.0
 # Between two slices of an expiry pass, so that other work gets the disk.
 EXPIRY_PAUSE_S = 0.5
+# Entries of evicted directories that one call removes: about 20 ms in a disk thread.
+TRASH_ENTRIES = 1024
+TRASH_POLL_S = 0.5
 
 Result = TypeVar("Result")
 
@@ -65,6 +69,7 @@ class Maintenance:
             spawn(self._watch.watch_opening(path))
         spawn(self._flush_and_measure())
         spawn(self._keep_limits())
+        spawn(self._remove_trash())
         spawn(self.shortages.watch())
         if (max_age_s := self._context.config.cache.max_age_s) is not None:
             spawn(self._expire(min(PASS_S, max_age_s / 4)))
@@ -130,6 +135,15 @@ class Maintenance:
                 self._cache.keep_limits, "cannot evict to keep the cache within its limits"
             )
             await asyncio.sleep(KEEP_LIMITS_S)
+
+    async def _remove_trash(self) -> None:
+        """Remove the rest of the directories that requests have evicted."""
+        trees = self._cache.trees
+        remove = functools.partial(trees.remove_trash, TRASH_ENTRIES)
+        while True:
+            more = trees.has_trash() and await self._attempt(remove, "cannot remove evicted files")
+            if not more:
+                await asyncio.sleep(KEEP_LIMITS_S if more is None else TRASH_POLL_S)
 
     async def _expire(self, interval_s: float) -> None:
         """Remove the copies that were not used for ``cache.max_age``."""

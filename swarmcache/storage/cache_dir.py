@@ -554,7 +554,7 @@ class CacheDir:
     def status(self) -> DiskStatus:
         """The disk's space; reservations count as used. Raises LocalError."""
         file_count, stored_bytes = self.index.totals()
-        for size in self.registry.charges.of(cached.record for cached in self.registry.all()):
+        for _, size in self.registry.sizes():
             file_count += size.files
             stored_bytes += size.size_bytes
         with disk_errors("query free space"):

@@ -203,6 +203,7 @@ def forget(
 ) -> Iterator[Forgotten]:
     """``CacheListing.forget`` for the wanted copies, and then for the wanted parts of others."""
     for directory in directories:
+        directory.registry.trash.empty()
         forgetting = _Forgetting(directory, wanted, force)
         min_age_s = directory.account.limits.min_age_s
         for pages, take_away in (

@@ -5,6 +5,9 @@ are then removed a few at a time: opens are blocked by a kernel lease, the daemo
 them, the tracker is notified, and the files are deleted. The store's lock is held for one file at a
 time.
 
+The small files of a directory go to the trash. What is there counts as freed when victims are
+chosen, and just enough of it is removed afterwards.
+
 A victim that is opened between the choice and its turn is spared, and another is chosen. If there
 is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
 window of milliseconds.
@@ -27,6 +30,7 @@ from swarmcache.errors import NoSpace
 from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
+from swarmcache.storage.directories.record import copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.space import ONE_FILE, Demand
@@ -155,6 +159,8 @@ class Evictor:
         """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
         newest_s = self._newest_s()
         _, _, size_bytes, count = self._index.kept(newest_s)
+        for left in (each.left for each in self._registry.trash.bins()):
+            size_bytes, count = size_bytes + left.size_bytes, count + copies_for(left.inodes)
         for each in self.directories.summaries():
             if not (each.pinned or each.held or each.used_s > newest_s):
                 size_bytes, count = size_bytes + each.stored_bytes, count + each.copies
@@ -283,6 +289,7 @@ class Evictor:
             with self._store.unused(some) as unused:
                 going |= unused
         rest_bytes = wanted_bytes - _size_bytes((replicas[each] for each in going), goal)
+        rest_bytes -= self._registry.trash.size_bytes(goal.overhead_bytes, goal.limited)
         if going and rest_bytes > 0:
             self._choose(self._search(None, goal.overhead_bytes), rest_bytes, goal, going)
         return _size_bytes(self._take_from(goal.limited, list(going), math.inf), goal)
@@ -337,11 +344,13 @@ class Evictor:
         """``take_away`` for cached directories; returns the ids of those that went."""
         idle = self.directories.without_used(directory_ids)
         with self._pass_lock:
-            return [
+            gone = [
                 each
                 for each in idle
                 if self._evict_directory(each, newest_s, _Goal(), even_pinned=even_pinned)
             ]
+        self._registry.trash.empty()
+        return gone
 
     def _evict_directory(
         self,
@@ -356,18 +365,24 @@ class Evictor:
 
         ``own_only``: large files that other users have too only lose their link.
         """
-        evicted = self.directories.evict(directory_id, newest_s, even_pinned=even_pinned)
-        if evicted is None:
+        taken: list[Replica] = []
+
+        def take_large(user: str, version_ids: list[bytes], used_s: float) -> None:
+            from_user = user if own_only else ""
+            taken.extend(self._take_from(from_user, version_ids, max(newest_s, used_s)))
+
+        freed = self.directories.evict(directory_id, newest_s, take_large, even_pinned=even_pinned)
+        if freed is None:
             return 0
-        cached, large = evicted
-        newest_s = max(newest_s, cached.used_s)
-        taken = self._take_from(cached.user if own_only else "", large, newest_s)
         if not goal.limited:  # a link frees no space
             taken = [each for each in taken if self._index.find(each.version_id) is None]
-        return cached.stored_bytes + cached.copies * goal.overhead_bytes + _size_bytes(taken, goal)
+        overhead_bytes = copies_for(freed.inodes) * goal.overhead_bytes
+        return freed.size_bytes + overhead_bytes + _size_bytes(taken, goal)
 
     def _make_room(self, wanted_bytes: int, goal: _Goal) -> None:
         spared: set[bytes] = set()  # not chosen twice, so that the loop ends
+        trash = self._registry.trash
+        wanted_bytes -= trash.size_bytes(goal.overhead_bytes, goal.limited)
         while wanted_bytes > 0:
             began_s = time.monotonic()
             search = self._search(None, goal.overhead_bytes)
@@ -391,6 +406,7 @@ class Evictor:
                 freed_bytes % ONE_FILE,
                 time.monotonic() - began_s,
             )
+        trash.shrink_to(-wanted_bytes, goal.overhead_bytes, goal.limited)
 
     def _choose(
         self, search: Search, wanted_bytes: int, goal: _Goal, skip: Collection[bytes]

@@ -18,6 +18,7 @@ from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
 from swarmcache.storage import disk_calls
+from swarmcache.storage.directories import trash
 from swarmcache.storage.directories.extraction import Extractions
 from tests.faults import test_power_cuts
 from tests.faults.test_disk_faults import ALL_FAULTS
@@ -151,6 +152,11 @@ def _no_processes_are_examined(monkeypatch):
     monkeypatch.setattr(
         "swarmcache.storage.directories.protection.Protection.in_use", lambda *_, **__: set()
     )
+
+
+@pytest.fixture(autouse=True)
+def _evicted_copies_go_through_the_trash(monkeypatch):
+    monkeypatch.setattr(trash, "INODES_MIN", 0)
 
 
 def calls_of_a_life(root):

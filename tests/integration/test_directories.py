@@ -346,3 +346,19 @@ def test_a_timeout_during_the_scan_gives_the_slot_back(cluster, tree, monkeypatc
     assert cluster.a.get(tree, timeout_s=0).path == str(tree)
     returned.set()
     wait_until(lambda: not slots_used(), 10, "a free slot")
+
+
+def test_the_daemon_removes_the_rest_of_an_evicted_directory(tmp_path):
+    for number in range(300):
+        put(tmp_path / f"sources/tree/{number}", 16 << 10)
+    other = put(tmp_path / "sources/other", 4 << 20)
+    limits = 'max_usage = "16MiB"\nmin_age = 0\n'
+    settings = f'[file_servers.nfs]\npaths = ["{tmp_path}/sources"]\n[cache]\n{limits}'
+    with LocalDaemons(tmp_path) as daemons:
+        daemons.start_tracker()
+        node = daemons.start_daemon("a", settings)
+        with Client(node.socket) as client:
+            copy = Path(client.get(other.with_name("tree"), strict=True))
+            client.get(other, strict=True)
+        assert not copy.exists()
+        wait_until(lambda: not any(node.cache_dir.glob("*/.swarmcache-evicted-*")), 30, "removal")

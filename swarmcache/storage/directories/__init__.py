@@ -3,6 +3,7 @@
     <cache.dir>/.swarmcache/trees/<id>            the record of a copy
     <cache.dir>/.swarmcache/trees/<id>.<digest>   its snapshot
     <cache.dir>/<user>/<real path>                its files
+    <cache.dir>/<user>/.swarmcache-evicted-*      what is left of an evicted copy
 
 Small files are plain read-only files in the copy and have no index row. Large files are ordinary
 replicas, which are held for as long as the copy exists.

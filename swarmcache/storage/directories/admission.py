@@ -6,8 +6,7 @@ import threading
 
 from swarmcache.chunks import FileVersion
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.directories.record import Record
-from swarmcache.storage.directories.registry import copies_for
+from swarmcache.storage.directories.record import Record, copies_for
 from swarmcache.storage.space import OVERHEAD_BYTES, Demand
 
 

@@ -336,6 +336,7 @@ class Build:
             survey = surveyor.survey()
         whole = len(stamps) == len(record.stamps) and survey.listed == self._snapshot.entry_count
         record.stamps.update(stamps)
+        record.disposable |= survey.only_listed
         return whole
 
     def _is_in_place(self, files: UserFiles, version_id: bytes) -> bool:

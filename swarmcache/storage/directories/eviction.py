@@ -1,7 +1,8 @@
 """Where a cached directory or an extraction is evicted: for space, for its age, or by ``forget``.
 
 ``protection.py`` says what keeps one. ``victims.py`` chooses among the rest and the replicas, and
-``Evictor`` goes on to the large files that an evicted directory no longer holds.
+``Evictor`` takes the large files that an evicted directory no longer holds. The rest of it is
+renamed into the ``trash``, as far as nothing in it has to stay.
 
 Invariant: pins, holds and the time of the last use are checked under the lock that makes a copy
 busy, so a copy that was handed out since it was chosen stays.
@@ -13,13 +14,17 @@ import logging
 import math
 import os
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from swarmcache.core.directories.recency import with_ancestors
-from swarmcache.storage.directories.record import CachedDirectory, Scope
-from swarmcache.storage.directories.registry import Registry, copies_for
+from swarmcache.core.directories.overlaps import Size
+from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.storage.directories import trash
+from swarmcache.storage.directories.record import CachedDirectory, Scope, copies_for
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.single_files import sees
+from swarmcache.storage.directories.user_files import UserFiles
 
 log = logging.getLogger(__name__)
 
@@ -90,11 +95,17 @@ class DirectoryEviction:
             cached.record.used_s, cached.saved = time.time(), False
 
     def evict(
-        self, directory_id: bytes, newest_s: float, *, even_pinned: bool = False
-    ) -> tuple[Summary, list[bytes]] | None:
+        self,
+        directory_id: bytes,
+        newest_s: float,
+        take_large: Callable[[str, list[bytes], float], None] | None = None,
+        *,
+        even_pinned: bool = False,
+    ) -> Size | None:
         """Remove a copy unless it is pinned, held or was used after ``newest_s``.
 
-        Returns what that frees without its large files, and their version ids.
+        Returns what that frees once the trash is empty, without the large files. ``take_large``
+        gets its user, their version ids and the time of its last use, and may evict them.
         """
         cached = self._claim(directory_id, newest_s, even_pinned=even_pinned)
         if cached is None:
@@ -102,15 +113,45 @@ class DirectoryEviction:
         record = cached.record
         try:
             large_files = list(cached.kept)
-            freed = self._registry.remove(cached)
+            self._registry.withdraw(cached)
+            if take_large is not None:
+                # The downloads of a build that never completed were not handed out, so min_age is
+                # void.
+                take_large(record.user.name, large_files, record.used_s or cached.aborted_s)
+            freed = self._registry.freed_by(cached)
+            self._discard(cached, freed)
         finally:
             self._registry.release(cached)
         log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
-        # The downloads of a build that never completed were not handed out, so min_age is void.
-        used_s = record.used_s or cached.aborted_s
-        copies = copies_for(freed.inodes)
-        summary = Summary(directory_id, freed.size_bytes, copies, used_s, record.user.name)
-        return summary, large_files
+        return freed
+
+    def _discard(self, cached: CachedDirectory, freed: Size) -> None:
+        registry, record = self._registry, cached.record
+        disposable = record.disposable or record.scope is Scope.EXTRACTION
+        if not disposable or freed.inodes < trash.INODES_MIN:
+            registry.remove_withdrawn(cached)
+            return
+        new_bin, others = registry.trash.new_bin(record.user, freed), registry.overlapping(cached)
+
+        def discard(files: UserFiles, path: bytes) -> bool:
+            if _is_shared(path, others) or self._has_links(cached, path) or not new_bin.open():
+                return False
+            with registry.replicas.lock:  # which a request for a single file needs for its link
+                kept = self._has_links(cached, path) or _is_shared(
+                    path, registry.overlapping(cached)
+                )
+                return not kept and new_bin.take(files, path)
+
+        try:
+            registry.remove_withdrawn(cached, discard)
+        finally:
+            registry.trash.add(new_bin)
+
+    def _has_links(self, cached: CachedDirectory, path: bytes) -> bool:
+        """Whether the user has a link to a replica below a directory."""
+        user, index = cached.record.user, self._registry.replicas.index
+        pages = index.entries(path + b"/", name=user.name, uid=user.uid)
+        return any(entry.links for page in pages for entry in page)
 
     def evict_parts(
         self, cached: CachedDirectory, paths: Sequence[bytes], newest_s: float, *, even_pinned: bool
@@ -199,3 +240,8 @@ class DirectoryEviction:
         ]
         for directory_id in set(abandoned) - self._protection.in_use(abandoned):
             self.evict(directory_id, newest_s)
+
+
+def _is_shared(path: bytes, others: Iterable[CachedDirectory]) -> bool:
+    """Whether one of these copies has anything at or below a directory."""
+    return any(is_within(each.record.root, path) or sees(each, path) for each in others)

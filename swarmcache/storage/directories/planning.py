@@ -65,6 +65,7 @@ class Plan:
         if old.digest != record.digest and record.scanned_s < old.scanned_s <= time.time():
             raise outdated(record.root)
         self._exists = files.status(record.root) is not None
+        record.disposable |= record.scope is Scope.DIRECTORY and not self._exists
         above = (each.record for each in disk.covering(record.user, record.root))
         self.fresh = not self._exists and not any(
             each.created_s and each.scope is Scope.DIRECTORY for each in above

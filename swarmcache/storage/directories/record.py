@@ -17,6 +17,7 @@ from msgspec import field as stored_as
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, decode_segment
 from swarmcache.errors import BadMessage
+from swarmcache.storage.space import INODES_PER_COPY
 from swarmcache.storage.user_tree import User
 
 # LMDB opens it for writing even in a reader.
@@ -50,6 +51,9 @@ class Record(Struct, omit_defaults=True):
     source: bytes = b""  # of an extraction: the real path of the file that it was made from
     archive: bytes = b""  # of an extraction: the client's name for that version of the file
     superseded: bool = False  # of an extraction: a job has changed it
+    evicted: bool = False  # it is a bin, see ``trash``
+    # Its root holds nothing from before its creation that it does not list, so all of it may go.
+    disposable: bool = False
     created_s: float = 0.0
     used_s: float = 0.0  # 0 until the first commit
     verified_s: float = 0.0  # by the scrubber
@@ -214,6 +218,11 @@ class CachedDirectory:
         leftovers = record.leftovers
         index = bisect_left(leftovers, name)
         return leftovers[index : index + 1] == [name] or self.listing.get(name) is not None
+
+
+def copies_for(inodes: int) -> int:
+    """The number of single copies that count as much as these inodes."""
+    return -(-inodes // INODES_PER_COPY)
 
 
 def directory_id(user: User, root: bytes, selection: bytes = b"") -> bytes:

@@ -15,10 +15,11 @@ import os
 import threading
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
+from functools import partial
 
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.recency import is_within, with_ancestors
@@ -28,13 +29,19 @@ from swarmcache.storage.directories.charges import Charges
 from swarmcache.storage.directories.owners import Owners
 from swarmcache.storage.directories.packs import Packs
 from swarmcache.storage.directories.protection import Protection
-from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
+from swarmcache.storage.directories.record import (
+    CachedDirectory,
+    Listing,
+    Record,
+    Scope,
+    copies_for,
+)
 from swarmcache.storage.directories.record_files import RecordFiles
 from swarmcache.storage.directories.removal import Remover
+from swarmcache.storage.directories.trash import Trash
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.disk_calls import disk_errors, sync_file_system
 from swarmcache.storage.replica_store import ReplicaStore
-from swarmcache.storage.space import INODES_PER_COPY
 from swarmcache.storage.user_links import UserLinks
 from swarmcache.storage.user_tree import User
 
@@ -108,7 +115,11 @@ class Registry:
         self.protection = Protection(replicas, self.lock, self._by_id)
         self.in_use, self.is_held = self.protection.in_use, self.protection.is_held
         self.packs = Packs(replicas)
+        self.trash = Trash(replicas, self.records)
         for record in sorted(self.records.load(), key=lambda each: each.used_s):
+            if record.evicted:
+                self.trash.restore(record)
+                continue
             self._add(cached := CachedDirectory(record, self.records.listing(record)))
             self.packs.update(cached)
             self.charges.expect(record, cached.listing)
@@ -254,34 +265,52 @@ class Registry:
 
     # --- removal ------------------------------------------------------------------------------
 
-    def remove(self, cached: CachedDirectory) -> Size:
-        """Remove a busy copy with what jobs added to it; returns what that frees.
+    def remove(self, cached: CachedDirectory) -> None:
+        """Remove a busy copy with what jobs added to it. Its large files stay as replicas."""
+        self.withdraw(cached)
+        self.remove_withdrawn(cached)
 
-        Its large files stay as replicas.
-        """
-        record = cached.record
+    def withdraw(self, cached: CachedDirectory) -> None:
+        """Stop answering with a busy copy and serving its packs, and release its replicas."""
         try:
-            self.invalidate(cached, list(record.checksums))
+            self.invalidate(cached, list(cached.record.checksums))
         except NoSpace:
-            self.records.remove(record.directory_id.hex())
-        others, freed = self.overlapping(cached), self.charges.exclusive(record)
+            self.records.remove(cached.record.directory_id.hex())
+        self.holds.keep_only(cached, ())
+
+    def remove_withdrawn(
+        self, cached: CachedDirectory, discard: Callable[[UserFiles, bytes], bool] | None = None
+    ) -> None:
+        """The rest of ``remove``. ``discard``: see ``Remover.erase``."""
+        record, others = cached.record, self.overlapping(cached)
         with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
-            self.remover.remove_copy(files, cached, others)
+            self.remover.remove_copy(files, cached, others, discard and partial(discard, files))
         with self.lock:
             # These inherit what jobs added, which is recognised by being newer than the copy.
             for heir in others:
                 whole = heir.record.scope is record.scope is Scope.DIRECTORY
                 if whole and heir.record.created_s > record.created_s > 0:
                     heir.record.created_s, heir.saved = record.created_s, False
-            around = self.directories_around(record.user, record.root)
-            for heir in [each for each in around if each is not cached][:1]:
-                heir.record.added_bytes += record.added_bytes
-                heir.record.added_inodes += record.added_inodes
-                heir.saved, freed = False, freed - Size(record.added_bytes, record.added_inodes)
+            if (around := self._around(cached)) is not None:
+                around.record.added_bytes += record.added_bytes
+                around.record.added_inodes += record.added_inodes
+                around.saved = False
         with self._saving:
             self.records.remove(record.directory_id.hex(), record.snapshot_name)
             self._forget(cached)
-        return freed
+
+    def freed_by(self, cached: CachedDirectory) -> Size:
+        """What the removal of a copy frees, without its large files."""
+        record = cached.record
+        inherited = (
+            Size(record.added_bytes, record.added_inodes) if self._around(cached) else Size()
+        )
+        return self.charges.exclusive(record) - inherited
+
+    def _around(self, cached: CachedDirectory) -> CachedDirectory | None:
+        """The innermost directory that contains a copy."""
+        found = self.directories_around(cached.record.user, cached.record.root)
+        return next((each for each in found if each is not cached), None)
 
     def remove_replaced(self) -> None:
         """Remove the directories that updates have replaced a while ago, or before a restart."""
@@ -297,6 +326,7 @@ class Registry:
         for cached in orphans:
             with self.visiting(cached.record.user, "remove a copy") as files:
                 self.remover.remove_plain_files(files, cached.record)
+        self.trash.empty()
 
     @contextmanager
     def visiting(self, user: User, doing: str) -> Iterator[UserFiles]:
@@ -306,10 +336,15 @@ class Registry:
 
     # --- for the space account and the evictor ------------------------------------------------
 
-    def usage(self) -> list[tuple[str, int, int]]:
-        """For each copy without its large files: its user, its inodes as copies, and its bytes."""
+    def sizes(self) -> list[tuple[Record, Size]]:
+        """What each copy without its large files, and each bin, is charged."""
         records = [cached.record for cached in self.all()]
-        charged = zip(records, self.charges.of(records), strict=True)
+        bins = [(each.record, each.left) for each in self.trash.bins()]
+        return [*zip(records, self.charges.of(records), strict=True), *bins]
+
+    def usage(self) -> list[tuple[str, int, int]]:
+        """For each of the ``sizes``: its user, its inodes as copies, and its bytes."""
+        charged = self.sizes()
         return [
             (each.user.name, copies_for(size.inodes), size.size_bytes) for each, size in charged
         ]
@@ -347,8 +382,3 @@ def held_replicas(record: Record) -> list[bytes]:
     """The version ids of the replicas that a copy holds."""
     ids = [large.version_id for large in record.large_files.values()]
     return [*ids, *record.guests, *filter(None, [record.snapshot_id])]
-
-
-def copies_for(inodes: int) -> int:
-    """The number of single copies that count as much as these inodes."""
-    return -(-inodes // INODES_PER_COPY)

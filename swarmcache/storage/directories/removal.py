@@ -49,11 +49,16 @@ class Remover:
         return self.replica_at(path, files.status(path)) is not None
 
     def remove_copy(
-        self, files: UserFiles, cached: CachedDirectory, others: Sequence[CachedDirectory]
+        self,
+        files: UserFiles,
+        cached: CachedDirectory,
+        others: Sequence[CachedDirectory],
+        discard: Callable[[bytes], bool] | None = None,
     ) -> None:
         """Remove a copy with what jobs added, except for replicas and what ``others`` own.
 
-        What jobs added within another directory's copy stays with that one.
+        What jobs added within another directory's copy stays with that one. ``discard``: see
+        ``erase``.
         """
         record = cached.record
         roots = [each.record.root for each in others if each.record.scope is Scope.DIRECTORY]
@@ -74,7 +79,7 @@ class Remover:
                     files.unlink(path)
             self._remove_entries(files, record, cached.listing, stays)
         else:
-            self.erase(files, record.user, record.root, stays)
+            self.erase(files, record.user, record.root, stays, discard)
         for path in with_ancestors(record.root):
             if any(other.owns(path) for other in others):
                 break
@@ -100,9 +105,17 @@ class Remover:
                     (files.rmdir if entry.kind is Kind.DIRECTORY else files.unlink)(path)
 
     def erase(
-        self, files: UserFiles, user: User, top: bytes, stays: Callable[[bytes], bool] | None = None
+        self,
+        files: UserFiles,
+        user: User,
+        top: bytes,
+        stays: Callable[[bytes], bool] | None = None,
+        discard: Callable[[bytes], bool] | None = None,
     ) -> None:
-        """Remove a file or a directory with its content, except what ``stays``. Raises OSError."""
+        """Remove a file or a directory with its content, except what ``stays``. Raises OSError.
+
+        ``discard`` is offered each directory first, and returns whether it has taken it whole.
+        """
         directories: list[bytes] = []
 
         def remove(path: bytes, directory: bool) -> None:
@@ -115,8 +128,14 @@ class Remover:
             else:
                 files.unlink(path)
 
-        remove(top, is_directory(files.status(top)))
-        for found in files.walk(top, lambda _: True):
+        def descend(path: bytes) -> bool:
+            return discard is None or not discard(path)
+
+        top_is_directory = is_directory(files.status(top))
+        if top_is_directory and not descend(top):
+            return
+        remove(top, top_is_directory)
+        for found in files.walk(top, descend):
             remove(*found)
         for path in reversed(directories):
             files.rmdir(path)

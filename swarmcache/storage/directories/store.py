@@ -44,6 +44,19 @@ class DirectoryStore:
         found = ((disk, disk.get(directory_id)) for disk in self.disks())
         return next(((disk, cached) for disk, cached in found if cached is not None), None)
 
+    def has_trash(self) -> bool:
+        """Does not block."""
+        return any(disk.trash.bins() for disk in self.disks())
+
+    def remove_trash(self, count: int) -> bool:
+        """Remove up to ``count`` entries of evicted copies on each disk; whether there are more."""
+        more = False
+        for disk in self.disks():
+            with suppress(DiskFailed):  # the other work on that disk reports it
+                disk.trash.remove_some(count)
+                more |= bool(disk.trash.bins())
+        return more
+
     # --- looking up ---------------------------------------------------------------------------
 
     def lookup(

@@ -48,9 +48,13 @@ def _is_clients_link(status: os.stat_result) -> bool:
 
 @dataclass
 class Survey:
-    """``listed``: how many entries of the snapshot exist. ``surplus``: paths, parents first."""
+    """``listed``: how many entries of the snapshot exist. ``surplus``: paths, parents first.
+
+    ``only_listed``: the copy of a directory has no other name.
+    """
 
     listed: int = 0
+    only_listed: bool = False
     surplus: list[bytes] = field(default_factory=list)
 
 
@@ -113,8 +117,9 @@ class Surveyor:
             return found
         if census is None:
             (census := Census(record, self._files)).count(self._listing)
-        found.listed = census.listed
-        for path in census.unlisted():
+        unlisted = census.unlisted()
+        found.listed, found.only_listed = census.listed, not unlisted
+        for path in unlisted:
             found.surplus += self._surplus_at(path, first, lost)
         return found
 

@@ -310,6 +310,21 @@ class UserFiles:
             os.close(first_fd)
             self._close()
 
+    def move(self, path: bytes, to: bytes) -> bool:
+        """Rename a directory; False if that is not possible, or needs room on a full disk."""
+        self.make_removable(path)  # its ".." changes
+        with _Ignoring(errno.ENOSPC, errno.EDQUOT, errno.EMLINK, *_NOT_REMOVED):
+            name, parent_fd = self._locate(path)
+            from_fd = open_within(b".", OPEN_DIRECTORY, parent_fd)
+            try:
+                new_name, to_fd = self._locate(to, make=True)
+                os.rename(name, new_name, src_dir_fd=from_fd, dst_dir_fd=to_fd)
+                return True
+            finally:
+                os.close(from_fd)
+                self._close()
+        return False
+
     def unlink(self, path: bytes) -> None:
         self._remove(os.unlink, path)
 
