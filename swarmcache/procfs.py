@@ -11,6 +11,7 @@ from typing import NamedTuple
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
 # After the address, rights, offset and device of a mapping: its inode and path.
 _MAPPED = re.compile(rb":[0-9a-f]+ ([1-9][0-9]*) +(.*)")
+_AT_REST = re.compile(rb"(?s)\nState:\t[^R].*\n(voluntary_ctxt_switches:\t[1-9]\d*\n[^\n]*)")
 
 
 class MountInfo(NamedTuple):
@@ -55,6 +56,20 @@ def mapped_files(process: str) -> Iterator[tuple[int, bytes]]:
         yield int(inode), path
         if b"\\012" in path:  # a newline is escaped, but a backslash is not
             yield int(inode), path.replace(b"\\012", b"\n")
+
+
+def rest_mark(process: str) -> list[bytes] | None:
+    """A value that changes whenever a thread of a process runs; None if one is running now.
+
+    Also None where the kernel does not count context switches. Raises OSError.
+    """
+    mark = _read(f"{process}/stat").rpartition(b")")[2].split()[19:20]  # its start
+    for thread in os.listdir(f"{process}/task"):
+        found = _AT_REST.search(_read(f"{process}/task/{thread}/status"))
+        if found is None:
+            return None
+        mark += (thread.encode(), found[1])
+    return mark
 
 
 def words_of(process: str) -> list[bytes]:

@@ -3,6 +3,9 @@
 It shows only the processes that this one may inspect (all, for root), and only as they were a
 moment ago. A ``stat`` there can block forever on a hung file server, so only descriptors on the
 mounts of the given file systems are examined; of all others only the text of the link is read.
+
+Descriptors and mappings are most of the cost. A process cannot change them without running, so
+scans share what they have read of a process for as long as none of its threads has run.
 """
 
 from __future__ import annotations
@@ -11,8 +14,9 @@ import errno
 import logging
 import os
 import stat
+import time
 from collections.abc import Iterator, Set
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -22,6 +26,9 @@ log = logging.getLogger(__name__)
 
 # EINVAL: the mountinfo of a zombie process. ENAMETOOLONG: a root directory that is very deep.
 _GONE = (errno.ENOENT, errno.ESRCH, errno.EINVAL, errno.EACCES, errno.EPERM, errno.ENAMETOOLONG)
+
+# Another process can rename a file that one at rest has open.
+AT_REST_MAX_S = 60.0
 
 FileId = tuple[int, int]  # device and inode
 FileSystem = bytes  # major:minor as in mountinfo; on Btrfs it differs from st_dev
@@ -44,6 +51,19 @@ class Scan:
     mapped: set[int] = field(default_factory=set)  # inodes, on any file system
     paths: set[bytes] = field(default_factory=set)  # open, mapped, root and working directories
     words: set[bytes] = field(default_factory=set)  # arguments and environment variables
+
+
+@dataclass(frozen=True, slots=True)
+class _Files:
+    """What a process has open or mapped. ``mark``: its ``procfs.rest_mark`` before that."""
+
+    mark: list[bytes] | None
+    read_s: float
+    paths: set[bytes]
+    mapped: set[int]
+
+
+_at_rest: dict[str, _Files] = {}  # by process
 
 
 def scan_processes(
@@ -74,14 +94,35 @@ def scan_processes(
             if identify:
                 scan.opened.update(_open_files(process, mount_ids))
             else:
-                scan.paths.update(_open_paths(process))
+                scan.paths.add(os.readlink(f"{process}/cwd".encode()))
         with _gone_or_hidden():
-            for inode, path in procfs.mapped_files(process):
-                scan.mapped.add(inode)
-                scan.paths.add(path)
+            files = _files_of(process, descriptors=not identify)
+            scan.paths |= files.paths
+            scan.mapped |= files.mapped
             if naming is not None:
                 scan.words.update(word for word in procfs.words_of(process) if naming in word)
+    for process in _at_rest.copy().keys() - set(processes):
+        _at_rest.pop(process, None)
     return scan
+
+
+def _files_of(process: str, *, descriptors: bool) -> _Files:
+    """Without ``descriptors``, it may have only the mappings. Raises OSError."""
+    mark, now_s = procfs.rest_mark(process), time.monotonic()
+    known = _at_rest.get(process)
+    if known is not None and known.mark == mark and now_s < known.read_s + AT_REST_MAX_S:
+        return known
+    files, whole = _Files(mark, now_s, set(), set()), False
+    with _gone_or_hidden():
+        if descriptors:
+            files.paths.update(_open_paths(process))
+            whole = True
+    for inode, path in procfs.mapped_files(process):
+        files.mapped.add(inode)
+        files.paths.add(path)
+    if mark is not None and whole:
+        _at_rest[process] = files
+    return files
 
 
 def mounts_of(process: str, file_systems: Set[FileSystem], chroot: bytes = b"") -> list[Mount]:
@@ -98,9 +139,15 @@ def mounts_of(process: str, file_systems: Set[FileSystem], chroot: bytes = b"") 
 
 
 def _open_paths(process: str) -> Iterator[bytes]:
-    for link in ("cwd", *(f"fd/{name}" for name in os.listdir(f"{process}/fd"))):
-        with suppress(OSError):
-            yield os.readlink(f"{process}/{link}".encode())
+    fd = os.open(f"{process}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        for name in os.listdir(fd):
+            try:
+                yield os.readlink(name.encode(), dir_fd=fd)
+            except OSError:
+                continue  # it was closed
+    finally:
+        os.close(fd)
 
 
 def _open_files(process: str, mount_ids: Set[int]) -> Iterator[FileId]:

@@ -24,6 +24,7 @@ from swarmcache.core.eviction import Candidate, choose_victims
 from swarmcache.core.shares import Shares, choose_fairly
 from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.eviction import DirectoryEviction
+from swarmcache.storage.directories.protection import Look
 from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.units import rounded_size
@@ -211,6 +212,7 @@ class Search:
         """Choose again until no victim is in use. Empty if there are not enough."""
         unused: set[bytes] = set()
         skip = set(skip)
+        look: Look = {}
         while True:
             candidates: dict[bytes, Candidate] = {}
             for queue in queues:
@@ -228,7 +230,7 @@ class Search:
             for some in in_slices(asked):
                 with self._store.unused(some) as found:
                     unused |= found
-            unused -= set(asked).difference(self._directories.without_used(asked))
+            unused -= set(asked).difference(self._directories.without_used(asked, look))
             in_use = [version_id for version_id in asked if version_id not in unused]
             if not in_use:
                 return victims

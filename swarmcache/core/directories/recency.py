@@ -57,6 +57,24 @@ class Claim:
         return (self.whole and is_within(path, self.root)) or self.state(path) is not None
 
 
+@dataclass(frozen=True, slots=True)
+class PassedCheck:
+    """When a check of a copy began that found it intact, and the scan that it was compared with.
+
+    ``scanned_s`` is minus infinity unless the check was exact.
+    """
+
+    began_s: float
+    scanned_s: float
+
+    def serves(self, asked_s: float, oldest_s: float) -> bool:
+        """Whether a request could have made this check itself.
+
+        It arrived at ``asked_s``, and needs a comparison with a scan from ``oldest_s`` or later.
+        """
+        return self.began_s > asked_s and self.scanned_s >= oldest_s
+
+
 class Recency:
     """The claims and marks on the names of one user. Not thread-safe."""
 

@@ -100,6 +100,9 @@ class RequestDriver:
         self.copy: FinishedCopy | None = None
         self.downloading: set[bytes] = set()  # the version ids of packs
         self._listing = b""
+        oldest_age_s = now_s() - goal.called_s + goal.stale_s
+        asked_s = time.monotonic()
+        self._times = {"asked_s": asked_s, "oldest_s": asked_s - oldest_age_s}
         self._shared = shared
         self._store = self._context.cache.trees
         self._subject = subject
@@ -308,6 +311,7 @@ class RequestDriver:
 
     def _find(self, **conditions: float | bytes) -> ev.CopyReady | None:
         arguments = (self._source, self._user, self._subject.writable)
+        conditions |= self._times
         copy = self._store.lookup(*arguments, **conditions)  # type: ignore[arg-type]
         return None if copy is None else self._ready(copy)
 

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.storage.directories import trash
+from swarmcache.storage.directories.protection import Look
 from swarmcache.storage.directories.record import CachedDirectory, Scope, copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import sees
@@ -84,9 +85,11 @@ class DirectoryEviction:
         cached = self._registry.get(directory_id)
         return [] if cached is None else list(cached.kept)
 
-    def without_used(self, directory_ids: Collection[bytes]) -> list[bytes]:
+    def without_used(
+        self, directory_ids: Collection[bytes], look: Look | None = None
+    ) -> list[bytes]:
         """Those that no process uses. The others count as used now, so searches skip them."""
-        in_use = self._protection.in_use(directory_ids)
+        in_use = self._protection.in_use(directory_ids, look=look)
         self._touch(in_use)
         return [each for each in directory_ids if each not in in_use]
 

@@ -67,6 +67,7 @@ class ScanView:
         self, lock: threading.Lock, recency: Recency, key: bytes, claim: Claim, scanned_s: float
     ) -> None:
         self.scanned_s = scanned_s
+        self.began_s = claim.began_s  # the same on the monotonic clock
         self._lock = lock
         self._recency = recency
         self._key = key

@@ -33,6 +33,8 @@ from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.in_use import FILES_MAX
 from swarmcache.storage.replica_store import ReplicaStore
 
+Look = dict["Protection", UsedPaths]  # by disk
+
 
 class Protection:
     """For the copies of one cache directory, by id. Thread-safe.
@@ -91,11 +93,16 @@ class Protection:
 
     # --- use ------------------------------------------------------------------------------------
 
-    def in_use(self, directory_ids: Iterable[bytes], *, to_evict: bool = True) -> set[bytes]:
-        """The copies among these that a process uses. ``to_evict``: count every sign of use."""
+    def in_use(
+        self, directory_ids: Iterable[bytes], *, to_evict: bool = True, look: Look | None = None
+    ) -> set[bytes]:
+        """The copies among these that a process uses. ``to_evict``: count every sign of use.
+
+        Calls with the same ``look``, which begins empty, share their scans of /proc.
+        """
         asked = {key: cached for key in directory_ids if (cached := self._copies.get(key))}
         users = {cached.record.user for cached in asked.values()}
-        scans: dict[Protection, UsedPaths] = {}
+        scans: Look = {} if look is None else look
 
         def is_used(disk: Protection, cached: CachedDirectory) -> bool:
             record = cached.record

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from blake3 import blake3
 from msgspec import Struct, structs
 from msgspec import field as stored_as
 
-from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.recency import PassedCheck, is_within
 from swarmcache.core.directories.snapshot import Entry, decode_segment
 from swarmcache.errors import BadMessage
 from swarmcache.storage.space import INODES_PER_COPY
@@ -200,6 +201,8 @@ class CachedDirectory:
     aborted_s: float = 0.0
     kept: set[bytes] = field(default_factory=set)  # the replicas that it holds
     held_files: dict[bytes, bytes] = field(default_factory=dict)  # small files: path by version id
+    checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O
+    last_check: PassedCheck | None = None  # unless its files have changed since
 
     @property
     def ready(self) -> bool:

@@ -221,6 +221,7 @@ class Registry:
         with self.lock:
             cached.record.complete = cached.synced = False
             cached.generation += 1
+            cached.last_check = None
             for index in segments:
                 cached.record.checksums.pop(index, None)
             self.packs.update(cached)

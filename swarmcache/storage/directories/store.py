@@ -6,6 +6,7 @@ in the copy as a symbolic link.
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -13,6 +14,7 @@ from contextlib import ExitStack, suppress
 from copy import copy
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
 from swarmcache.errors import DiskFailed, LocalError, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
@@ -68,12 +70,17 @@ class DirectoryStore:
         scanned_after_s: float | None = None,
         digest: bytes | None = None,
         scanned_s: float | None = None,
+        asked_s: float = math.inf,
+        oldest_s: float = math.inf,
     ) -> FinishedCopy | None:
         """A complete, intact copy; counts as a use. None if ``begin`` has work to do.
 
         With ``scanned_after_s``, its scan must have begun then or later. With ``digest``, it must
         have the snapshot of the scan at ``scanned_s``, or that of a later one. That request is
         exact: it has cost a ``stat`` of every source file, so the whole copy is examined too.
+
+        ``asked_s``: when the request arrived. ``oldest_s``: the start of the oldest scan that it
+        accepts. Both are by ``time.monotonic``, and let the tasks of a job share one check.
         """
         found = self.find(directory_id(user, source.root, source.selection))
         if found is None:
@@ -89,8 +96,17 @@ class DirectoryStore:
                 return None
             began_s = record.scanned_s if later or scanned_s is None else scanned_s
             view = disk.owners.view(record, cached.listing, began_s, source.mtime_ns)
-        if not self._is_intact(disk, cached, record, view):
-            return None
+        with cached.checking:
+            if cached.last_check and cached.last_check.serves(
+                asked_s, oldest_s if view else -math.inf
+            ):
+                intact = disk.note_used(cached) and cached.record is record
+                return FinishedCopy.of(disk, record) if intact else None
+            check = PassedCheck(time.monotonic(), -math.inf if view is None else view.began_s)
+            cached.last_check = None
+            if not self._is_intact(disk, cached, record, view):
+                return None
+            cached.last_check = check
         if view is not None and view.scanned_s != record.scanned_s:
             record.scanned_s, cached.saved = view.scanned_s, False
         return FinishedCopy.of(disk, record)

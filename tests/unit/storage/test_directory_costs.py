@@ -1,6 +1,9 @@
 """The system calls that a copy costs per file, and what the shortcuts for them must not miss."""
 
+import math
 import os
+import subprocess
+import sys
 import time
 from collections import Counter
 
@@ -8,9 +11,12 @@ import pytest
 
 from swarmcache import procfs
 from swarmcache.disk import User
+from swarmcache.storage.directories import open_paths
+from tests.support.box import wait_until
 from tests.support.watched_disk import watched
 from tests.unit.storage import test_directories
-from tests.unit.storage.test_directories import ME, Tree, content
+from tests.unit.storage.test_directories import ME, MIB, Tree, content, store
+from tests.unit.storage.test_directory_updates import job_in
 
 open_cache = test_directories.open_cache
 
@@ -85,3 +91,89 @@ def test_lstat_is_not_used_for_another_user_who_could_mount_something_meanwhile(
         assert tree.is_hit(cache, exact=True)
 
     assert calls == {"open": 1}
+
+
+def look_up(cache, tree, asked_s, oldest_s, *, exact=True):
+    """Whether it is a hit, and how many files were examined for that."""
+    scan = {"digest": tree.snapshot.digest, "scanned_s": time.time()}
+    condition = scan if exact else {"scanned_after_s": 0.0}
+    with watched(calls := CallsOnFiles()):
+        found = cache.trees.lookup(
+            tree.source, ME, (), asked_s=asked_s, oldest_s=oldest_s, **condition
+        )
+    return found is not None, calls["lstat"]
+
+
+def test_requests_share_a_check_that_began_after_them_and_is_exact_enough(open_cache):
+    cache, tree = open_cache(), Tree("/d", {"file": b"1"})
+    tree.get(cache)
+    asked_s = time.monotonic()
+
+    assert look_up(cache, tree, asked_s, -math.inf, exact=False) == (True, 1)
+    assert look_up(cache, tree, asked_s, -math.inf, exact=False) == (True, 0)
+    assert look_up(cache, tree, asked_s, asked_s) == (True, 1)
+    assert look_up(cache, tree, asked_s, asked_s) == (True, 0)
+    assert look_up(cache, tree, asked_s, -math.inf, exact=False) == (True, 0)
+    assert look_up(cache, tree, asked_s, time.monotonic()) == (True, 1)
+
+
+def test_a_shared_check_hides_no_edit_from_a_later_request_or_once_it_is_known(open_cache):
+    cache, tree = open_cache(), Tree("/d", {"file": b"1"})
+    path = tree.get(cache) / "file"
+    asked_s = time.monotonic()
+    assert look_up(cache, tree, asked_s, asked_s)[0]
+
+    path.unlink()
+
+    assert not look_up(cache, tree, time.monotonic(), asked_s)[0]
+    assert not look_up(cache, tree, asked_s, asked_s)[0]
+
+
+def test_a_search_for_victims_scans_the_processes_once(open_cache, monkeypatch):
+    cache, scans, scan = open_cache(room_mib=4), [], open_paths.scan_processes
+    copies = [Tree(f"/d{number}", {"file": bytes(MIB)}).get(cache) for number in range(3)]
+    monkeypatch.setattr(
+        open_paths, "scan_processes", lambda *a, **k: scans.append(1) or scan(*a, **k)
+    )
+
+    with job_in(copies[0]), job_in(copies[1]):
+        store(cache, b"/other", bytes(MIB))
+
+    assert [copy.exists() for copy in copies] == [True, True, False] and len(scans) == 1
+
+
+OPENS_ON_REQUEST = """
+import sys, threading
+def serve():
+    kept = []
+    print(flush=True)
+    for line in sys.stdin:
+        kept.append(open(line.strip()))
+        print(flush=True)
+threading.Thread(target=serve).start()
+"""
+
+
+def test_a_process_is_read_again_only_after_one_of_its_threads_has_run(open_cache, monkeypatch):
+    cache, read, mapped_files = open_cache(), [], procfs.mapped_files
+    path = Tree("/d", {"file": b"1"}).get(cache) / "file"
+    (disk,) = cache.trees.disks()
+    ids = [disk.all()[0].record.directory_id]
+    monkeypatch.setattr(
+        procfs, "mapped_files", lambda each: read.append(each) or mapped_files(each)
+    )
+
+    def is_skipped():
+        read.clear()
+        return not disk.in_use(ids) and f"/proc/{job.pid}" not in read
+
+    command = [sys.executable, "-S", "-c", OPENS_ON_REQUEST]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job:
+        job.stdout.readline()
+        wait_until(is_skipped, 30, "the job's rest")
+        job.stdin.write(bytes(path) + b"\n")
+        job.stdin.flush()
+        job.stdout.readline()
+        wait_until(lambda: procfs.rest_mark(f"/proc/{job.pid}"), 30, "the job's next rest")
+
+        assert disk.in_use(ids) == disk.in_use(ids) == set(ids)
