@@ -143,6 +143,27 @@ def test_prefetched_directory_is_located_and_is_a_hit(cluster, model):
     assert run(cluster.a, "hosts", model)[0]["size_bytes"] == 2 * LARGE + 100
 
 
+@pytest.mark.parametrize("having", ["a", "b", "ab"])
+def test_a_small_file_is_not_prefetched_to_a_node_that_has_it_in_a_directory(
+    cluster, model, having
+):
+    for name in having:
+        get(getattr(cluster, name), model)
+
+    placed = run(cluster.a, "prefetch", "--all", model / "config")
+
+    assert [line["placed"] for line in placed] == [True, True]
+    assert sum(line["hit"] for line in placed) == len(having)
+    for name in "ab":
+        node = getattr(cluster, name)
+        with Client(node.socket) as client:
+            assert client.get(model / "config", strict=True).hit
+        objects = node.cache_dir.glob(".swarmcache/objects/*/*")
+        mtime_ns = (model / "config").stat().st_mtime_ns
+        stored = any((s.st_size, s.st_mtime_ns) == (5, mtime_ns) for s in map(os.stat, objects))
+        assert stored == (name not in having or having == "a"), "a reads it for b"
+
+
 def test_a_peer_is_served_although_no_pack_is_stored(cluster, model):
     get(cluster.a, model)
     objects = Path(get(cluster.a, model).as_posix().split(str(model))[0]).parent / ".swarmcache"

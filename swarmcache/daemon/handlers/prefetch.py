@@ -6,6 +6,8 @@ file yet. ``core/node/placement.py`` chooses the target nodes, each of which get
 A target has no proof of access. It therefore fetches from peers only and links the replica for no
 user; a later ``get`` supplies the proof and is a hit. It evicts as for any other file. If the
 caller disconnects, the download continues as long as it makes progress.
+
+A node that has a small file in one of the user's directories needs no replica of it.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from functools import partial
 
 from swarmcache.chunks import FileVersion, choose_chunk_size
 from swarmcache.clock import now_s
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.core.node.events import AnswerOriginal
 from swarmcache.core.node.members import known_nodes
 from swarmcache.core.node.placement import KnownNode, Placement, nodes_of_status, rank
@@ -78,6 +81,7 @@ class WantedFile:
     """A file to prefetch. ``number`` is its index in the client's request.
 
     ``needs_read``: no other node is known to hold it. ``done_bytes``: the progress, by node.
+    ``fetched``: another node has begun to fetch it.
     """
 
     number: int
@@ -88,6 +92,7 @@ class WantedFile:
     done_bytes: Counter[str] = field(default_factory=Counter)
     tree: PlacedTree | None = None  # ``source`` is the snapshot of this directory
     pack_bytes: int = 0
+    fetched: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
     def size_bytes(self) -> int:
@@ -194,6 +199,11 @@ class PrefetchHandler:
             raise NotCached(reply.reason)
         return False
 
+    async def is_in_directory(self, version: FileVersion, user_name: str) -> bool:
+        """Whether a cached directory of the user has a file; counts as a use. Raises LocalError."""
+        renew = self._cache.trees.renew_file
+        return _is_small(version) and await self._context.on_disk(renew, version, user_name)
+
     def _renew_adopted(self, version: FileVersion) -> bool:
         """Renew a copy of the first release, if it is valid without a check of the source."""
         old_id = version.without_identity.version_id
@@ -229,14 +239,10 @@ class PrefetchHandler:
             data_bytes=wanted.data_bytes,
         )
         version_id = version.version_id
-        progress = self._context.spawn(self._send_progress(channel, version_id))
         answer: Message = NotPlaced(version_id, "the daemon is being stopped")
         try:
-            if wanted.tree is not None:
-                hit = await self._placer.place(version, wanted.tree, wanted.file_server)
-            else:
-                source = SourceFile(version, wanted.file_server)
-                hit = await self.obtain(source, wanted.user, wanted.chunk_size_bytes)
+            hit = wanted.tree is None and await self.is_in_directory(version, wanted.user)
+            hit = hit or await self._fetch(channel, wanted, version)
             answer = ReplicaPlaced(version_id, hit, unpacked=wanted.tree is not None)
         except LocalError as error:
             answer = NotPlaced(version_id, str(error)[:1024], isinstance(error, NoSpace))
@@ -246,8 +252,20 @@ class PrefetchHandler:
             answer = NotPlaced(version_id, f"internal error: {error}"[:1024])
             raise
         finally:
-            progress.cancel()
             channel.send(answer)
+
+    async def _fetch(
+        self, channel: Channel[PlaceReplica], wanted: PlaceReplica, version: FileVersion
+    ) -> bool:
+        """Returns whether it was here already. Raises LocalError."""
+        progress = self._context.spawn(self._send_progress(channel, version.version_id))
+        try:
+            if wanted.tree is not None:
+                return await self._placer.place(version, wanted.tree, wanted.file_server)
+            source = SourceFile(version, wanted.file_server)
+            return await self.obtain(source, wanted.user, wanted.chunk_size_bytes)
+        finally:
+            progress.cancel()
 
     async def _send_progress(self, channel: Channel[PlaceReplica], version_id: bytes) -> None:
         while True:
@@ -333,20 +351,33 @@ class Prefetch:
         return nodes, reason
 
     async def _holders(self) -> Counter[str]:
-        """How many of the files each node holds, according to the tracker."""
-        held: Counter[str] = Counter()
-        holders, _ = await self._context.pending.holders(list(self._files), LOCATED_NODES_MAX)
-        for file, known in zip(self._files.values(), holders or [], strict=False):
+        """How many of the files each node holds, according to the tracker.
+
+        A file counts in a directory too, if this node has that directory and so knows its pack.
+        """
+        context, user = self._context, self._connection.user
+        nodes: dict[bytes, set[str]] = {version_id: set() for version_id in self._files}
+        holders, _ = await context.pending.holders(list(self._files), LOCATED_NODES_MAX)
+        for (version_id, file), known in zip(self._files.items(), holders or [], strict=False):
             file.needs_read = not known.count
-            held.update(address.node for address in known.nodes)
-        for version_id in self._files:
+            nodes[version_id].update(address.node for address in known.nodes)
+        packs: dict[bytes, bytes] = {}
+        for version_id, file in self._files.items():
+            version = file.source.version
             try:
-                held[self._own] += await self._context.on_disk(
-                    self._context.cache.renew, version_id
-                )
+                if await context.on_disk(context.cache.renew, version_id):
+                    nodes[version_id].add(self._own)
+                elif await self._handler.is_in_directory(version, user.name):
+                    nodes[version_id].add(self._own)
+                    if pack_id := await context.on_disk(context.cache.trees.pack_of, version, user):
+                        packs[version_id] = pack_id
             except LocalError as error:
                 log.info("cannot look for a replica here: %s", error)
-        return held
+        if packs:
+            holders, _ = await context.pending.holders(list(packs.values()), LOCATED_NODES_MAX)
+            for version_id, known in zip(packs, holders or [], strict=False):
+                nodes[version_id].update(address.node for address in known.nodes)
+        return Counter(node for each in nodes.values() for node in each)
 
     def _rank(self, nodes: Sequence[KnownNode], held: Counter[str]) -> list[KnownNode]:
         """The candidates, best first.
@@ -392,8 +423,10 @@ class Prefetch:
             return False
 
     async def _prefetch_here(self, file: WantedFile) -> bool:
+        version, user = file.source.version, self._connection.user
         try:
-            hit = file.tree is not None or await self._obtain(file)
+            hit = file.tree is not None or await self._handler.is_in_directory(version, user.name)
+            hit = hit or await self._obtain(file)
         except LocalError as error:
             self._report(file, self._own, reason=str(error))
             return False
@@ -408,6 +441,8 @@ class Prefetch:
 
     async def _read_for_others(self, file: WantedFile) -> None:
         """Seed the swarm: no other node holds the file or has a descriptor to read it."""
+        if _is_small(file.source.version):
+            await file.fetched.wait()  # all of them may have it in a directory
         try:
             await self._obtain(file)
         except LocalError as error:
@@ -428,6 +463,7 @@ class Prefetch:
                     continue  # late progress
                 match message:
                     case Placing():
+                        file.fetched.set()
                         file.done_bytes[node] = min(message.done_bytes, file.size_bytes)
                     case _ if file.tree and _needs_single_files(message):
                         del waiting[message.version_id]
@@ -472,6 +508,10 @@ class Prefetch:
             sum_bytes = sum(file.done_bytes.total() for file in self._files.values())
             self._connection.send(Transferred(min(sum_bytes, total_bytes), total_bytes))
             await asyncio.sleep(PROGRESS_S)
+
+
+def _is_small(version: FileVersion) -> bool:
+    return version.size_bytes <= PACKED_FILE_MAX_BYTES
 
 
 def _needs_single_files(answer: ReplicaPlaced | NotPlaced) -> bool:

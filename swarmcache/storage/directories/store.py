@@ -171,6 +171,15 @@ class DirectoryStore:
                     return pack_id
         return None
 
+    def renew_file(self, version: FileVersion, user_name: str) -> bool:
+        """Whether a ``get`` of a small file would be a hit from a copy; counts as a use of that."""
+        for disk in self.disks():
+            users = {each.record.user for each in disk.all() if each.record.user.name == user_name}
+            with suppress(DiskFailed), disk.gate.visit():
+                if any(single_files.lookup_file(disk, version, user) for user in users):
+                    return True
+        return False
+
     def has_other_version(self, version: FileVersion, user: User) -> bool:
         """See ``single_files.has_other_version``."""
         for disk in self.disks():
