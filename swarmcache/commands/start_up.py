@@ -1,10 +1,13 @@
-"""Speeds up start-up by keeping the garbage collector away from imported modules."""
+"""Speeds up the imports of swarmcache's own programs."""
 
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+_CERTIFICATES = "SSL_CERT_FILE"  # read by OpenSSL
 
 
 @contextmanager
@@ -15,11 +18,27 @@ def lasting_imports() -> Iterator[None]:
     time that a daemon spends on imports. Each later scan would stall all clients for 30 ms
     (measured while evicting 100,000 files).
 
-    Only for swarmcache's own programs: a library must leave the collector alone.
+    Only for swarmcache's own programs: a library must leave the collector, and TLS, alone.
     """
     gc.disable()
     try:
-        yield
+        with _without_certificates():
+            yield
     finally:
         gc.freeze()
         gc.enable()
+
+
+@contextmanager
+def _without_certificates() -> Iterator[None]:
+    """The import of aiohttp parses all the system's CA certificates twice, which takes as long as
+    the rest of it. swarmcache uses no TLS."""
+    former = os.environ.get(_CERTIFICATES)
+    os.environ[_CERTIFICATES] = os.devnull
+    try:
+        yield
+    finally:
+        if former is None:
+            del os.environ[_CERTIFICATES]
+        else:
+            os.environ[_CERTIFICATES] = former

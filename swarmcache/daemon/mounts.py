@@ -10,11 +10,14 @@ import threading
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from swarmcache.config import Config
 from swarmcache.errors import LocalError, SourceUnreadable
 from swarmcache.file_servers import file_server_of
 from swarmcache.procfs import parse_mountinfo
+
+if TYPE_CHECKING:  # ``run`` imports this module, and reads no settings
+    from swarmcache.config import Config
 
 # A user can choose a mount source of 4 kB that is not UTF-8. The tracker would disconnect a node
 # that sent it, because it is not a valid ``control.Name``.

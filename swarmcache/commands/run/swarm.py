@@ -19,7 +19,7 @@ from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.problems import Problems, isolated, summary
 from swarmcache.commands.run.processes import ignore_job_signals
-from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
+from swarmcache.core.waits import FILE_SERVER_WAIT_S
 
 STOP_MAX_S = 120.0  # includes deleting the cache
 _LAUNCHER_END_MAX_S = 5.0

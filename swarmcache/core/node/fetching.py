@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core import waits
 from swarmcache.core.node.download import Download
 from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
 
@@ -28,9 +29,7 @@ REPORT_MISSING_S = 1.0
 # The timeout is this many times longer while the local disk reserves, recovers or publishes the
 # file, since nothing else can make progress then.
 DISK_TIMEOUT_FACTOR = 12
-# A request waits this long for a file server that delivers no chunk. It outlasts the failover of an
-# NFS or Lustre server, with its grace period of up to five minutes.
-FILE_SERVER_WAIT_S = 600.0
+FILE_SERVER_WAIT_S = waits.FILE_SERVER_WAIT_S
 # A download without requests is abandoned after this long without progress. Its chunks stay on disk
 # for the next request.
 ABANDON_S = 60.0

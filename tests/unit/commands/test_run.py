@@ -329,3 +329,18 @@ def test_only_nodes_that_read_the_same_files_without_any_exchange_are_isolated()
     }
 
     assert isolated(totals) == ["cut off"]
+
+
+def test_a_daemon_is_imported_without_certificates_and_keeps_its_environment():
+    script = """
+import os
+from swarmcache.commands.start_up import lasting_imports
+with lasting_imports():
+    import ssl
+    print(ssl.create_default_context().cert_store_stats()["x509"])
+print(os.environ.get("SSL_CERT_FILE"))
+"""
+
+    for environ in ({}, {"SSL_CERT_FILE": "/etc/ssl/certs/ca-certificates.crt"}):
+        printed = subprocess.check_output([sys.executable, "-c", script], env=environ, text=True)
+        assert printed.split() == ["0", str(environ.get("SSL_CERT_FILE"))]
