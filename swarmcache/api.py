@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from swarmcache.client.cp.copy import CopyProgress
+    from swarmcache.client.directories.options import DirectoryOptions
     from swarmcache.client.locate import FileLocations
     from swarmcache.client.streaming import FileStream
 
@@ -105,12 +106,16 @@ class Client(client.Client):
         end_s = None if timeout_s is None else time.monotonic() + timeout_s
         with IMPORTING:
             from swarmcache.client.environments.get import get_environment
+            from swarmcache.client.environments.parts import get_part
 
         parts: list[Answer] = []
 
-        def get(part: bytes) -> Answer:
-            left_s = time_left_s(end_s, time.monotonic())
-            parts.append(self.get(part, left_s, on_progress, max_stale_s=max_stale_s))
+        def get(part: bytes, unneeded: list[bytes]) -> Answer:
+            def once(options: DirectoryOptions) -> Answer:
+                left_s = time_left_s(end_s, time.monotonic())
+                return self._get_in_time([part], left_s, on_progress, options)[0]
+
+            parts.append(get_part(part, unneeded, max_stale_s, once))
             return parts[-1]
 
         answer = get_environment(asked, get)

@@ -22,6 +22,7 @@ from swarmcache.errors import ReasonCode, SourceChanged
 HEADER = struct.Struct("<II")
 FROM_CLIENT_MAX_BYTES = 64 << 10  # of a message, without its payload
 WRITABLE_MAX = 64
+UNNEEDED_MAX = 16
 # The errors that make a ``Reply`` ``unreadable``, and so the next scan ``careful``.
 UNREADABLE = (errno.EACCES, errno.EPERM, errno.EIO)
 
@@ -43,6 +44,7 @@ class Open(Message):
     """``elapsed_s``: since the call began. ``wait_s``: its remaining timeout.
 
     ``selection``: see ``DirectorySource``. ``writable``: globs of files that get a private copy.
+    ``unneeded``: subdirectories that may be links to the original, unless they are cached already.
     """
 
     clock_s: float
@@ -53,6 +55,7 @@ class Open(Message):
     selection: Annotated[bytes, Meta(max_length=32)] = b""
     listing: bool = False  # ``Done`` carries the snapshot
     copy: bool = True  # if false, the snapshot is all that is wanted
+    unneeded: Annotated[list[bytes], Meta(max_length=UNNEEDED_MAX)] = []
 
 
 class Alive(Message):
@@ -95,7 +98,7 @@ class Scan(Task):
 
     ``careful``: try to read each file rather than trust its mode. ``local_types``: the file systems
     that only this node sees. ``shared``: other nodes will use the snapshot. ``stable_inodes``: they
-    see the same inode numbers.
+    see the same inode numbers. ``unneeded``: see ``DirectorySource``.
     """
 
     use_slot: bool
@@ -103,6 +106,7 @@ class Scan(Task):
     local_types: list[str]
     shared: bool
     stable_inodes: bool
+    unneeded: list[bytes] = []
 
 
 class ReadPack(Task):

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import time
 import venv
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -16,8 +17,10 @@ from pathlib import Path
 import pytest
 
 import swarmcache
+from swarmcache.client import prefetched
+from swarmcache.client.directories import agent
 from swarmcache.client.environments.prefixes import Relocation
-from tests.support.local_daemons import LocalDaemons
+from tests.support.local_daemons import COMMAND, LocalDaemons
 
 pytestmark = pytest.mark.slow
 
@@ -189,6 +192,66 @@ def test_a_venv_runs_from_the_layer_of_its_conda_base(client, source):
 
     with moved_away(source.parent):
         assert shell('"$1/bin/tool"', layer)[:2] == [layer, f"{base_layer}/lib/{PYTHON}/os.py"]
+
+
+@pytest.mark.parametrize("conda", [False, True])
+def test_the_packages_of_a_base_python_are_copied_once_a_job_can_see_them(client, source, conda):
+    base, seeing = source.parent / "base", source.parent / "seeing"
+    write(base / SITE / "of_base.py", "")
+    if conda:
+        (base / "conda-meta").mkdir()
+    shutil.copytree(source, seeing, symlinks=True)
+    write(seeing / "pyvenv.cfg", f"home = {base}/bin\ninclude-system-site-packages = true\n")
+    load = (
+        f"import site, sys; site.addsitedir(sys.base_prefix + '/{SITE}');"
+        "import os, of_base; print(os.path.realpath(of_base.__file__))"
+    )
+
+    def loaded(layer):
+        return shell('"$1/bin/python" -B -c "$2"', layer, load)[0]
+
+    isolated = client.env(source, strict=True)
+    assert loaded(isolated) == str(base / SITE / "of_base.py")
+
+    layer = client.env(seeing, strict=True, max_stale_s=3600)
+    assert client.env(source, strict=True) == isolated
+
+    with moved_away(source.parent):
+        assert loaded(layer) == loaded(isolated) != str(base / SITE / "of_base.py")
+
+
+def test_a_venv_leaves_the_packages_in_a_copy_of_its_whole_base_python(client, source):
+    write(source.parent / "base" / SITE / "of_base.py", "")
+    copy = client.get(source.parent / "base", strict=True)
+
+    client.env(source, strict=True)
+
+    with moved_away(source.parent):
+        assert Path(copy, SITE, "of_base.py").is_file()
+
+
+def test_the_scan_of_a_prefetch_counts_until_a_package_is_installed(
+    node, client, source, monkeypatch
+):
+    roots, scan, began_s = [], agent.scan_directory, time.time()
+    os.utime(source / SITE, (1, 1))
+    command = [*COMMAND, "run", "--prefetch", source, "--", "printenv", prefetched.VARIABLE]
+    environ = {"SWARMCACHE_SOCKET": node.socket, "PATH": os.defpath}
+    of_the_job = subprocess.check_output(command, env=environ, text=True)
+    monkeypatch.setattr(agent, "scan_directory", lambda *a: roots.append(a[0].path) or scan(*a))
+
+    def scans(value=of_the_job, **options):
+        roots.clear()
+        monkeypatch.setenv(prefetched.VARIABLE, value)
+        client.env(source, strict=True, **options)
+        return roots.count(bytes(source))
+
+    assert scans() == 0
+    assert scans(max_stale_s=0) == 1
+    assert scans(prefetched.describe([bytes(source)], 0, began_s - prefetched.VALID_S)) == 1
+    assert scans(prefetched.describe([bytes(source.parent)], began_s, time.time())) == 1
+    write(source / SITE / "installed.py", "")
+    assert scans() == 1
 
 
 def test_a_failure_gives_the_original_path(node, source, tmp_path):

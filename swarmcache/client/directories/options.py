@@ -33,6 +33,7 @@ class DirectoryOptions:
             raise ValueError(f"max_stale_s must not be negative: {max_stale_s!r}")
         self.max_stale_s = max_stale_s
         self.writable = [os.fsencode(pattern) for pattern in writable]
+        self.unneeded: list[bytes] = []  # see ``Open``
         self.began_s = now_s()
         # A daemon that has failed is not tried again during the call.
         self.daemon_fault: SwarmcacheError | None = None
@@ -45,4 +46,8 @@ class DirectoryOptions:
 
         at_s = now_s()
         wait_s = None if end_s == float("inf") else max(0.0, end_s - at_s)
-        return Open(at_s, at_s - self.began_s, self.max_stale_s, wait_s, self.writable, selection)
+        request = Open(
+            at_s, at_s - self.began_s, self.max_stale_s, wait_s, self.writable, selection
+        )
+        request.unneeded = self.unneeded
+        return request

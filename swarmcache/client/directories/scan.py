@@ -285,6 +285,8 @@ class _Scanner:
                     self._add_original(name, "a file system of this node is mounted there")
                 elif stat.S_ISREG(status.st_mode):
                     self._add_file(name, source, status)
+                elif stat.S_ISDIR(status.st_mode) and name in self._task.unneeded:
+                    self._add_original(name, "no request has needed it")
                 elif stat.S_ISDIR(status.st_mode):
                     self._group.submit(self._list, region, name, status)
                 elif stat.S_ISLNK(status.st_mode):

@@ -10,7 +10,7 @@ import glob
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -23,6 +23,7 @@ from swarmcache.client.exchanges import Answer
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.source import lexists, real_path_of
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
+from swarmcache.protocol.directories import UNNEEDED_MAX
 from swarmcache.protocol.layers import BASE_NAME, LAYER_NAME
 
 HEAD_BYTES = 4096  # a file is binary if these contain a NUL
@@ -40,7 +41,7 @@ _SHARED_LIBRARY = re.compile(r"\.so(\.[\d.]+)?$")
 _SHEBANG_PREFIX = re.compile(rb"""#!(?:/bin/sh\n'''exec' ["']?)? ?(/[^\n]*?)/bin/python""")
 _ACTIVATE_PREFIX = re.compile(rb"""^\s*(?:export )?VIRTUAL_ENV=(["']?/.*)$""", re.MULTILINE)
 
-Get = Callable[[bytes], Answer]
+Get = Callable[[bytes, list[bytes]], Answer]
 
 
 class _CondaPath(msgspec.Struct):
@@ -66,24 +67,24 @@ class _CondaPackage(msgspec.Struct):
     paths_data: _CondaPaths = msgspec.field(default_factory=_CondaPaths)
 
 
-def get_environment(asked: bytes, get: Get) -> Answer:
+def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> Answer:
     """Return the path from which to run an environment: its layer, or else its real path.
 
-    ``get`` caches a file or directory.
+    ``get`` caches a file, or a directory except for the subdirectories that are ``unneeded``.
     """
     source = real_path_of(asked)
     try:
         os.close(os.open(asked, os.O_RDONLY | os.O_DIRECTORY))
     except (OSError, ValueError) as error:
         if isinstance(error, PermissionError):
-            get(asked)  # removes the user's copy
+            get(asked, [])  # removes the user's copy
         return Answer(asked, source, usable=False, reason=reason_of(error))
     if os.path.basename(source) == LAYER_NAME:
         return Answer(asked, source, cached=True, hit=True)
     if not any(lexists(os.path.join(source, each)) for each in (_CONFIG, b"conda-meta")):
         reason = "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
         return Answer(asked, source, reason=reason, reason_code=ReasonCode.UNCACHEABLE)
-    copy = get(asked)
+    copy = get(asked, list(unneeded))
     if not copy.cached:
         return copy
     try:
@@ -180,13 +181,16 @@ def _interpreters(layer: Layer) -> list[bytes]:
 
 def _plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Get) -> str:
     config = read(os.path.join(layer.copy, _CONFIG))
-    executable = _base_executable(source, config)
+    settings = _settings(config)
+    executable = _base_executable(source, settings)
+    # As in the module ``site``.
+    isolated = settings.get(b"include-system-site-packages", b"true").lower() != b"true"
     config, note = relocation.text(config), ""
     # The scan keeps a link to the node's own system, and caches the target of any other.
     kept = os.path.realpath(layer.copy + b"/bin/python") == executable
     if not kept and not executable.startswith(SYSTEM_PREFIXES):
         try:
-            executable = _plan_base(layer, executable, get)
+            executable = _plan_base(layer, executable, get, isolated)
             config = _with_base(config, executable)
         except (NotCached, SourceUnreadable) as error:
             note = f"its base Python runs from the original path: {error}"
@@ -196,10 +200,13 @@ def _plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Get) ->
     return note
 
 
-def _base_executable(source: bytes, config: bytes) -> bytes:
-    """The real path of the interpreter that a venv was made from. Raises ValueError."""
+def _settings(config: bytes) -> dict[bytes, bytes]:
     lines = (line.partition(b"=") for line in config.splitlines())
-    settings = {key.strip(): value.strip() for key, _, value in lines}
+    return {key.strip().lower(): value.strip() for key, _, value in lines}
+
+
+def _base_executable(source: bytes, settings: dict[bytes, bytes]) -> bytes:
+    """The real path of the interpreter that a venv was made from. Raises ValueError."""
     version = (settings.get(b"version") or settings.get(b"version_info", b"")).split(b".")
     home = settings.get(b"home", b"")
     # With ``venv --copies`` only the settings tell.
@@ -210,24 +217,31 @@ def _base_executable(source: bytes, config: bytes) -> bytes:
     raise ValueError(f"its base Python in {os.fsdecode(home)!r} does not exist on this node")
 
 
-def _plan_base(layer: Layer, executable: bytes, get: Get) -> bytes:
+def _plan_base(layer: Layer, executable: bytes, get: Get, isolated: bool) -> bytes:
     """Cache the base Python, and return its interpreter in the layer.
 
     A conda environment is relocated like any other. Otherwise only the library directory is cached,
     because the prefix may contain much else, such as all environments of a conda installation.
-    Raises NotCached, SourceUnreadable.
+    An ``isolated`` venv needs none of its packages. Raises NotCached, SourceUnreadable.
     """
     prefix = os.path.dirname(os.path.dirname(executable))
+    standard = {
+        each: sorted(glob.glob(b"py*/os.py", root_dir=os.path.join(prefix, each)))[:UNNEEDED_MAX]
+        for each in (b"lib", b"lib64")
+    }
+    unneeded = {
+        each: [os.path.dirname(name) + b"/site-packages" for name in found if isolated]
+        for each, found in standard.items()
+    }
     names = (b"conda-meta", b"envs", b"pkgs", _CONFIG)
     if [each for each in names if lexists(os.path.join(prefix, each))] == [b"conda-meta"]:
-        return os.fsencode(get_environment(prefix, get).check()) + executable[len(prefix) :]
-    libraries = [
-        each for each in (b"lib", b"lib64") if glob.glob(each + b"/py*/os.py", root_dir=prefix)
-    ]
+        base = get_environment(prefix, get, [b"lib/" + each for each in unneeded[b"lib"]])
+        return os.fsencode(base.check()) + executable[len(prefix) :]
+    libraries = [each for each, found in standard.items() if found]
     if not libraries:
         raise NotCached(f"{os.fsdecode(prefix)!r} has no standard library")
-    copies = {name: get(os.path.join(prefix, name)).check() for name in libraries}
-    interpreter = get(executable).check()
+    copies = {name: get(os.path.join(prefix, name), unneeded[name]).check() for name in libraries}
+    interpreter = get(executable, []).check()
     with suppress(PermissionError):
         for name in set(os.listdir(prefix)) - {b"bin"}:
             layer.override(os.path.join(BASE_NAME, name), Link(os.path.join(prefix, name)))

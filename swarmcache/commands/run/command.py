@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import resource
 import shutil
+import time
 from typing import Annotated
 
 import typer
 
+from swarmcache.client import prefetched
 from swarmcache.client.local_socket import Connection, standing_sockets
 from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.options import timeout_option
@@ -96,7 +98,10 @@ def run(
             environ["SLURM_OVERLAP"] = "1"
     descriptors_max = _allow_descriptors()
     try:
+        began_s = time.time()
         swarm.start(launchers, start_timeout, report)
+        if paths := plan.options.prefetch:
+            environ[prefetched.VARIABLE] = prefetched.describe(paths, began_s, time.time())
         ending = job.run_job(
             command, environ, descriptors_max, lambda: swarm.served_in_thread(report)
         )

@@ -202,6 +202,8 @@ class DirectorySource:
     directory from others that had this path. ``selection`` is empty for the whole directory; for a
     list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
     other nodes may know the same directory by another ``identity``. ``mtime_ns`` is 0 if unknown.
+    ``unneeded``: subdirectories that its scans skip, and that its copy links to. It is the same
+    copy as that of the whole directory.
     """
 
     root: bytes
@@ -211,11 +213,13 @@ class DirectorySource:
     selection: bytes = b""
     aliased: bool = False
     mtime_ns: int = field(default=0, compare=False)
+    unneeded: tuple[bytes, ...] = ()
 
     @cached_property
     def key(self) -> bytes:
         """The 32 bytes under which the tracker coordinates scans."""
-        return blake3(_encode((self.root, self._origin, self.identity, self.selection))).digest()
+        parts = (self.root, self._origin, self.identity, self.selection, *self.unneeded)
+        return blake3(_encode(parts)).digest()
 
     def snapshot_version(self, digest: bytes, size_bytes: int) -> FileVersion:
         return self._version(b"snapshot", digest, size_bytes)

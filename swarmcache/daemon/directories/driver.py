@@ -243,6 +243,7 @@ class RequestDriver:
                 sorted(LOCAL_FILE_SYSTEMS),
                 shared=not self._source.home,
                 stable_inodes=self._subject.stable_inodes,
+                unneeded=list(self._source.unneeded),
             )
             self._submit(ev.ScanBegun())
             _, data = await client.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES)

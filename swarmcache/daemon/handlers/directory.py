@@ -14,7 +14,7 @@ from contextlib import suppress
 from swarmcache.clock import now_s
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories
-from swarmcache.daemon.directories.get import DirectoryGet
+from swarmcache.daemon.directories.get import DirectoryGet, without_unneeded
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.source_waits import examine_limit
 from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
@@ -101,6 +101,7 @@ class DirectoryHandler:
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
+            directory = await without_unneeded(self._context, opened, user, directory)
             return await DirectoryGet(self._shared, channel, opened, user, directory).run()
         except SwarmcacheError as error:
             return Fallback(str(error), reason_code=error.reason_code), b""

@@ -25,6 +25,7 @@ from swarmcache.storage.directories.owners import ScanView
 from swarmcache.storage.directories.record import CachedDirectory, Record, Scope, directory_id
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
+from swarmcache.storage.directories.user_files import is_directory
 from swarmcache.storage.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
@@ -148,6 +149,14 @@ class DirectoryStore:
         """The globs with which the copy was last built. Does not block."""
         found = self.find(directory_id(user, source.root))
         return [] if found is None else found[1].record.writable
+
+    def has_directory(self, paths: Sequence[bytes], user: User) -> bool:
+        """Whether any of these source paths is a real directory among the user's copies."""
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
+                if any(is_directory(files.status(path)) for path in paths):
+                    return True
+        return False
 
     def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
         """The user's cached directory whose copy is at this path. Does not block."""

@@ -1,0 +1,53 @@
+"""Gets one part of an environment, without a second scan of what ``run`` has just prefetched."""
+
+from __future__ import annotations
+
+import glob
+import os
+import time
+from collections.abc import Callable
+
+from swarmcache.client import prefetched
+from swarmcache.client.directories.options import DirectoryOptions
+from swarmcache.client.exchanges import Answer
+from swarmcache.client.names import absolute
+from swarmcache.client.source import real_path_of
+from swarmcache.runtime.server_stat import refresh_attributes
+
+# pip, uv and conda change one of these directories whenever they install or remove a package.
+_INSTALLED_INTO = (b"bin", b"conda-meta", b"lib/*/site-packages")
+
+
+def get_part(
+    path: bytes,
+    unneeded: list[bytes],
+    max_stale_s: float | None,
+    get: Callable[[DirectoryOptions], Answer],
+) -> Answer:
+    """``get`` caches ``path`` with these options. Raises ValueError, TypeError."""
+
+    def get_within(stale_s: float | None) -> Answer:
+        options = DirectoryOptions(stale_s)
+        options.unneeded = unneeded
+        return get(options)
+
+    if max_stale_s is None and prefetched.VARIABLE in os.environ:
+        source = real_path_of(path)
+        if age_s := prefetched.age_s((absolute(path), source), os.environ, time.time()):
+            copy = get_within(age_s)
+            if not copy.cached or _has_same_packages(os.fsencode(copy), source):
+                return copy
+    return get_within(max_stale_s)
+
+
+def _has_same_packages(copy: bytes, source: bytes) -> bool:
+    """The directories of a copy have the mtimes that the scan saw."""
+    for name in (name for each in _INSTALLED_INTO for name in glob.glob(each, root_dir=copy)):
+        original = os.path.join(source, name)
+        refresh_attributes(original, -1)
+        try:
+            if os.stat(original).st_mtime_ns != os.stat(os.path.join(copy, name)).st_mtime_ns:
+                return False
+        except OSError:
+            return False
+    return True
