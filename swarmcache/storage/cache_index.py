@@ -415,6 +415,15 @@ class CacheIndex:
         [(count,)] = self._rows(query, directory + b"/", directory + b"0", PAGE_ROWS)
         return int(count)
 
+    def has_small_below(self, directory: bytes, size_max_bytes: int, without: bytes) -> bool:
+        """Whether a replica of up to this size, whose path lacks ``without``, is below it."""
+        query = (
+            "SELECT 1 FROM replica WHERE path > ? AND path < ? AND size_bytes <= ?"
+            " AND instr(path, ?) = 0 LIMIT 1"
+        )
+        top = directory.rstrip(b"/")
+        return bool(self._rows(query, top + b"/", top + b"0", size_max_bytes, without))
+
     def totals(self) -> tuple[int, int]:
         """The number of replicas and their disk space in bytes."""
         [(file_count, stored_bytes)] = self._rows("SELECT file_count, stored_bytes FROM total")

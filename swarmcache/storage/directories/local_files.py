@@ -17,7 +17,14 @@ from blake3 import blake3
 from swarmcache.chunks import Manifest
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.reuse import is_same_file, is_version, is_worth_verifying
-from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind, Segment
+from swarmcache.core.directories.snapshot import (
+    PACKED_FILE_MAX_BYTES,
+    SYNTHETIC_PREFIX,
+    DirectorySource,
+    Entry,
+    Kind,
+    Segment,
+)
 from swarmcache.errors import LocalError
 from swarmcache.runtime.buffers import own_buffer
 from swarmcache.storage.directories.checks import CopyCheck
@@ -142,7 +149,8 @@ class LocalFiles:
                 ]
             self._copies += [each for each in ready if self._overlaps(each.record)]
             with suppress(LocalError), disk.gate.visit():
-                if disk.replicas.index.count_below(source.root):
+                index = disk.replicas.index
+                if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
                     self._with_replicas.append(disk)
         self._copies.sort(key=lambda each: each.record.files, reverse=True)
 
