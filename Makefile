@@ -10,7 +10,7 @@ BOX_COMMANDS = c++ chromium setfacl fusermount3 ip mkfs.ext4 mkfs.xfs munged sba
 # conda-forge builds Python against old C headers. The last one is the newest supported version.
 CONDA_PYTHONS = 3.12 3.14
 # The tools that only the benchmarks need.
-BENCH_PACKAGES = aria2 mktorrent rsync
+BENCH_PACKAGES = aria2 libopenmpi-dev mktorrent openmpi-bin rsync
 
 # One process more than there are cores, since many tests mostly wait. A module stays in one process,
 # for its fixtures, and tests/conftest.py orders the modules. "make test TEST_PROCESSES=" uses one.
@@ -92,7 +92,7 @@ box-packages: ## install the Debian packages of the cluster tests (as root)
 	apt-get update -qq && $(APT_INSTALL) $(BOX_PACKAGES) >/dev/null \
 	    || echo "could not install:$$missing; tests marked box will be skipped"
 
-bench-packages: box-packages
+bench-packages: box-packages .venv/conda-$(firstword $(CONDA_PYTHONS))/.ready
 	@dpkg -s $(BENCH_PACKAGES) >/dev/null 2>&1 \
 	    || { apt-get update -qq && $(APT_INSTALL) $(BENCH_PACKAGES) >/dev/null; } \
 	    || echo "could not install $(BENCH_PACKAGES); some benchmarks will be skipped"

@@ -38,6 +38,8 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "single": single.measure,
     "slow_reads": slow_reads.measure,
     "job_start": job_start.measure,
+    "job_conda": job_start.measure_conda,
+    "job_shards": job_start.measure_shards,
     "hit": hit.measure,
     "api": api.measure,
     "sizes": sizes.measure,

@@ -24,7 +24,9 @@ TRANSFER_MAX_S = 3600.0
 
 
 @contextmanager
-def delayed_box(nodes: int, rate_mbit: int, round_trip_ms: float) -> Iterator[Box]:
+def delayed_box(
+    nodes: int, rate_mbit: int, round_trip_ms: float, attr_timeout_s: float = 0.0
+) -> Iterator[Box]:
     """A box whose links have MTU 1500. A round trip of 0 omits the delay lines. Raises Skipped."""
     lacks = missing() + [f"{each} is missing" for each in delayed_link.missing()]
     if lacks:
@@ -37,7 +39,13 @@ def delayed_box(nodes: int, rate_mbit: int, round_trip_ms: float) -> Iterator[Bo
         source = Path(__file__).with_name("delayline.c")
         subprocess.run(["cc", "-O2", "-o", program, source], check=True)
         delay_line = (program, round_trip_ms) if round_trip_ms else None
-        with Box(nodes, rate_mbit, directory=Path(memory), delay_line=delay_line) as box:
+        with Box(
+            nodes,
+            rate_mbit,
+            directory=Path(memory),
+            attr_timeout_s=attr_timeout_s,
+            delay_line=delay_line,
+        ) as box:
             yield box
 
 

@@ -5,6 +5,7 @@ Servers, allocations and torrent files are prepared before the clock starts.
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -93,6 +94,59 @@ class Pipeline(Tool):
         stages[-1].signal(signal.SIGUSR1)
         wait_for_all(stages[::-1])
         return time.monotonic() - began_s
+
+
+class MpiBcast(Tool):
+    """Open MPI's pipelined ``MPI_Bcast`` over TCP, with one rank on each node (``bcast.c``).
+
+    The hosts have no ssh. Each waits for the command line of ``mpirun`` on a FIFO instead.
+    """
+
+    programs = ("mpicc", "mpirun")
+    _PARAMETERS: ClassVar[dict[str, str]] = {
+        "pml": "ob1",
+        "btl": "tcp,self",
+        "coll_tuned_use_dynamic_rules": "1",
+        "coll_tuned_bcast_algorithm": "pipeline",
+        # Below the eager limit, so that no segment waits for a round trip.
+        "coll_tuned_bcast_algorithm_segmentsize": str(60 * 1024),
+        "mpi_yield_when_idle": "1",
+        "plm_rsh_no_tree_spawn": "1",
+        "orte_leave_session_attached": "1",
+    }
+
+    def __init__(self, box: Box) -> None:
+        super().__init__(box)
+        program = box.directory / "bcast"
+        source = Path(__file__).with_name("bcast.c")
+        subprocess.run(["mpicc", "-O2", "-o", program, source], check=True)
+        agent = box.directory / "agent"
+        agent.write_text(f'#!/bin/sh\nhost=$1; shift; echo "$*" >"{box.directory}/$host.fifo"\n')
+        agent.chmod(0o755)
+        for node in box.nodes:
+            node.run(["cp", program, agent, LOCAL])  # the box's directory may be noexec
+            os.mkfifo(box.directory / f"{node.name}.fifo")
+
+    def distribute(self, file: Path) -> float:
+        box, (first, *others) = self.box, self.box.nodes
+        env = {"TMPDIR": str(LOCAL)}
+        processes = [
+            node.start(["sh", box.directory / f"{node.name}.fifo"], env=env) for node in others
+        ]
+        parameters = {**self._PARAMETERS, "plm_rsh_agent": f"{LOCAL}/agent"}
+        command: list[Argument] = ["mpirun", "--allow-run-as-root", "--bind-to", "none"]
+        command += [word for each in parameters.items() for word in ("--mca", *each)]
+        command += ["--host", ",".join(node.name for node in box.nodes)]
+        command += [LOCAL / "bcast", file, LOCAL / file.name]
+        processes.append(mpirun := first.start(command, env=env))
+
+        def ended() -> bool:
+            """mpirun would wait forever for a node that has failed."""
+            wait_for_all([each for each in processes if each.returncode])
+            return all(each.returncode == 0 for each in processes)
+
+        wait_until(ended, TRANSFER_MAX_S, "mpirun")
+        return float(mpirun.stdout)
 
 
 class Cp(Tool):
@@ -239,6 +293,7 @@ def _from_outside(host: Host, path: Path) -> Path:
 TOOLS: dict[str, type[Tool]] = {
     "swarmcache": Swarmcache,
     "pipeline": Pipeline,
+    "MPI_Bcast": MpiBcast,
     "aria2": Aria2,
     "rsync": Rsync,
     "sbcast": Sbcast,

@@ -169,3 +169,4 @@ def _become_server(plan: Plan, directories: Directories, alive_fd: int) -> NoRet
 
 if __name__ == "__main__":
     main()
+    os._exit(0)  # the job waits, and nothing is buffered
