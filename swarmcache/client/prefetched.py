@@ -1,7 +1,7 @@
 """Tells ``env`` which paths ``run --prefetch`` has just scanned, through the job's environment.
 
-The value is "BEGAN ENDED MARK...": two times since the epoch, and a checksum of each path. On a
-node whose clock differs much, the scan looks too old or too new, and ``env`` scans again.
+The value is "BEGAN ENDED MARK...": two times since the epoch, and a checksum of each path. The
+times are those of the coordinator; on a node whose clock is far from it, ``env`` scans again.
 """
 
 from __future__ import annotations

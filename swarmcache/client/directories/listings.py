@@ -22,6 +22,7 @@ import errno
 import os
 import struct
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from swarmcache.client.names import nfs_options
@@ -125,12 +126,12 @@ class Listings:
                 raise
             skipped = []  # the first entry now has a longer name
         yield from (each for each in skipped if each.name not in _DOTS)
-        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        _drop_pages(fd)
         yield from self._entries(fd)
 
     def _with_attributes(self, fd: int, device: int, untyped: set[bytes]) -> Iterator[Listed]:
         os.lseek(fd, 0, os.SEEK_SET)
-        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        _drop_pages(fd)
         before, any_proven = cached_stat(fd), False
         for batch in self._batches(fd):
             # In a directory that changes, each ``lstat`` needs a lookup. Those are faster in
@@ -146,13 +147,20 @@ class Listings:
         self._failures[device] = 0 if proven else self._failures.get(device, 0) + 1
 
 
+def _drop_pages(fd: int) -> None:
+    with suppress(OSError):  # a seccomp filter may deny it
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def _read_batch(fd: int, size_bytes: int) -> list[_Dirent]:
     """The next entries that fit into so many bytes; none at the end. Raises OSError."""
     assert _getdirentries is not None
     buffer, position = ctypes.create_string_buffer(size_bytes), ctypes.c_int64()
     arguments = (fd, buffer, ctypes.c_size_t(size_bytes), ctypes.byref(position))
     while (end := _getdirentries(*arguments)) < 0:
-        if (code := ctypes.get_errno()) != errno.EINTR:
+        if (code := ctypes.get_errno()) == errno.ENOENT:  # removed, so empty, as for ``readdir``
+            break
+        if code != errno.EINTR:
             raise OSError(code, os.strerror(code))
     data, offset, entries = buffer.raw, 0, []
     while offset < end:

@@ -30,6 +30,7 @@ FILES_PER_TASK = 8
 # A check by listing costs about four calls, and one more per 200 entries of the directory.
 LISTED_FILES_MIN = 6
 LISTED_ENTRIES_PER_FILE_MAX = 16
+ENTRY_MAX_BYTES = 300  # of a directory's size, by which a huge one is known without listing it
 # After these errors a new scan lists the entry differently.
 _OUTDATED: dict[int | None, type[SourceChanged]] = {
     **dict.fromkeys((errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE), SourceChanged),
@@ -145,10 +146,11 @@ def _check_by_listing(
     with suppress(OSError):  # the check of each file reports it
         fd = os.open(os.path.dirname(paths[0]) or b".", DIRECTORY, dir_fd=root.fd)
         try:
-            device = os.fstat(fd).st_dev
-            if not listings.may_refresh(device):
+            directory, entries_max = os.fstat(fd), LISTED_ENTRIES_PER_FILE_MAX * len(paths)
+            is_huge = directory.st_size > entries_max * ENTRY_MAX_BYTES
+            if is_huge or not listings.may_refresh(directory.st_dev):
                 return
-            for listed in listings.read(fd, device, LISTED_ENTRIES_PER_FILE_MAX * len(paths)):
+            for listed in listings.read(fd, directory.st_dev, entries_max):
                 if listed.name in by_name and (status := listed.current_status(fd)):
                     path = by_name.pop(listed.name)
                     _compare(pack.unchecked[path], status)

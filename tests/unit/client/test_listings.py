@@ -52,3 +52,12 @@ def test_a_mount_that_gives_no_proof_is_soon_listed_plainly(tmp_path, monkeypatc
 
     assert tried == listings.FAILURES_MAX
     assert lister.may_refresh(2)
+
+
+def test_a_directory_that_was_removed_after_its_open_is_empty(tmp_path):
+    fd = os.open(tmp_path, DIRECTORY)
+    tmp_path.rmdir()
+    try:
+        assert list(Listings(lambda: None).read(fd, 1, 10)) == []
+    finally:
+        os.close(fd)
