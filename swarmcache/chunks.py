@@ -179,6 +179,11 @@ class ChunkLayout:
             raise IndexError(f"chunk {chunk} of a file that has {self.chunk_count}")
         return self.chunk_size_bytes if rest_bytes > self.chunk_size_bytes else rest_bytes
 
+    def run_bytes(self, first: int, count: int) -> int:
+        """Total size of ``count`` chunks from ``first`` on. Raises IndexError."""
+        last = first + count - 1
+        return self.offset_bytes(last) + self.length_bytes(last) - self.offset_bytes(first)
+
     def mask_bytes(self, mask: int) -> int:
         """Total size of the chunks in a bit mask."""
         total = mask.bit_count() * self.chunk_size_bytes
@@ -215,6 +220,17 @@ def choose_chunk_size(size_bytes: int) -> int:
     """Chunk size for a file: size / 640, rounded down to whole steps, within the limits."""
     steps = size_bytes // (CHUNKS_WANTED * CHUNK_SIZE_STEP_BYTES)
     return min(max(steps * CHUNK_SIZE_STEP_BYTES, CHUNK_SIZE_MIN_BYTES), CHUNK_SIZE_MAX_BYTES)
+
+
+def chunk_digests(chunk_size_bytes: int, data: memoryview) -> bytes:
+    """The concatenated digests of the consecutive chunks in ``data``."""
+    starts = range(0, len(data), chunk_size_bytes)
+    return b"".join([blake3(data[at : at + chunk_size_bytes]).digest() for at in starts])
+
+
+def split_digests(digests: bytes) -> tuple[bytes, ...]:
+    """The digests in a concatenation of them."""
+    return tuple([digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)])
 
 
 def full_mask(chunk_count: int) -> int:

@@ -114,7 +114,7 @@ BUGS = (
     PlantedBug(
         "a chunk whose request failed is forgotten",
         "core.node.download:Download._end_request",
-        "self._missing |= 1 << chunk",
+        "self._missing |= lacking",
         "pass",
     ),
     PlantedBug(
@@ -395,7 +395,7 @@ BUGS = (
     PlantedBug(
         "a failed cross-rack request still counts",
         "core.node.download:Download._end_request",
-        "self._bringing &= ~(1 << chunk)",
+        "self._bringing &= ~lacking",
         "pass",
     ),
     PlantedBug(

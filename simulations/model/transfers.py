@@ -115,13 +115,13 @@ class Transfer(Flow):
 
 
 class Fetch(Transfer):
-    """The transfer of one chunk. ``digest`` is that of the data being sent."""
+    """The transfer of a run of chunks. ``digests`` are those of the data being sent."""
 
-    __slots__ = ("digest", "effect")
+    __slots__ = ("digests", "effect")
 
     def __init__(self, transfers: Transfers, node: Node, effect: FetchChunk) -> None:
         self.effect = effect
-        self.digest = b""
+        self.digests: dict[int, bytes] = {}
         upload = Upload(effect.version_id, effect.held_chunks)
         super().__init__(transfers, node, effect, upload, effect.length_bytes)
         self.stream = (effect.version_id, effect.address.node, effect.stream)
@@ -135,12 +135,16 @@ class Fetch(Transfer):
 
     def begins(self) -> NodeEvent | None:
         replica = self.source.disk.replicas.get(self.effect.version_id)
-        chunk = self.effect.chunk
-        if replica is None or chunk not in replica.digests:
-            return self.absent()
-        self.digest = replica.digests[chunk]
-        if replica.layout.length_bytes(chunk) != self.effect.length_bytes:
-            self.digest = corrupted(self.digest)  # a wrong length counts as corruption
+        first, count = self.effect.chunk, self.effect.count
+        for chunk in range(first, first + count):
+            if replica is None or chunk not in replica.digests:
+                return self.absent()
+            self.digests[chunk] = replica.digests[chunk]
+        if (
+            replica is not None
+            and replica.layout.run_bytes(first, count) != self.effect.length_bytes
+        ):
+            self.digests[first] = corrupted(self.digests[first])  # a wrong length is corruption
         return None
 
     def busy(self) -> NodeEvent:
@@ -156,16 +160,17 @@ class Fetch(Transfer):
         version_id, chunk, _ = self._what
         source, node = self.source, self.node
         if source.corrupts or (source.traps and source.trap("chunk corrupted")):
-            self.digest = corrupted(self.digest)
-        if self.digest != self.effect.digest:
+            self.digests[chunk] = corrupted(self.digests[chunk])
+        if b"".join(self.digests.values()) != self.effect.digest:
             return [ChunkCorrupt(*self._what)]
         if node.traps and node.trap("write of a chunk failed"):
             reason = "no space left on device"
             return [WriteFailed(version_id, reason), self.failed(reason)]
         replica = node.disk.replicas.get(version_id)
         if replica is not None:  # None if published and lost meanwhile
-            self.transfers.repeats += chunk in replica.digests
-            replica.digests.setdefault(chunk, self.digest)
+            for each, digest in self.digests.items():
+                self.transfers.repeats += each in replica.digests
+                replica.digests.setdefault(each, digest)
         return [ChunkArrived(*self._what, turnaround_s=self.transfers.round_trip_s)]
 
 

@@ -16,7 +16,7 @@ from functools import lru_cache
 from functools import partial as bind
 
 from swarmcache import errors
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile, chunk_digests
 from swarmcache.clock import now_s
 from swarmcache.core.node import events
 from swarmcache.daemon.context import Context
@@ -81,7 +81,7 @@ class ChunkIO:
     # --- chunks from peers ----------------------------------------------------------------------
 
     def fetch_chunk(self, effect: events.FetchChunk) -> None:
-        """Copy the chunk from an older local copy if one has it, and else fetch it from a peer."""
+        """Copy the run from an older local copy if one has it, and else fetch it from a peer."""
         transfer = self._transfers[effect.version_id]
         partial, older = transfer.partial, transfer.predecessors
         assert partial is not None, "fetching a chunk without reserved space"
@@ -94,7 +94,7 @@ class ChunkIO:
         self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
     ) -> None:
         try:
-            copy = bind(older.copy_chunk, holder, effect.chunk, effect.digest, partial)
+            copy = bind(older.copy_run, holder, effect.chunk, effect.digest, partial)
             if await self._context.on_all_disks(copy):
                 chunk = (effect.version_id, effect.chunk, effect.address.node)
                 self._submit(events.ChunkArrived(*chunk, reused=True))
@@ -106,25 +106,31 @@ class ChunkIO:
 
     def _fetch_into(self, partial: Partial, effect: events.FetchChunk) -> None:
         def write(data: memoryview) -> None:
-            if not partial.has(effect.chunk):  # a duplicate may arrive after publication
-                partial.write_chunk(effect.chunk, data, effect.digest)
+            if not partial.complete:  # a duplicate may arrive after publication
+                partial.write_run(effect.chunk, data, effect.digest)
 
-        self.fetch_from_peer(effect, write)
+        self.fetch_from_peer(effect, write, bind(chunk_digests, partial.layout.chunk_size_bytes))
 
     def fetch_from_peer(
-        self, effect: events.FetchChunk, write: Callable[[memoryview], None], *, keeps: bool = False
+        self,
+        effect: events.FetchChunk,
+        write: Callable[[memoryview], None],
+        digest_of: Callable[[memoryview], bytes] | None = None,
+        *,
+        keeps: bool = False,
     ) -> None:
-        """``write`` and ``keeps`` are those of ``ChunkFetcher.fetch``."""
+        """The other arguments are those of ``ChunkFetcher.fetch``."""
         try:
             future = self._fetcher.fetch(
                 (_host_of(effect.address.node), effect.address.data_port),
                 effect.stream,
-                ChunkRequest(effect.version_id, effect.chunk, effect.held_chunks),
+                ChunkRequest(effect.version_id, effect.chunk, effect.held_chunks, effect.count),
                 effect.length_bytes,
                 effect.digest,
                 write,
                 effect.deadline_s,
                 effect.stall_s,
+                digest_of=digest_of,
                 keeps=keeps,
             )
         except BadMessage as error:

@@ -10,9 +10,7 @@ from __future__ import annotations
 import os
 from contextlib import closing
 
-from blake3 import blake3
-
-from swarmcache.chunks import FileVersion, Manifest
+from swarmcache.chunks import DIGEST_BYTES, FileVersion, Manifest, chunk_digests
 from swarmcache.disk import Cache, Partial
 from swarmcache.storage.disk_calls import disk_errors
 
@@ -40,15 +38,16 @@ class Predecessors:
             if (manifest := cache.manifest(replica.version_id)) is not None
         }
 
-    def holder(self, chunk: int, digest: bytes) -> bytes | None:
-        """The version id of a copy whose manifest lists this chunk with this checksum."""
+    def holder(self, first: int, digests: bytes) -> bytes | None:
+        """The version id of a copy whose manifest lists a run with these checksums."""
+        end = first + len(digests) // DIGEST_BYTES
         for version_id, manifest in self.manifests.items():
-            if manifest.digests[chunk : chunk + 1] == (digest,):
+            if b"".join(manifest.digests[first:end]) == digests:
                 return version_id
         return None
 
-    def copy_chunk(self, holder: bytes, chunk: int, digest: bytes, partial: Partial) -> bool:
-        """Copy a chunk into ``partial``; False if the copy is gone or corrupt.
+    def copy_run(self, holder: bytes, first: int, digests: bytes, partial: Partial) -> bool:
+        """Copy a run into ``partial``; False if the copy is gone or corrupt.
 
         The copy is open only during the call, so it can still be evicted. Raises LocalError.
         """
@@ -56,9 +55,10 @@ class Predecessors:
         if source is None:
             return False
         layout = partial.layout
+        length_bytes = layout.run_bytes(first, len(digests) // DIGEST_BYTES)
         with closing(source), disk_errors("read an older copy"):
-            data = os.pread(source.fd, layout.length_bytes(chunk), layout.offset_bytes(chunk))
-        if blake3(data).digest() != digest:
+            data = os.pread(source.fd, length_bytes, layout.offset_bytes(first))
+        if chunk_digests(layout.chunk_size_bytes, memoryview(data)) != digests:
             return False
-        partial.write_chunk(chunk, data, digest)
+        partial.write_run(first, data, digests)
         return True

@@ -58,8 +58,8 @@ _idle_buffers: deque[memoryview] = deque(maxlen=32)
 class RangeSink:
     """Receives a range. The callbacks run in several threads.
 
-    ``lease_valid()`` is called before each read. ``write_piece(offset_bytes, piece)`` gets bytes of
-    one chunk, in any order, and must not keep the buffer. ``on_chunks`` gets the digests of
+    ``lease_valid()`` is called before each read. ``write_piece(offset_bytes, piece)`` gets the
+    pieces in any order, and must not keep the buffer. ``on_chunks`` gets the digests of
     complete chunks once the source was found unchanged. ``progressed()`` is called after each
     request to the file server; if it returns False, the reply came too late and is discarded.
     """
@@ -155,8 +155,8 @@ def read_range(
     LeaseExpired, or what the sink raises. No thread uses ``fd`` or the sink after the call has
     ended.
     """
-    last = first + count - 1
-    begin, end = layout.offset_bytes(first), layout.offset_bytes(last) + layout.length_bytes(last)
+    begin = layout.offset_bytes(first)
+    end = begin + layout.run_bytes(first, count)
     reading = _RangeReading(fd, version, layout, sink, window or ReadWindow(1), client)
     with _direct_io(fd) if direct else contextlib.nullcontext():
         reading.run(begin, end)
@@ -255,8 +255,7 @@ class _RangeReading:
                 raise SourceChanged("the source became shorter while it was read")
             done_bytes += read_bytes
         elapsed_s = time.monotonic() - began_s
-        for part_offset, part in self._split_by_chunk(offset, buffer[:size_bytes]):
-            self._sink.write_piece(part_offset, part)
+        self._sink.write_piece(offset, buffer[:size_bytes])
         return elapsed_s
 
     def _hash_next_piece(self) -> None:

@@ -17,7 +17,8 @@ IDLE_MAX_BYTES = 4 * CHUNK_SIZE_MAX_BYTES
 class BufferPool:
     """Page-aligned buffers of at most ``bytes_max`` in total. Thread-safe.
 
-    Sizes are powers of two from 256 KiB. Buffers are reused LIFO, which favours the CPU cache.
+    Sizes are powers of two from 256 KiB. The smallest free buffer that fits is reused, and among
+    equal ones the latest, which favours the CPU cache.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -74,10 +75,9 @@ class BufferPool:
         capacity = max(CHUNK_SIZE_MIN_BYTES, 1 << (size_bytes - 1).bit_length())
         with self._turn, self._changed:
             while True:
-                for buffer in reversed(self._free):
-                    if len(buffer) == capacity:
-                        self._free.remove(buffer)
-                        return buffer
+                if fitting := [each for each in reversed(self._free) if len(each) >= capacity]:
+                    self._free.remove(buffer := min(fitting, key=len))
+                    return buffer
                 self._shrink_to(self._bytes_max - capacity)
                 if self._mapped_bytes + capacity <= self._bytes_max:
                     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS

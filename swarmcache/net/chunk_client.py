@@ -58,6 +58,10 @@ def threads_per_stream(cores: int, streams: int) -> int:
     return max(1, min(cores // streams, THREADS_PER_STREAM_MAX))
 
 
+def _single_digest(data: memoryview) -> bytes:
+    return blake3(data).digest()
+
+
 class FileCorrupt(ChunkCorrupt):
     """The small file ``version_id`` does not match the digest that its holder sent."""
 
@@ -73,6 +77,7 @@ class _Fetch:
     request: ChunkRequest
     length: int
     digest: bytes
+    digest_of: Callable[[memoryview], bytes] | None
     write: Callable[[memoryview], None]
     deadline_s: float
     stall_s: float
@@ -220,14 +225,16 @@ class ChunkFetcher:
         deadline_s: float,
         stall_s: float,
         *,
+        digest_of: Callable[[memoryview], bytes] | None = None,
         keeps: bool = False,
     ) -> Future[float]:
-        """Fetch one chunk from a peer's data port. Never blocks; call it from one thread only.
+        """Fetch a run from a peer's data port. Never blocks; call it from one thread only.
 
         Requests with the same peer, file version and ``stream_number`` share a connection.
-        ``write`` is called once, in a thread, with the verified chunk, which it may keep only with
-        ``keeps``. The timeouts start when the previous response has arrived, and exclude waits for
-        a thread and for ``download_rate_max_bytes_per_s``.
+        ``write`` is called once, in a thread, if ``digest_of`` the data is ``digest``; by default
+        the data is one chunk. It may keep the data only with ``keeps``. The timeouts start when the
+        previous response has arrived, and exclude waits for a thread and for
+        ``download_rate_max_bytes_per_s``.
 
         The result is ``ChunkArrived.turnaround_s``. The future fails with PeerUnavailable
         (unreachable, wrong secret, timeout, closed or wrong protocol), PeerBusy,
@@ -237,7 +244,7 @@ class ChunkFetcher:
         stream = self._streams.get(key)
         if stream is None or stream.pipeline.error is not None:
             stream = self._streams[key] = _Stream(_Pipeline(peer, self._pool))
-        fetch = _Fetch(request, length, digest, write, deadline_s, stall_s, keeps)
+        fetch = _Fetch(request, length, digest, digest_of, write, deadline_s, stall_s, keeps)
         stream.pipeline.send(request)
         stream.fetches.append(fetch)
         # A call takes whichever fetch is next, so the order in which threads start is irrelevant.
@@ -318,7 +325,7 @@ class ChunkFetcher:
                 timeout = Timeout(fetch.deadline_s, fetch.stall_s)
                 round_trip_s = stream.pipeline.receive(timeout, read)
             received_s = time.monotonic()
-            if blake3(view).digest() != fetch.digest:
+            if (fetch.digest_of or _single_digest)(view) != fetch.digest:
                 raise ChunkCorrupt(f"chunk {fetch.request.chunk} is corrupt")
             fetch.write(view)
         return round_trip_s + time.monotonic() - received_s

@@ -11,7 +11,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from ipaddress import ip_address
 
-from swarmcache.chunks import DIGEST_BYTES
+from swarmcache.chunks import DIGEST_BYTES, split_digests
 from swarmcache.core.node.in_flight import STREAMS_MAX
 from swarmcache.errors import NoThread, PeerUnavailable
 from swarmcache.net.dns import Lookups
@@ -137,13 +137,12 @@ class Connection:
         status, length = RESPONSE.unpack(self._keys.open(bytes(header)))
         return status, length
 
-    def receive_digests(self, count: int, timeout: Timeout) -> list[bytes]:
+    def receive_digests(self, count: int, timeout: Timeout) -> tuple[bytes, ...]:
         """Receive the digests that precede small files. Raises AuthenticationFailed."""
         assert self._keys is not None, "answers come after the handshake"
         frame = bytearray(MAC_BYTES + count * DIGEST_BYTES)
         self._fill(memoryview(frame), timeout)
-        digests = self._keys.open(bytes(frame))
-        return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]
+        return split_digests(self._keys.open(bytes(frame)))
 
     def receive_data(self, into: memoryview, timeout: Timeout, rate: RateLimit) -> None:
         """Fill the buffer, within the rate limit."""

@@ -47,6 +47,7 @@ from swarmcache.protocol.data import (
     IDLE_SERVER_S,
     KIND_CHUNK,
     KIND_FILES,
+    KIND_RUN,
     OK,
     REQUEST,
     REQUEST_BYTES,
@@ -115,16 +116,17 @@ class _OpenSource:
         self._version_id = b""
         self._until_s = 0.0
 
-    def with_chunk(self, version_id: bytes, chunk: int) -> ChunkSource | None:
-        """The file, if it has this chunk. Valid until the next call."""
-        now_s, source = time.monotonic(), self._source
+    def with_run(self, request: ChunkRequest) -> ChunkSource | None:
+        """The file, if it has all requested chunks. Valid until the next call."""
+        now_s, source, version_id = time.monotonic(), self._source, request.version_id
+        chunks = range(request.chunk, request.chunk + request.count)
         current = version_id == self._version_id and now_s < self._until_s
-        if source is not None and current and source.has(chunk):
+        if source is not None and current and all(map(source.has, chunks)):
             return source
         self.close()
         source = self._source = self._open_source(version_id)
         self._version_id, self._until_s = version_id, now_s + SOURCE_REUSE_S
-        return source if source is not None and source.has(chunk) else None
+        return source if source is not None and all(map(source.has, chunks)) else None
 
     def close(self) -> None:
         source, self._source = self._source, None
@@ -179,6 +181,11 @@ class _Inbound:
             kind, version_id, number, held_chunks = REQUEST.unpack(self.keys.open(frame))
             if kind == KIND_CHUNK:
                 return ChunkRequest(version_id, number, held_chunks)
+            if (
+                kind == KIND_RUN
+                and (run := ChunkRequest.of_run(version_id, number, held_chunks)).count
+            ):
+                return run
             if kind != KIND_FILES or not 0 < number <= FILES_MAX:
                 raise RemoteError(f"unknown request of kind {kind}")
             self._announced = (version_id, number)
@@ -443,7 +450,7 @@ class ChunkServer:
                 poll.register(wake_fd, select.POLLIN)
                 while request is not None:
                     if isinstance(request, ChunkRequest):
-                        self._answer(connection, file, request.version_id, request.chunk)
+                        self._answer(connection, file, request)
                     else:
                         file.close()
                         self._answer_files(connection, request)
@@ -463,26 +470,25 @@ class ChunkServer:
             return False
         return True
 
-    def _answer(
-        self, connection: _Inbound, file: _OpenSource, version_id: bytes, chunk: int
-    ) -> None:
+    def _answer(self, connection: _Inbound, file: _OpenSource, request: ChunkRequest) -> None:
         try:
-            source = file.with_chunk(version_id, chunk)
+            source = file.with_run(request)
         except (OSError, SwarmcacheError) as error:
-            _log.warning("cannot serve %s: %s", version_id.hex(), error)
+            _log.warning("cannot serve %s: %s", request.version_id.hex(), error)
             connection.send_header(ERROR, 0, 0)
             return
         if source is None:
             connection.send_header(ABSENT, 0, 0)
         else:
-            self._send_chunk(connection, source, version_id, chunk)
+            self._send_run(connection, source, request)
 
-    def _send_chunk(
-        self, connection: _Inbound, source: ChunkSource, version_id: bytes, chunk: int
-    ) -> None:
-        length = source.layout.length_bytes(chunk)
+    def _send_run(self, connection: _Inbound, source: ChunkSource, request: ChunkRequest) -> None:
+        version_id, length = (
+            request.version_id,
+            source.layout.run_bytes(request.chunk, request.count),
+        )
         connection.send_header(OK, length, socket.MSG_MORE)
-        offset = source.layout.offset_bytes(chunk)
+        offset = source.layout.offset_bytes(request.chunk)
         end = offset + length
         while offset < end:
             piece_bytes = self._rate.piece_bytes(end - offset)

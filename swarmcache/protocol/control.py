@@ -571,6 +571,7 @@ class Have(Message, tag="have", omit_defaults=True):
       one.
     * ``first``: the sender restarts its announcements and may have lost chunks that it announced
       before. (It sends no ``Gone`` to peers that sent one.)
+    * ``runs``: the sender's data port serves several chunks in one request.
     """
 
     version_id: VersionId
@@ -581,6 +582,7 @@ class Have(Message, tag="have", omit_defaults=True):
     coming: Annotated[list[Count], Meta(max_length=HAVE_CHUNKS_MAX)] | None = None
     again: bool = False
     first: bool = False
+    runs: bool = False
 
 
 class Gone(Message, tag="gone"):

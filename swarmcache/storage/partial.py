@@ -22,7 +22,7 @@ from typing import Protocol
 
 from blake3 import blake3
 
-from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, FileVersion, Manifest
+from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, FileVersion, Manifest, split_digests
 from swarmcache.errors import LocalError
 from swarmcache.storage.disk_calls import SharedFile, clone, disk_errors, is_full, write_all
 from swarmcache.storage.disk_gate import DiskGate
@@ -187,19 +187,20 @@ class Partial:
 
         Raises NoSpace, LocalError.
         """
-        assert len(data) == self.layout.length_bytes(chunk), "the chunk has another length"
-        if self._write(chunk, self.layout.offset_bytes(chunk), data):
-            self.commit_chunk(chunk, digest)
+        self.write_run(chunk, data, digest)
+
+    def write_run(self, first: int, data: bytes | memoryview, digests: bytes) -> None:
+        """``write_chunk`` for consecutive chunks, whose ``digests`` are concatenated."""
+        run = dict(enumerate(split_digests(digests), first))
+        assert len(data) == self.layout.run_bytes(first, len(run)), "the run has another length"
+        if self._write(self.layout.offset_bytes(first), memoryview(data)):
+            self.commit_chunks(run)
 
     def write_piece(self, offset_bytes: int, data: bytes | memoryview) -> None:
-        """Write part of one chunk, which counts only after ``commit_chunk``.
-
-        ``offset_bytes`` is from the beginning of the file; the bytes must be of a single chunk.
-        Raises NoSpace, LocalError.
-        """
-        chunk, within = divmod(offset_bytes, self.layout.chunk_size_bytes)
-        assert within + len(data) <= self.layout.length_bytes(chunk), "a piece of two chunks"
-        self._write(chunk, offset_bytes, data)
+        """Write any part of the file, except to present chunks. It counts only after
+        ``commit_chunk``. Raises NoSpace, LocalError."""
+        assert offset_bytes + len(data) <= self.layout.size_bytes, "a piece beyond the end"
+        self._write(offset_bytes, memoryview(data))
 
     def clone(self, fd: int) -> bool:
         """Reflink the whole content of another file. Raises NoSpace, LocalError.
@@ -232,7 +233,7 @@ class Partial:
         with self._visit(), self._lock:
             self._require_open()
             new = {chunk: digests[chunk] for chunk in digests if chunk not in self._digests}
-            records = b"".join(encode_record(*record) for record in new.items())
+            records = b"".join(map(_RECORD.pack, new, new.values()))
             # An explicit offset, so that a record truncated by a full disk is overwritten.
             with disk_errors("write the journal of a partial file"):
                 self._put(self._journal_fd, records, self._journal_end)
@@ -291,22 +292,36 @@ class Partial:
                     raise
                 return None
 
-    def _write(self, chunk: int, offset_bytes: int, data: bytes | memoryview) -> bool:
-        """Write bytes of a chunk; False if the chunk is already present."""
+    def _write(self, offset_bytes: int, data: memoryview) -> bool:
+        """Write the bytes that belong to absent chunks; False if there are none."""
         with self._visit():
-            if not self._begin_use(chunk):
-                return False
+            with self._lock:
+                self._require_open()
+                parts = self._absent_parts(offset_bytes, data)
+                self._writers += 1
             try:
                 with disk_errors("write a chunk"):
-                    fd = self.file.fd
-                    if self._sparse is None:
-                        self._put(fd, data, offset_bytes)
-                    else:
-                        for part in self._sparse.prepare(fd, memoryview(data), offset_bytes):
+                    fd, sparse = self.file.fd, self._sparse
+                    for absent in parts:
+                        for part in [absent] if sparse is None else sparse.prepare(fd, *absent):
                             self._put(fd, *part)
             finally:
                 self._end_use()
-        return True
+        return bool(parts)
+
+    def _absent_parts(self, offset_bytes: int, data: memoryview) -> list[tuple[memoryview, int]]:
+        """The parts of ``data`` outside the present chunks, with their offsets in the file."""
+        size_bytes, end = self.layout.chunk_size_bytes, offset_bytes + len(data)
+        chunks = range(offset_bytes // size_bytes, -(-end // size_bytes))
+        if self._digests.keys().isdisjoint(chunks):
+            return [(data, offset_bytes)]
+        parts = []
+        for chunk in chunks:
+            if chunk not in self._digests:
+                start = max(chunk * size_bytes, offset_bytes)
+                stop = (chunk + 1) * size_bytes
+                parts.append((data[start - offset_bytes : stop - offset_bytes], start))
+        return parts
 
     def _put(self, fd: int, data: bytes | memoryview, offset_bytes: int) -> None:
         """Write; on ENOSPC, which can happen without preallocation, evict and retry once."""

@@ -3,7 +3,8 @@
 ``state.py`` feeds in the events and returns the resulting messages as effects.
 
 A chunk is missing, in flight (requested from one or more peers), being read (in a range leased to
-this node) or held (on disk and verified). Sets of chunks are bit masks.
+this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a run of
+chunks (``runs.py``), is named by the first of them, and succeeds or fails as a whole.
 
 If racks are configured, each chunk should enter a rack once. Peers in other racks are asked only
 for chunks that no neighbour in this rack has or is fetching (``rack_view.py``); these are the
@@ -30,12 +31,12 @@ from swarmcache.chunks import (
     FileVersion,
     chunks_in,
     full_mask,
-    mask_of,
     range_mask,
 )
 from swarmcache.core.node.chunk_picker import ChunkPicker
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.rack_view import RackView
+from swarmcache.core.node.runs import RUN_MAX_S, run_around, run_length, smooth
 from swarmcache.core.node.streams import Stream, pipeline_depth
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
@@ -84,7 +85,8 @@ ALL = -1  # the mask of all chunks
 class PeerView:
     """A download's view of one neighbour.
 
-    * ``mask``: the chunks that it has announced. ``complete``: it has all.
+    * ``mask``: the chunks that it has announced. ``complete``: it has all. ``runs``: it serves
+      runs, which daemons up to 0.3.0 do not.
     * ``announced``: the chunks announced to it. ``turns``: the chunks that are announced to it
       without delay; the peers of another rack share them round-robin.
     * ``source``: it is not distrusted. ``near``: it is in this node's rack.
@@ -100,6 +102,7 @@ class PeerView:
     mask: int = 0
     announced: int = 0
     complete: bool = False
+    runs: bool = False
     source: bool = True
     busy: bool = False
     streams: int = 0
@@ -150,7 +153,9 @@ class Download:
         self._full = full_mask(self.chunk_count)
         self._missing = self._full
         self._reading = 0
-        self._flights: dict[int, dict[str, float]] = {}
+        self._flights: dict[int, dict[str, float]] = {}  # by the first chunk of the run
+        self._run_lengths: dict[int, int] = {}  # likewise
+        self.run_length = 1  # of new requests, at most
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[tuple[int, str], Stream] = {}
         self._digests = [UNKNOWN] * self.chunk_count
@@ -168,7 +173,8 @@ class Download:
         self._common = 0
         self._announced_s = -math.inf
         self._common_since_s = math.inf
-        self._service_s = 0.0
+        self._service_s = 0.0  # a stream's time per chunk
+        self._request_s = 0.0  # and per request
         self._backoff_ends_s: list[float] = []
 
     # --- queries ----------------------------------------------------------------------------------
@@ -251,7 +257,9 @@ class Download:
             peer.complete = False
         return has_announced
 
-    def peer_has(self, node: str, chunks: Sequence[int], digests: bytes) -> bool:
+    def peer_has(
+        self, node: str, chunks: Sequence[int], digests: bytes, *, runs: bool = False
+    ) -> bool:
         """Record a neighbour's announcement; ``digests`` are in the order of ``chunks``.
 
         The first digest announced for a chunk holds until all its announcers are gone. A neighbour
@@ -261,6 +269,7 @@ class Download:
         peer = self.peers.get(node)
         if peer is None:
             return False
+        peer.runs |= runs
         known = self._digests
         mask = 0
         start = 0
@@ -345,39 +354,44 @@ class Download:
         *,
         reused: bool = False,
     ) -> None:
-        """A chunk from a peer is on disk."""
+        """A run from a peer is on disk."""
         assert node in self._flights.get(chunk, {}), "a chunk arrived that was not asked for"
-        self._hold(chunk)
-        service_s = self._stream_of[chunk, node].service_s(
+        count = self._run_lengths[chunk]
+        for each in range(chunk, chunk + count):
+            self._hold(each)
+        request_s = self._stream_of[chunk, node].service_s(
             chunk, now_s - self._flights[chunk][node]
         )
         self._end_request(chunk, node, now_s)
-        length_bytes = self.layout.length_bytes(chunk)
+        length_bytes = self.layout.run_bytes(chunk, count)
         if reused:  # from an older local copy, which says nothing about the peer
             self.recovered_bytes += length_bytes
             return
         self.from_peers_bytes += length_bytes
-        self._service_s = _smooth(self._service_s, service_s)
+        service_s = request_s / count
+        self._request_s = smooth(self._request_s, request_s)
+        self._service_s = smooth(self._service_s, service_s)
         peer = self.peers.get(node)
         if peer is not None:
             peer.replied()
             peer.failures = 0
             peer.busy_backoff_s = 0.0
-            peer.service_s = _smooth(peer.service_s, service_s)
+            peer.service_s = smooth(peer.service_s, service_s)
             if peer.source and peer.service_s < SLOW_FACTOR * self._service_s:
                 self._last_source = peer
-                peer.turnaround_s = _smooth(peer.turnaround_s, turnaround_s)
+                peer.turnaround_s = smooth(peer.turnaround_s, turnaround_s / count)
                 peer.depth = pipeline_depth(peer.turnaround_s, peer.service_s)
             else:
                 peer.depth = 1
 
     def chunk_absent(self, chunk: int, node: str, now_s: float) -> None:
-        """The peer does not have the chunk after all."""
+        """The peer does not have the run after all."""
+        run = self._run(chunk)
         self._end_request(chunk, node, now_s)
         peer = self.peers.get(node)
         if peer is not None:
             peer.replied()
-            self._forget_chunks(peer, peer.mask & 1 << chunk)
+            self._forget_chunks(peer, peer.mask & run)
 
     def peer_busy(self, chunk: int, node: str, now_s: float) -> None:
         """The peer has no free upload slot: back off briefly."""
@@ -389,7 +403,7 @@ class Download:
             peer.depth = 1
             if stream is not None and stream.requests:
                 return  # the refusals of one pipeline count as one
-            usual_s = max(BUSY_FACTOR * self._service_s or BUSY_BACKOFF_S, BUSY_BACKOFF_MIN_S)
+            usual_s = max(BUSY_FACTOR * self._request_s or BUSY_BACKOFF_S, BUSY_BACKOFF_MIN_S)
             peer.busy_backoff_s = min(max(2 * peer.busy_backoff_s, usual_s), BUSY_BACKOFF_MAX_S)
             self._back_off(node, now_s + peer.busy_backoff_s)
 
@@ -416,6 +430,11 @@ class Download:
         self.distrust(node)
 
     # --- scheduling -------------------------------------------------------------------------------
+
+    def set_rate(self, bytes_per_s: float) -> None:
+        """Size the following runs for the rate at which this node receives."""
+        small = self._neighbours_most <= FEW_NEIGHBOURS_MAX
+        self.run_length = run_length(bytes_per_s, self.layout.chunk_size_bytes, small_swarm=small)
 
     def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
         """The requests to send now: the first of up to ``streams_max`` new streams, then those that
@@ -514,6 +533,7 @@ class Download:
                 part,
                 b"".join([self._digests[chunk] for chunk in part]),
                 chunk_size_bytes=self.layout.chunk_size_bytes,
+                runs=True,
             )
             for start in range(0, max(len(chunks), 1), HAVE_CHUNKS_MAX)
             for part in (chunks[start : start + HAVE_CHUNKS_MAX],)
@@ -542,7 +562,7 @@ class Download:
         """When the common chunks are due to be announced, counted from the first of them."""
         if self._common_since_s == math.inf:
             self._common_since_s = now_s
-        usual_s = COMMON_FACTOR * self._service_s or COMMON_INTERVAL_S
+        usual_s = COMMON_FACTOR * self._request_s or COMMON_INTERVAL_S
         return self._common_since_s + min(max(usual_s, ANNOUNCE_INTERVAL_S), COMMON_INTERVAL_S)
 
     def _hold(self, chunk: int) -> None:
@@ -566,19 +586,19 @@ class Download:
         return self._picker.holders(chunk) >= enough
 
     def _end_request(self, chunk: int, node: str, now_s: float) -> float:
-        """End a request and return its duration. The chunk is missing again unless it is held,
-        being read or requested from another peer."""
+        """End a request and return its duration. Its chunks are missing again unless they are
+        held, being read or requested from another peer."""
         flights = self._flights.get(chunk, {})
         since_s = flights.pop(node, None)
         if since_s is None:
             return 0.0
         if not flights:
-            del self._flights[chunk]
-            if not self.held >> chunk & 1:
-                self._bringing &= ~(1 << chunk)
-            if not (self.held | self._reading) >> chunk & 1:
-                self._missing |= 1 << chunk
-                self._forget_digests(1 << chunk)
+            lacking = self._run(chunk) & ~self.held
+            del self._flights[chunk], self._run_lengths[chunk]
+            self._bringing &= ~lacking
+            if lacking := lacking & ~self._reading:
+                self._missing |= lacking
+                self._forget_digests(lacking)
         stream = self._stream_of.pop((chunk, node))
         stream.free_since_s = now_s
         del stream.requests[chunk]
@@ -587,6 +607,10 @@ class Download:
             if node in self.peers:
                 self.peers[node].streams -= 1
         return now_s - since_s
+
+    def _run(self, first: int) -> int:
+        """Mask of the run that is requested from this chunk on."""
+        return range_mask(first, self._run_lengths.get(first, 0))
 
     def _forget_chunks(self, peer: PeerView, mask: int) -> None:
         peer.mask &= ~mask
@@ -669,15 +693,23 @@ class Download:
         wanted = self._missing & peer.mask
         if wanted and not peer.near:
             wanted = self._wanted_elsewhere(wanted, now_s)
-        count = min(peer.depth - len(stream.requests), wanted.bit_count())
-        return [self._ask_rarest(peer, wanted & self._missing, now_s, stream) for _ in range(count)]
+        requests = []
+        while len(stream.requests) < peer.depth and (wanted := wanted & self._missing):
+            requests.append(self._ask_rarest(peer, wanted, now_s, stream))
+        return requests
 
     def _ask_rarest(
         self, peer: PeerView, wanted: int, now_s: float, stream: Stream | None = None
     ) -> FetchChunk:
         chunk = self._picker.pick(wanted & peer.mask)
         assert chunk is not None, "the peer has no wanted chunk"
-        self._missing ^= 1 << chunk
+        count = self.run_length if peer.runs else 1
+        if count > 1 and peer.service_s:
+            count = max(1, min(count, int(RUN_MAX_S / peer.service_s)))
+        if count > 1:
+            chunk, count = run_around(chunk, wanted & peer.mask, count)
+        self._missing ^= range_mask(chunk, count)
+        self._run_lengths[chunk] = count
         return self._ask(chunk, peer, now_s, stream)
 
     def _next_hedge(self, now_s: float) -> FetchChunk | None:
@@ -687,11 +719,12 @@ class Download:
         overdue_s = now_s - self._hedge_after_s()
         late = [(since_s, chunk) for since_s, chunk in self._asked_once() if since_s <= overdue_s]
         for _, chunk in sorted(late):
-            asked = self._flights[chunk]
+            asked, run = self._flights[chunk], self._run(chunk)
             others = [
                 peer
-                for peer in self._usable(now_s, 1 << chunk, 1 << chunk)
-                if peer.address.node not in asked
+                for peer in self._usable(now_s, run, run)
+                if peer.address.node not in asked and peer.mask & run == run
+                if peer.runs or run == 1 << chunk
             ]
             if others:
                 self.hedges += 1
@@ -699,17 +732,17 @@ class Download:
         return None
 
     def _asked_once(self) -> list[tuple[float, int]]:
-        """The chunks that are requested from one peer and not yet held, each after the time since
+        """The runs that are requested from one peer and not yet held, each after the time since
         which its stream has delivered nothing."""
         return [
             (max(since_s, self._stream_of[chunk, node].free_since_s), chunk)
             for chunk, flights in self._flights.items()
-            if len(flights) == 1 and not self.held >> chunk & 1
+            if len(flights) == 1 and self._run(chunk) & ~self.held
             for node, since_s in flights.items()
         ]
 
     def _hedge_after_s(self) -> float:
-        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._service_s)
+        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._request_s)
 
     def _best(self, peers: Iterable[PeerView]) -> PeerView:
         """The peer that is expected to deliver first; ties are broken at random."""
@@ -725,8 +758,8 @@ class Download:
     def _ask(
         self, chunk: int, peer: PeerView, now_s: float, stream: Stream | None = None
     ) -> FetchChunk:
-        """Request a chunk on ``stream``, or on a new one."""
-        node = peer.address.node
+        """Request the run from ``chunk`` on, on ``stream`` or on a new one."""
+        node, count = peer.address.node, self._run_lengths[chunk]
         if stream is None:
             number = next(each for each in range(self._window) if each not in self._streams)
             stream = self._streams[number] = Stream(node, number)
@@ -735,13 +768,13 @@ class Download:
         self._stream_of[chunk, node] = stream
         stream.requests[chunk] = len(stream.requests) + 1
         if self._rack and not peer.near:
-            self._bringing |= 1 << chunk
-        length_bytes = self.layout.length_bytes(chunk)
+            self._bringing |= self._run(chunk) & ~self.held
+        length_bytes = self.layout.run_bytes(chunk, count)
         return FetchChunk(
             self._version_id,
             chunk,
             length_bytes,
-            self._digests[chunk],
+            b"".join(self._digests[chunk : chunk + count]),
             peer.address,
             self.held.bit_count(),
             deadline_s=DEADLINE_S + length_bytes / DEADLINE_RATE_BYTES_PER_S,
@@ -753,7 +786,12 @@ class Download:
         """Assert the invariant."""
         self._picker.check()
         self._rack.check()
-        known = mask_of(self._flights) | self._fresh
+        assert self._flights.keys() == self._run_lengths.keys(), "a request has no length"
+        requested = 0
+        for chunk in self._flights:
+            assert not requested & self._run(chunk), "two runs overlap"
+            requested |= self._run(chunk)
+        known = requested | self._fresh
         assert not self._bringing & ~known, (
             "an incoming chunk is neither in flight nor waiting to be announced"
         )
@@ -762,7 +800,7 @@ class Download:
             assert peer.streams == streams, "a neighbour's streams are miscounted"
             assert peer.near == (node in self._rack), "a neighbour has moved to another rack"
             assert peer.turns == ALL or not peer.near, "announcements within the rack are delayed"
-        flying = mask_of(self._flights) & ~self.held & ~self._reading
+        flying = requested & ~self.held & ~self._reading
         assert not self.held & self._missing, "a held chunk is missing"
         assert not self.held & self._reading, "a held chunk is being read"
         assert not self._reading & self._missing, "a chunk being read is missing"
@@ -778,8 +816,3 @@ class Download:
         for peer in self.peers.values():
             available |= peer.mask if peer.source else 0
         assert available & ~self.held == self._picker.available, "the picker miscounts"
-
-
-def _smooth(old: float, new: float) -> float:
-    """Exponential smoothing with weight 1/4, from the first value on."""
-    return new if old == 0.0 else old + (new - old) / 4

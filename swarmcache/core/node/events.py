@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from swarmcache.chunks import FileVersion
+from swarmcache.chunks import DIGEST_BYTES, FileVersion
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import (
     BetweenNodes,
@@ -574,8 +574,10 @@ class ReserveSpace:
 
 @dataclass(slots=True)
 class FetchChunk:
-    """Fetch, verify and write one chunk. Ends in exactly one of the five chunk events.
+    """Fetch, verify and write a run of chunks, from ``chunk`` on. Ends in exactly one of the five
+    chunk events, which name the run by that chunk.
 
+    ``digest``: the digests of its chunks, concatenated.
     ``held_chunks``: how many chunks of the file this node has. ``deadline_s``: the total timeout.
     ``stall_s``: the timeout between two bytes. ``stream``: requests with the same file version,
     address and stream are pipelined on one connection; the timeouts of each start at its turn.
@@ -590,6 +592,10 @@ class FetchChunk:
     deadline_s: float
     stall_s: float
     stream: int
+
+    @property
+    def count(self) -> int:
+        return len(self.digest) // DIGEST_BYTES
 
 
 @dataclass(slots=True)

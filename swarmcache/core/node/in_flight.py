@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.core.node.events import FetchChunk
+from swarmcache.core.node.runs import RateMeter
 
 STREAMS_MAX = 16
 # By default the chunk size never limits the number of streams.
@@ -31,14 +32,17 @@ class InFlight:
         self._buffers_bytes: dict[StreamId, int] = {}
         self._total_bytes = 0
         self._starved: dict[bytes, None] = {}
+        self.rate = RateMeter()
 
     def capacity(self, buffer_bytes: int) -> int:
         """How many more streams with a buffer of this size may begin."""
         left_bytes = self._buffers_bytes_max - self._total_bytes
         return min(STREAMS_MAX - len(self._requests), left_bytes // buffer_bytes)
 
-    def begin(self, request: FetchChunk, buffer_bytes: int) -> None:
+    def begin(self, request: FetchChunk, buffer_bytes: int, now_s: float) -> None:
         """Account for a request that is being sent."""
+        if not self._flights:
+            self.rate.resume(now_s)
         self._flights[request.version_id, request.chunk, request.address.node] = request
         stream = (request.version_id, request.stream)
         if stream not in self._requests:
@@ -47,15 +51,18 @@ class InFlight:
             self._total_bytes += buffer_bytes
         self._requests[stream] += 1
 
-    def end(self, version_id: bytes, chunk: int, node: str) -> int:
-        """Account for a request that has ended. Returns the size of its chunk."""
+    def end(
+        self, version_id: bytes, chunk: int, node: str, now_s: float, *, received: bool
+    ) -> FetchChunk:
+        """Account for a request that has ended, and return it."""
         request = self._flights.pop((version_id, chunk, node))
+        self.rate.request_ended(request.length_bytes if received else 0, now_s)
         stream = (version_id, request.stream)
         self._requests[stream] -= 1
         if not self._requests[stream]:
             del self._requests[stream]
             self._total_bytes -= self._buffers_bytes.pop(stream)
-        return request.length_bytes
+        return request
 
     def starve(self, version_id: bytes) -> None:
         """Queue a download that has exhausted the budget."""

@@ -925,7 +925,7 @@ class NodeState:
                 download = self._swarms.receive_have(node, message, now_s, effects)
                 if download is None:
                     return
-                if download.peer_has(node, message.chunks, message.digests):
+                if download.peer_has(node, message.chunks, message.digests, runs=message.runs):
                     self._advance(version_id, now_s, effects)
                 if message.complete:
                     download.peer_completed(node)
@@ -943,9 +943,10 @@ class NodeState:
         now_s: float,
         effects: list[NodeEffect],
     ) -> None:
-        length_bytes = self._flights.end(event.version_id, event.chunk, event.node)
-        if isinstance(event, ChunkArrived) and not event.reused:
-            self._session.count_chunks(1, length_bytes)
+        received = isinstance(event, ChunkArrived) and not event.reused
+        run = self._flights.end(event.version_id, event.chunk, event.node, now_s, received=received)
+        if received:
+            self._session.count_chunks(run.count, run.length_bytes)
         if not isinstance(event, PeerUnreachable):
             self._swarms.unreachable.reached(event.node, data_port=True)
         self._end(event.version_id, effects)
@@ -995,14 +996,15 @@ class NodeState:
         self, version_id: bytes, download: Download, now_s: float, effects: list[NodeEffect]
     ) -> None:
         layout = download.layout
-        buffer_bytes = min(layout.chunk_size_bytes, layout.size_bytes)
+        download.set_rate(self._flights.rate.bytes_per_s)
+        buffer_bytes = min(download.run_length * layout.chunk_size_bytes, layout.size_bytes)
         capacity = self._flights.capacity(buffer_bytes)
         requests = download.requests(now_s, capacity)
         if len(requests) >= capacity:
             self._flights.starve(version_id)
         for request in requests:
             self._pending_io.begin(version_id)
-            self._flights.begin(request, buffer_bytes)
+            self._flights.begin(request, buffer_bytes, now_s)
         effects.extend(requests)
 
     # --- time -----------------------------------------------------------------------------------

@@ -1,0 +1,105 @@
+"""Runs of chunks: their length, their choice, and how a download requests them."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, chunks_in, range_mask
+from swarmcache.core.node.download import HEDGE_MIN_S
+from swarmcache.core.node.runs import RUN_MAX_BYTES, RateMeter, run_around, run_length
+from tests.unit.core.node.test_download import CHUNK_BYTES, WINDOW, fresh, right
+
+
+def offer(download, node, chunks, *, runs=True):
+    download.peer_has(node, list(chunks), b"".join(map(right, chunks)), runs=runs)
+
+
+def with_runs(chunk_count, length, peers="a"):
+    download = fresh(chunk_count, peers=peers)
+    download.run_length = length
+    return download
+
+
+@given(st.integers(1, 2**70), st.integers(1, 12), st.data())
+def test_a_run_has_the_chosen_chunk_and_only_candidates(candidates, count_max, data):
+    chunk = data.draw(st.sampled_from(chunks_in(candidates)))
+
+    first, count = run_around(chunk, candidates, count_max)
+
+    assert first <= chunk < first + count <= first + count_max
+    assert not range_mask(first, count) & ~candidates
+    assert count == count_max or not candidates >> (first + count) & 1
+
+
+def test_runs_follow_the_link_and_the_size_of_the_swarm():
+    def lengths(bytes_per_s, chunk_size_bytes=CHUNK_SIZE_MIN_BYTES):
+        return [run_length(bytes_per_s, chunk_size_bytes, small_swarm=it) for it in (False, True)]
+
+    assert lengths(0) == lengths(25e6) == [1, 1]
+    assert lengths(125e6) == [1, 9]
+    assert lengths(12e9) == [RUN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 2
+    assert lengths(12e9, CHUNK_SIZE_MAX_BYTES) == [1, 1]
+
+
+def test_idle_time_does_not_lower_the_rate():
+    meter = RateMeter()
+    for start_s in (0.0, 100.0):
+        meter.resume(start_s)
+        meter.request_ended(1000, start_s + 0.5)
+
+    assert meter.bytes_per_s == 2000
+
+
+def test_a_file_arrives_in_whole_runs():
+    download = with_runs(30, 8)
+    offer(download, "a", range(30))
+
+    requests = download.requests(0.0, WINDOW)
+    for request in requests:
+        download.chunk_arrived(request.chunk, "a", 0.001)
+        download.check()
+
+    assert sorted((each.chunk, each.count) for each in requests) == [
+        (0, 8),
+        (8, 8),
+        (16, 8),
+        (24, 6),
+    ]
+    assert download.complete
+    assert download.from_peers_bytes == 29 * CHUNK_BYTES + 1
+
+
+def test_a_released_daemon_is_asked_for_single_chunks():
+    download = with_runs(30, 8)
+    offer(download, "a", range(30), runs=False)
+
+    assert [each.count for each in download.requests(0.0, WINDOW)] == [1] * WINDOW
+
+
+def test_a_failed_run_is_requested_again_except_for_what_was_read():
+    download = with_runs(8, 8, "ab")
+    offer(download, "a", range(8))
+    (request,) = download.requests(0.0, WINDOW)
+    offer(download, "b", range(8))
+    download.chunk_read(0, right(0))
+
+    download.peer_failed(request.chunk, "a", 0.1)
+    download.check()
+
+    (again,) = download.requests(0.1, WINDOW)
+    assert (again.address.node, again.chunk, again.count) == ("b", 1, 7)
+
+
+def test_a_late_run_is_repeated_only_at_a_peer_that_serves_all_of_it():
+    download = with_runs(8, 8, "abcd")
+    offer(download, "a", range(8))
+    download.requests(0.0, WINDOW)
+    offer(download, "b", range(7))
+    offer(download, "c", range(8), runs=False)
+    assert not download.requests(HEDGE_MIN_S, WINDOW)
+
+    offer(download, "d", range(8))
+
+    (hedge,) = download.requests(HEDGE_MIN_S, WINDOW)
+    assert (hedge.address.node, hedge.chunk, hedge.count) == ("d", 0, 8)
