@@ -209,7 +209,7 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True)
 class SmallFile:
-    """A whole single-chunk file: its bytes and their expected digest."""
+    """A whole file in memory. ``digest``: that of its chunk, or those of several, concatenated."""
 
     version_id: bytes
     digest: bytes

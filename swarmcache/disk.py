@@ -531,6 +531,13 @@ class Cache:
             raise failed
         raise no_space or self._nothing_left()
 
+    def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
+        """The files that a batch can store; see ``CacheDir.new_among``."""
+        new = list(versions)
+        for found in self._results(lambda each: each.new_among(new), self._suspect):
+            new[:] = found
+        return new
+
     def begin_batch(
         self, versions: Sequence[FileVersion], chunk_size_bytes: int, user: str = ""
     ) -> list[FileBatch]:

@@ -16,6 +16,7 @@ from typing import Any
 from swarmcache.config import Config
 from swarmcache.core.failover import Candidate
 from swarmcache.core.gossip.records import NodeProfile
+from swarmcache.core.groups import MEMBER_CHUNK_BYTES, MEMBER_MAX_BYTES
 from swarmcache.core.node import events
 from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.announce import ANNOUNCE_AGAIN_S, ANNOUNCED_AT_ONCE, Announcer
@@ -34,6 +35,7 @@ from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.gossip import GossipServer
+from swarmcache.daemon.groups import GroupTransfers
 from swarmcache.daemon.handlers.prefetch import SETTLED_S
 from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting_clients
 from swarmcache.daemon.handlers.status import StatusHandler
@@ -146,10 +148,11 @@ class Daemon:
             self._traffic.uploaded_bytes += size_bytes
 
         def on_unreadable(version_id: bytes) -> None:
-            loop.call_soon_threadsafe(lambda: self._maintenance.check_unreadable(version_id))
+            for each in self._groups.member_ids(version_id):
+                loop.call_soon_threadsafe(self._maintenance.check_unreadable, each)
 
         def open_source(version_id: bytes) -> ChunkSource | None:
-            return self._packs.open_source(version_id)
+            return self._groups.open_source(version_id) or self._packs.open_source(version_id)
 
         self._chunk_server = ChunkServer(
             self._keyring,
@@ -175,6 +178,7 @@ class Daemon:
             buffers_bytes_max=config.transfer.buffers_max_bytes,
             life=int.from_bytes(os.urandom(7)),
             uploads_of=self._uploads_of,
+            groups=config.transfer.cut_bytes(MEMBER_MAX_BYTES) == MEMBER_CHUNK_BYTES,
         )
         self._driver: Driver[events.NodeEvent, events.NodeEffect] = Driver(
             state, self._carry_out, events.TimePassed()
@@ -201,6 +205,7 @@ class Daemon:
         self._maintenance = Maintenance(context, self._transfers)
         self._io = ChunkIO(context, self._transfers, reader)
         self._packs = PackTransfers(context, self._io)
+        self._groups = GroupTransfers(context, self._transfers, self._io, reader, self._maintenance)
         stack.push_async_callback(asyncio.to_thread, self._io.close)
         stack.callback(context.state.stop_reading)
         stack.callback(self._driver.stop)
@@ -231,7 +236,7 @@ class Daemon:
         context = self._context
         directories = Directories(context, SnapshotTransfers(context, self._transfers), self._packs)
         dispatcher = build_dispatcher(
-            context, self._transfers, self._maintenance, self._status, directories
+            context, self._transfers, self._maintenance, self._status, directories, self._groups
         )
         await stack.enter_async_context(serving_on(listener, context.rpc.application, 1024))
         stack.push_async_callback(self._peers.close)
@@ -304,7 +309,7 @@ class Daemon:
                 self._peers.carry_out(effect)
             case events.SendToTracker():
                 self._tracker.send(effect.message)
-            case _ if self._packs.carry_out(effect):
+            case _ if self._groups.carry_out(effect) or self._packs.carry_out(effect):
                 pass
             case events.FetchChunk():
                 self._io.fetch_chunk(effect)
@@ -314,6 +319,10 @@ class Daemon:
                 self._io.fetch_files(effect)
             case _ if isinstance(effect, DiskEffect):
                 self._transfers.carry_out(effect)
+            case events.KeepGroup():
+                self._groups.keep(effect)
+            case events.ForgetGroup():
+                self._groups.forget(effect)
             case events.AnnounceReplicas():
                 self._context.spawn(self._announcer.announce())
             case events.CheckCopy():

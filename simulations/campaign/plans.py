@@ -353,7 +353,7 @@ def _with_small_files(plan: Plan, rng_seed: str) -> Plan:
     if rng.random() < 0.5:
         return plan
     nodes = range(plan.settings.nodes)
-    sizes = [rng.randint(1, CHUNK_BYTES) for _ in range(rng.randint(2, 6))]
+    sizes = [rng.randint(1, rng.choice((1, 3)) * CHUNK_BYTES) for _ in range(rng.randint(2, 6))]
     # Each must fit on a disk that was sized for the other files.
     capacity_bytes = max(plan.settings.disk_bytes, *sizes)
     first = len(plan.sizes_bytes)

@@ -470,7 +470,7 @@ BUGS = (
     PlantedBug(
         "a file without holders stays in its batch",
         "core.node.batches:Batches.holders_received",
-        "self._leave(batch, asked)",
+        "self._leave(batch, [each for each in asked if each not in later])",
         "pass",
     ),
     PlantedBug(

@@ -25,6 +25,7 @@ from simulations.model.control_plane import ControlPlane, Delivery
 from simulations.model.directories import REQUESTS_FROM, Directories
 from simulations.model.disk_work import DiskWork
 from simulations.model.failover import FailoverDriver
+from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, USER, ClusterSettings
@@ -53,7 +54,9 @@ from swarmcache.core.node.events import (
     FetchFiles,
     FilesWanted,
     FileWanted,
+    ForgetGroup,
     HangUp,
+    KeepGroup,
     LoadManifest,
     NodeEffect,
     PeerMessage,
@@ -96,10 +99,11 @@ class Cluster(Runtime):
         self.on_files: Callable[[Node, int], None] | None = None
         self.on_holders: Callable[[Node, AnswerHolders], None] | None = None
         self.disks = DiskWork(self)
+        self.groups = GroupWork(self, self.disks)
         self.directories = Directories(self, self.disks)
-        self.readings = Readings(self)
+        self.readings = Readings(self, self.groups)
         self.writers = Writers(self)
-        self.transfers = Transfers(self, self.disks)
+        self.transfers = Transfers(self, self.disks, self.groups)
         self.control = ControlPlane(self, self.transfers, self.readings)
         self.failover = FailoverDriver(self, self.control)
         for node in self.node_list:
@@ -140,11 +144,11 @@ class Cluster(Runtime):
         self.post(node, event)
 
     def want_files(self, node: Node, versions: Sequence[FileVersion], request: int) -> None:
-        """A local client requests a batch of uncached small files from peers."""
+        """A local client requests a batch of uncached files."""
         for version in versions:
             self.versions[version.version_id] = version
         node.batches.add(request)
-        self.post(node, FilesWanted(request, list(versions)))
+        self.post(node, FilesWanted(request, list(versions), FILE_SERVER, USER))
 
     def batch_ended(self, node: Node, request: int) -> None:
         """The daemon has replied to a batch request, or has exited."""
@@ -213,6 +217,12 @@ class Cluster(Runtime):
 
     def _carry_out_one(self, node: Node, effect: NodeEffect) -> None:
         match effect:
+            case _ if self.groups.carry_out(node, effect):
+                pass
+            case KeepGroup():
+                self.groups.keep(node, effect)
+            case ForgetGroup():
+                node.disk.groups.pop(effect.version_id, None)
             case FetchChunk():
                 self.transfers.fetch(node, effect)
             case FetchFiles():
@@ -238,7 +248,8 @@ class Cluster(Runtime):
             case LoadManifest():
                 self.disks.load_manifest(node, effect)
             case AnnounceReplicas():
-                self.control.send_to_tracker(node, Replicas(node.disk.published(), more=False))
+                held = node.disk.published() + node.machine.served_groups()
+                self.control.send_to_tracker(node, Replicas(held, more=False))
             case AnswerScan():
                 self.directories.answered(effect)
             case AnswerCached() | AnswerOriginal() if effect.request >= REQUESTS_FROM:

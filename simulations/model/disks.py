@@ -18,11 +18,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.eviction import Candidate, Policy, choose_victims, replicas_elsewhere_first
+from swarmcache.core.groups import Group, GroupLayout
 
 
 class NoSpace(Exception):
@@ -56,10 +57,29 @@ class Replica:
         return len(self.digests) == self.layout.chunk_count
 
 
+@dataclass(slots=True)
+class GroupOnDisk:
+    """A group that a daemon downloads or serves. It takes no space of its own.
+
+    ``chunks``: those whose files have been stored. ``reserved``: the partial files of a download.
+    """
+
+    group: Group
+    chunks: set[int]
+    reserved: dict[bytes, Replica] = field(default_factory=dict)
+
+    @property
+    def layout(self) -> GroupLayout:
+        return self.group.layout
+
+    def members(self, chunk: int) -> list[bytes]:
+        return [self.group.member_ids[index] for index in self.layout.members(chunk)]
+
+
 class Disk:
     """One node's disk. The cache may use ``capacity_bytes`` of it."""
 
-    __slots__ = ("capacity_bytes", "min_age_s", "policy", "replicas", "used_bytes")
+    __slots__ = ("capacity_bytes", "groups", "min_age_s", "policy", "replicas", "used_bytes")
 
     def __init__(
         self,
@@ -71,7 +91,24 @@ class Disk:
         self.min_age_s = min_age_s
         self.policy = policy
         self.replicas: dict[bytes, Replica] = {}
+        self.groups: dict[bytes, GroupOnDisk] = {}
         self.used_bytes = 0
+
+    def layout(self, version_id: bytes) -> ChunkLayout:
+        """That of a replica, a partial file or a group."""
+        return (self.replicas.get(version_id) or self.groups[version_id]).layout
+
+    def digest(self, version_id: bytes, chunk: int) -> bytes | None:
+        """The digest of what a peer would be sent for a chunk; None if it is absent."""
+        if (replica := self.replicas.get(version_id)) is not None:
+            return replica.digests.get(chunk)
+        if (group := self.groups.get(version_id)) is None or chunk not in group.chunks:
+            return None
+        members = [self.replicas.get(each) for each in group.members(chunk)]
+        if not all(each is not None and each.published for each in members):
+            return None
+        right = content_digest(version_id, group.layout, chunk)
+        return corrupted(right) if any(each and each.corrupt for each in members) else right
 
     def victims(self, size_bytes: int, now_s: float, elsewhere: Mapping[bytes, int]) -> list[bytes]:
         """The replicas to evict so that a file of this size fits. Raises NoSpace.

@@ -66,6 +66,7 @@ class Processes:
 
     def _end(self, node: Node, notice_s: float) -> None:
         cluster = self._cluster
+        cluster.groups.forget(node)
         for fetch in list(cluster.transfers.fetches[node]):
             cluster.network.stop(fetch)
             cluster.transfers.leave_source(fetch)

@@ -15,6 +15,7 @@ from functools import partial
 
 from simulations.engine.network import Flow
 from simulations.model.disks import content_digest
+from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
@@ -81,7 +82,8 @@ class ServerRead(Flow):
 class Readings:
     """All running reads. ``active`` has those of each node's current daemon."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, groups: GroupWork) -> None:
+        self._groups = groups
         self._runtime = runtime
         self._engine = runtime.engine
         self._network = runtime.network
@@ -96,7 +98,7 @@ class Readings:
         """Carry out ``ReadRange``."""
         # Only the first request costs a round trip; read-ahead hides the others.
         now_s = self._engine.now_s
-        layout = node.disk.replicas[effect.version_id].layout
+        layout = node.disk.layout(effect.version_id)
         reading = RangeReading(node, effect, layout, now_s)
         node.pending_io[effect.version_id] += 1
         self.active[node][reading] = None
@@ -167,10 +169,13 @@ class Readings:
         version_id = effect.version_id
         if node.incarnation != reading.incarnation:
             return
-        if not self.server.is_current(self._runtime.versions[version_id]):
+        group = node.disk.groups.get(version_id)
+        sources = [version_id] if group is None else group.members(chunk)
+        if not all(self.server.is_current(self._runtime.versions[each]) for each in sources):
             self.fail(reading, "the source has changed", source_changed=True)
             return
-        if node.traps and node.trap("write of a range failed"):
+        fails = bool(node.traps and node.trap("write of a range failed"))
+        if fails or (group is not None and not self._groups.store(node, version_id, [chunk])):
             self._runtime.dispatch(node, WriteFailed(version_id, "no space left on device"))
             if node.incarnation == reading.incarnation:
                 self.fail(reading, "no space left on device")

@@ -16,6 +16,7 @@ from simulations.engine.event_queue import SimulationFailed
 from simulations.engine.network import Flow
 from simulations.model.disk_work import DiskWork
 from simulations.model.disks import NoSpace, content_digest, corrupted
+from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
@@ -134,16 +135,15 @@ class Fetch(Transfer):
         return [self.effect.version_id]
 
     def begins(self) -> NodeEvent | None:
-        replica = self.source.disk.replicas.get(self.effect.version_id)
+        disk, version_id = self.source.disk, self.effect.version_id
         first, count = self.effect.chunk, self.effect.count
         for chunk in range(first, first + count):
-            if replica is None or chunk not in replica.digests:
+            if (digest := disk.digest(version_id, chunk)) is None:
+                if version_id in disk.groups and chunk in disk.groups[version_id].chunks:
+                    self.transfers.runtime.soon(self.source, ReplicaDropped(version_id))
                 return self.absent()
-            self.digests[chunk] = replica.digests[chunk]
-        if (
-            replica is not None
-            and replica.layout.run_bytes(first, count) != self.effect.length_bytes
-        ):
+            self.digests[chunk] = digest
+        if disk.layout(version_id).run_bytes(first, count) != self.effect.length_bytes:
             self.digests[first] = corrupted(self.digests[first])  # a wrong length is corruption
         return None
 
@@ -166,6 +166,10 @@ class Fetch(Transfer):
         if node.traps and node.trap("write of a chunk failed"):
             reason = "no space left on device"
             return [WriteFailed(version_id, reason), self.failed(reason)]
+        if version_id in node.disk.groups and not self.transfers.groups.store(
+            node, version_id, self.digests
+        ):
+            return [WriteFailed(version_id, "the disk is lost"), self.failed("the disk is lost")]
         replica = node.disk.replicas.get(version_id)
         if replica is not None:  # None if published and lost meanwhile
             for each, digest in self.digests.items():
@@ -227,7 +231,8 @@ class Transfers:
     ``streams`` has each daemon's pipelines. Only the first transfer of each is in ``fetches``.
     """
 
-    def __init__(self, runtime: Runtime, disks: DiskWork) -> None:
+    def __init__(self, runtime: Runtime, disks: DiskWork, groups: GroupWork) -> None:
+        self.groups = groups
         self._disks = disks
         self.runtime = runtime
         self._engine = runtime.engine

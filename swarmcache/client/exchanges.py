@@ -4,10 +4,12 @@ The engine never waits for the daemon. ``start`` and ``receive`` do the work tha
 one of the file descriptors in ``awaited`` becomes readable when there is more. ``run`` drives it in
 the calling thread, ``aio.py`` in an event loop.
 
-Files are looked up in batches, and the daemon fetches the small ones of a batch from peers. Files
-that are still missing are requested one by one. Small files come from a peer many times faster than
-from the file server. So if many are cached nowhere, each client shuffles its remaining files: nodes
-that start together each read a different part, and fetch the rest from each other.
+Files are looked up in batches, and the daemon fetches the missing ones of a batch together. Files
+that are still missing, such as large ones, are requested one by one.
+
+A daemon or tracker up to 0.3.0 fetches only small files together, and only from peers. So if many
+are still missing, each client shuffles its remaining files: nodes that start together each read a
+different part, and fetch the rest from each other.
 
 Imported on every cache hit: see ``local_socket.py``.
 
@@ -32,6 +34,7 @@ from swarmcache.client.local_socket import (
     Connection,
     Connections,
     get_line,
+    is_failure,
     is_progress,
     look_up_line,
     parse_answer,
@@ -70,10 +73,10 @@ if TYPE_CHECKING:
 REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of small files
 ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
 LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
-# Batch size before the first reply, and while most files are cached nowhere. This node reads the
-# whole batch from the file server, and nodes that start together all read the same first batch.
+# Batch size before the first reply, so that the first answers come early, and while most small
+# files must be requested one by one.
 FEW_FILES = 32
-SMALL_MAX_BYTES = 256 << 10  # the largest file fetched in a batch: see ``lookup.py``
+SMALL_MAX_BYTES = 256 << 10  # see ``core/node/batches.py``
 # Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
 # daemon's threads would only contend.
 LOOK_UPS_MAX = 2
@@ -317,12 +320,28 @@ class Exchange:
 class LookUp:
     """A batch of files whose copies are looked up in one request."""
 
-    __slots__ = ("connection", "files", "silent_at_s")
+    __slots__ = ("connection", "files", "group", "silent_at_s")
 
     def __init__(self, files: list[Exchange]) -> None:
         self.files = files
         self.connection: Connection | None = None
+        self.group = False
         self.silent_at_s = 0.0
+
+
+class Found:
+    """The reply to a lookup; see ``protocol/local.py``."""
+
+    __slots__ = ("copies", "fetched", "read", "reason", "reason_code", "timed_out")
+
+    def __init__(self, line: bytes, count: int) -> None:
+        """Raises BadMessage, TypeError."""
+        self.copies, fields = parse_found(line, count)
+        self.fetched = set(fields.get("fetched", ()))
+        self.read = set(fields.get("read", ()))
+        self.timed_out = set(fields.get("timed_out", ()))
+        self.reason = str(fields.get("reason", ""))
+        self.reason_code = str(fields.get("reason_code", ReasonCode.OTHER))
 
 
 class Exchanges:
@@ -535,8 +554,9 @@ class Exchanges:
     # --- looking up -----------------------------------------------------------------------------
 
     def _look_up(self, look_up: LookUp) -> None:
-        wait_s = self._wait_s()
-        line = look_up_line(len(look_up.files), wait_s, self._trees.get(look_up.files[0].asked))
+        look_up.group = self._connections.knows_groups and not self._stream
+        tree = self._trees.get(look_up.files[0].asked)
+        line = look_up_line(len(look_up.files), self._wait_s(), tree, group=look_up.group)
         fds = [exchange.source.fd for exchange in look_up.files]
         try:
             look_up.connection, _ = self._connections.send(line, *fds)
@@ -554,31 +574,46 @@ class Exchanges:
     def _receive_found(self, look_up: LookUp) -> None:
         """Finish the cached files. The others are requested singly, which also gives a reason."""
         assert look_up.connection is not None
+        reports: list[Progress] = []
         try:
-            lines = look_up.connection.receive(FOUND_MAX_BYTES)
-            if not lines:
-                return
-            copies, fetched = parse_found(lines[0], len(look_up.files))
-        except (DaemonUnavailable, BadMessage):
+            found = _read_found(look_up, reports if self._on_progress else None)
+        except DaemonRefused:
+            self._forget(look_up).close()
+            if look_up.group:  # a daemon up to 0.3.0
+                self._connections.knows_groups = False
+                self._look_up(look_up)
+            else:
+                self._missed += look_up.files
+            return
+        except (DaemonUnavailable, BadMessage, LookupError, TypeError, ValueError):
             self._forget(look_up).close()
             self._missed += look_up.files
             return
-        self._connections.give_back(self._forget(look_up))
-        missing = [each for each, copy in zip(look_up.files, copies, strict=True) if copy is None]
+        look_up.silent_at_s = time.monotonic() + SILENCE_MAX_S
+        for progress in reports:
+            self._report(progress)
+        if found is not None:
+            self._connections.give_back(self._forget(look_up))
+            self._take_found(look_up.files, found)
+
+    def _take_found(self, files: list[Exchange], found: Found) -> None:
+        missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
         small = [each for each in missing if each.source.size_bytes <= SMALL_MAX_BYTES]
-        scarce = 2 * len(small) >= len(copies)
+        scarce = 2 * len(small) >= len(files)
         self._look_up_files = FEW_FILES if scarce else self._look_up_files_max
         if scarce and not self._shuffled:
             self._shuffle()
-        for place, (exchange, copy) in enumerate(zip(look_up.files, copies, strict=True)):
-            if copy is None or check_copy(copy, exchange.source):
+        for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
+            if place in found.timed_out:
+                self._fall_back(exchange, found.reason, found.reason_code)
+            elif copy is None or check_copy(copy, exchange.source):
                 self._missed.append(exchange)
-            elif place not in fetched:
+            elif place not in found.fetched:
                 size_bytes = exchange.source.size_bytes
                 answer = Answer(exchange.asked, copy, cached=True, hit=True, size_bytes=size_bytes)
                 self._settle(exchange, answer)
-            elif is_same(exchange.asked, exchange.source):  # the fetch may have taken seconds
-                self._settle_fetched(exchange, copy)
+            elif is_same(exchange.asked, exchange.source):  # the fetch may have taken long
+                self._settle_fetched(exchange, copy, read=place in found.read)
             else:
                 self._missed.append(exchange)
 
@@ -590,18 +625,20 @@ class Exchanges:
         # Importing ``random`` would take longer than this sort.
         self._waiting = chain.from_iterable(sorted(parts, key=lambda _: os.urandom(8)))
 
-    def _settle_fetched(self, exchange: Exchange, copy: bytes) -> None:
+    def _settle_fetched(self, exchange: Exchange, copy: bytes, *, read: bool) -> None:
         size_bytes = exchange.source.size_bytes
-        come = {"size_bytes": size_bytes, "from_peers_bytes": size_bytes}
-        come |= {"from_file_server_bytes": 0, "recovered_bytes": 0, "peers": 1}
-        exchange.progress = Progress(exchange.index, exchange.asked, come)
         answer = Answer(
             exchange.asked,
             copy,
             cached=True,
             size_bytes=size_bytes,
-            from_peers_bytes=size_bytes,
+            from_peers_bytes=0 if read else size_bytes,
+            from_file_server_bytes=size_bytes if read else 0,
         )
+        if self._on_progress is not None:  # ``_settle`` fills in the bytes
+            counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
+            come = {**dict.fromkeys(counts, 0), "peers": int(not read)}
+            exchange.progress = Progress(exchange.index, exchange.asked, come)
         self._settle(exchange, answer)
 
     # --- single requests --------------------------------------------------------------------------
@@ -800,6 +837,24 @@ def _original(exchange: Exchange, reason: str, reason_code: str) -> Answer:
     return Answer(
         exchange.asked, path, reason=reason, reason_code=reason_code, size_bytes=source.size_bytes
     )
+
+
+def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None:
+    """Return the reply to a lookup, if it has arrived. Its progress is added to ``reports``.
+
+    Raises as ``_read_lines`` does, and IndexError.
+    """
+    assert look_up.connection is not None
+    for line in look_up.connection.receive(FOUND_MAX_BYTES):
+        if is_failure(line) and parse_answer(line).get("busy") is not True:
+            raise DaemonRefused("the daemon has refused a lookup")
+        if not is_progress(line):
+            return Found(line, len(look_up.files))
+        if reports is not None:
+            message = parse_answer(line)
+            exchange = look_up.files[message["index"]]
+            reports.append(Progress(exchange.index, exchange.asked, message))
+    return None
 
 
 def _read_lines(

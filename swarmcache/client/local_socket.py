@@ -75,7 +75,6 @@ OVERFLOW_UID = "/proc/sys/kernel/overflowuid"
 _CACHED_STARTS = b'{"answer":"cached","path":"'
 _PROGRESS_STARTS = b'{"answer":"progress"'
 _FOUND_STARTS = b'{"answer":"found","paths":['
-_FETCHED_STARTS = b',"fetched":['
 _TRUTHS = {b"true": True, b"false": False}
 _DIGITS_MAX = 19  # of a size in bytes
 
@@ -271,12 +270,14 @@ class Connections:
     """A thread-safe pool of connections to one daemon.
 
     ``socket_path``, ``config_file``: see ``connect``. A forked child starts with an empty pool,
-    because the inherited connections are its parent's.
+    because the inherited connections are its parent's. ``knows_groups``: the daemon has not refused
+    a lookup with ``group``.
     """
 
     def __init__(self, socket_path: bytes | None = None, config_file: bytes | None = None) -> None:
         self._socket_path = socket_path
         self._config_file = config_file
+        self.knows_groups = True
         self._idle: list[Connection] = []
         self._pid = os.getpid()
 
@@ -398,9 +399,11 @@ def fell_back_line(reason_codes: Sequence[str]) -> bytes:
     return b'{"op":"fell_back","counts":{%s}}\n' % counts.encode()
 
 
-def look_up_line(count: int, wait_s: float | None, tree: bytes | None) -> bytes:
-    """Encode a ``LookUp`` request that also fetches missing small files from peers."""
-    more = _wait(wait_s)
+def look_up_line(
+    count: int, wait_s: float | None, tree: bytes | None, *, group: bool = False
+) -> bytes:
+    """Encode a ``LookUp`` request that also fetches missing files."""
+    more = _wait(wait_s) + (b',"group":true' if group else b"")
     if tree is not None:
         more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
     return b'{"op":"look_up","count":%d,"fetch":true%s}\n' % (count, more)
@@ -411,20 +414,25 @@ def _wait(wait_s: float | None) -> bytes:
     return b"" if wait_s is None or wait_s == float("inf") else b',"wait_s":%.3f' % wait_s
 
 
-def parse_found(line: bytes, count: int) -> tuple[list[bytes | None], set[int]]:
-    """Decode a ``Found`` reply: the copies, and the indexes of fetched ones. Raises BadMessage."""
+def parse_found(line: bytes, count: int) -> tuple[list[bytes | None], dict[str, Any]]:
+    """Decode a ``Found`` reply: the copies, and its other fields. Raises BadMessage."""
     paths, found, rest = line.removeprefix(_FOUND_STARTS).partition(b"]")
-    numbers = rest[len(_FETCHED_STARTS) : -2]
-    if not found or rest not in (b"}", _FETCHED_STARTS + numbers + b"]}"):
+    if not found or not line.startswith(_FOUND_STARTS):
         raise BadMessage("not a reply to a lookup")
     items = paths.split(b",")
     if len(items) != count:
         raise BadMessage(f"{len(items)} copies of {count} files")
-    try:
-        fetched = {int(number) for number in numbers.split(b",") if number}
-    except ValueError as error:
-        raise BadMessage("an index that is not a number") from error
-    return [None if item == b"null" else path_of(item[1:-1]) for item in items], fetched
+    fields: dict[str, Any] = {}
+    for name in ("fetched", "read"):  # without ``json``, whose import needs file descriptors
+        start = b',"%s":[' % name.encode()
+        if rest.startswith(start):
+            numbers, _, rest = rest.removeprefix(start).partition(b"]")
+            if not numbers.replace(b",", b"").isdigit():
+                raise BadMessage("an index that is not a number")
+            fields[name] = [int(number) for number in numbers.split(b",") if number]
+    if rest != b"}":
+        fields |= parse_answer(b"{" + rest[1:])
+    return [None if item == b"null" else path_of(item[1:-1]) for item in items], fields
 
 
 def path_of(text: bytes | str) -> bytes:
@@ -471,6 +479,11 @@ def _parse_cached(line: bytes) -> dict[str, Any] | None:
             return None
         message[name.strip(b'"').decode(errors="replace")] = found
     return message
+
+
+def is_failure(line: bytes) -> bool:
+    """Whether a line is a ``Failed`` reply, without parsing it."""
+    return line.startswith(b'{"answer":"failed"')
 
 
 def is_progress(line: bytes) -> bool:

@@ -41,7 +41,10 @@ class Announcer:
 
     async def _send_pages(self, link: Link) -> None:
         link.send(encode(Replicas([], more=True)))
-        replicas = chain(self._context.packs.ids(), self._context.cache.replicas())
+        context = self._context
+        replicas = chain(
+            context.packs.ids(), context.state.served_groups(), context.cache.replicas()
+        )
         while page := await self._context.on_disk(lambda: [*islice(replicas, ANNOUNCED_AT_ONCE)]):
             link.send(encode(Replicas(page, more=True)))
             await self._tracker.barrier(link)

@@ -26,7 +26,7 @@ from swarmcache.daemon.source_reader import RangeSink, SourceReader
 from swarmcache.daemon.transfers import Transfers
 from swarmcache.disk import Partial, User
 from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
-from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, threads_per_stream
+from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, Timing, threads_per_stream
 from swarmcache.net.link import address_of
 from swarmcache.protocol.data import ChunkRequest
 from swarmcache.protocol.directories import EntryUnreadable
@@ -143,7 +143,7 @@ class ChunkIO:
             lambda _: loop.call_soon_threadsafe(self._chunk_ended, effect, future)
         )
 
-    def _chunk_ended(self, effect: events.FetchChunk, future: Future[float]) -> None:
+    def _chunk_ended(self, effect: events.FetchChunk, future: Future[Timing]) -> None:
         if future.cancelled():
             return
         node = effect.address.node
@@ -153,7 +153,7 @@ class ChunkIO:
         match error:
             case None:
                 self._context.traffic.received_bytes[node] += effect.length_bytes
-                self._submit(events.ChunkArrived(*chunk, turnaround_s=future.result()))
+                self._submit(events.ChunkArrived(*chunk, False, *future.result()))
             case errors.ChunkCorrupt():
                 self._submit(events.ChunkCorrupt(*chunk))
             case errors.ChunkAbsent():
@@ -288,6 +288,7 @@ class ChunkIO:
                 self._submit(arrived)
                 self._context.traffic.received_bytes[node] += arrived.size_bytes
                 self._transfers.files_arrived(arrived.version_ids)
+                self._transfers.sync_files(arrived.version_ids)
             case FileCorrupt():
                 self._submit(events.FilesCorrupt(*batch, error.version_id))
             case errors.PeerBusy():

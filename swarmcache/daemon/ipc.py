@@ -162,12 +162,12 @@ class LocalConnection:
 
         If no thread can be started, it is retried later, so that other users never wait.
         """
-        loop = self._server.loop
-        for fd in fds:
-            try:
-                self._server.closer.submit(self.user.uid, None, self.close_files_here, (fd,))
-            except NoThread:
-                loop.call_soon_threadsafe(loop.call_later, CLOSE_RETRY_S, self.close_files, (fd,))
+        loop, fds = self._server.loop, tuple(fds)
+        try:
+            if fds:
+                self._server.closer.submit(self.user.uid, None, self.close_files_here, fds)
+        except NoThread:
+            loop.call_soon_threadsafe(loop.call_later, CLOSE_RETRY_S, self.close_files, fds)
 
     def close_files_here(self, fds: Iterable[int]) -> None:
         """Close descriptors in the calling thread.

@@ -128,19 +128,19 @@ class SourceExaminer:
             log.debug("no mount point: %s", error)
             return None
 
-    def versions(
+    def examine_all(
         self, fds: Sequence[int], client: Credentials | None = None
-    ) -> list[FileVersion | None]:
-        """The file versions of many descriptors; None for what ``examine`` would refuse."""
+    ) -> list[SourceFile | None]:
+        """``examine`` for many descriptors, with None for those that it would refuse."""
         view = self._view()
         with acting_as(client):  # once for all of them
-            return [self._version_or_none(fd, client, view) for fd in fds]
+            return [self._examine_or_none(fd, client, view) for fd in fds]
 
-    def _version_or_none(
+    def _examine_or_none(
         self, fd: int, client: Credentials | None, view: _View
-    ) -> FileVersion | None:
+    ) -> SourceFile | None:
         try:
-            return self._examine(fd, client, view).version
+            return self._examine(fd, client, view)
         except (SourceUnreadable, SourceFailed) as error:
             log.debug("cannot stat a source: %s", error)  # the following ``get`` reports it
             return None

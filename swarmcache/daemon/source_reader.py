@@ -19,6 +19,7 @@ import fcntl
 import math
 import mmap
 import os
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -47,6 +48,7 @@ TARGET_DELAY_MIN_S = 0.05
 QUEUE_DELAY_MAX_S = 0.125
 # Committing 512 KiB chunks from memory one by one took a quarter of the time.
 COMMIT_INTERVAL_MIN_S = 0.004
+IDLE_THREADS_MAX = 32
 WINDOWS_MAX = 256  # files whose window is remembered
 
 Result = TypeVar("Result")
@@ -101,18 +103,86 @@ class ReadWindow:
         self.size_bytes = int(min(max(size_bytes, PIECE_MIN_BYTES), limit_bytes))
 
 
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A client's open file. ``client``: as whom to ask the file server."""
+
+    fd: int
+    version: FileVersion
+    client: Credentials | None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SourceAccess:
+    """The calls to a file server under one lease; see ``RangeSink`` for the callbacks."""
+
+    threads: BulkheadPool
+    lease_valid: Callable[[], bool]
+    progressed: Callable[[], bool]
+
+    def start(self, function: Callable[..., Result], *args: object) -> Future[Result]:
+        """Call a function in a stream thread, or here if none can be started."""
+        try:
+            return self.threads.submit(self, None, function, *args)
+        except NoThread:
+            return _call_now(function, *args)
+
+    def read(self, source: Source, offset: int, size_bytes: int, buffer: memoryview) -> float:
+        """Read a piece into the start of a page-aligned buffer; returns how long that took."""
+        began_s = time.monotonic()
+        done_bytes = 0
+        # O_DIRECT needs an aligned length. Only the last piece of the file is rounded up.
+        aligned = buffer[: size_bytes + -size_bytes % mmap.PAGESIZE]
+        while done_bytes < size_bytes:
+            if not self.lease_valid():
+                raise LeaseExpired("the lease ran out before the range was read")
+            with _SOURCE_ERRORS, acting_as(source.client):  # a buffered read may ask for attributes
+                read_bytes = _pread(source.fd, aligned[done_bytes:], offset + done_bytes)
+            self._note_progress()
+            if read_bytes == 0:
+                raise SourceChanged("the source became shorter while it was read")
+            done_bytes += read_bytes
+        return time.monotonic() - began_s
+
+    def require_unchanged(self, source: Source) -> None:
+        """Ask the file server. Raises SourceChanged, SourceFailed, LeaseExpired."""
+        with _SOURCE_ERRORS, acting_as(source.client):
+            found = server_stat(source.fd)
+        self._note_progress()
+        _require_version(source.version, *found)
+
+    def _note_progress(self) -> None:
+        if not self.progressed():
+            raise LeaseExpired("the file server replied after the lease had been returned")
+
+
 class SourceReader:
     """Reads ranges the way that suits each file server: its streams, its window, direct I/O."""
 
     def __init__(self, config: Config) -> None:
         self._mounts = MountTable()
-        self._window_of = lru_cache(WINDOWS_MAX)(
+        self._threads = stream_threads()
+        self.window = lru_cache(WINDOWS_MAX)(
             lambda name, _version_id: ReadWindow(config.file_server_settings(name).streams_max)
         )
 
     def close(self) -> None:
-        """Close the mount table."""
+        """Close the mount table, and let the idle threads end."""
+        self._threads.close(0.0)
         self._mounts.close()
+
+    def is_remote(self, path: bytes) -> bool:
+        """Whether a source is read with O_DIRECT and as its client. A local file system never
+        checks the credentials again."""
+        try:
+            return find_mount(self._mounts.current(), path).remote
+        except SourceUnreadable:  # unmounted since it was opened
+            return False
+
+    def access(
+        self, lease_valid: Callable[[], bool], progressed: Callable[[], bool]
+    ) -> SourceAccess:
+        return SourceAccess(self._threads, lease_valid, progressed)
 
     def read_range(
         self,
@@ -126,14 +196,24 @@ class SourceReader:
         client: Credentials | None = None,
     ) -> int:
         """See the function ``read_range``. Thread-safe."""
-        try:
-            direct = find_mount(self._mounts.current(), version.path).remote
-        except SourceUnreadable:  # unmounted since it was opened
-            direct = False
-        window = self._window_of(file_server, version.version_id)
-        extent = (version, layout, first, count)
-        client = client if direct else None  # a local file system never asks again
-        return read_range(fd, *extent, sink, window=window, direct=direct, client=client)
+        direct = self.is_remote(version.path)
+        return read_range(
+            fd,
+            version,
+            layout,
+            first,
+            count,
+            sink,
+            window=self.window(file_server, version.version_id),
+            direct=direct,
+            client=client if direct else None,
+            threads=self._threads,
+        )
+
+
+def stream_threads() -> BulkheadPool:
+    """Threads for the reads of all ranges. Each range's window limits its own."""
+    return BulkheadPool("read stream", sys.maxsize, sys.maxsize, IDLE_THREADS_MAX)
 
 
 def read_range(
@@ -147,6 +227,7 @@ def read_range(
     window: ReadWindow | None = None,
     direct: bool = False,
     client: Credentials | None = None,
+    threads: BulkheadPool | None = None,
 ) -> int:
     """Read ``count`` chunks from ``first`` on, and return the number of bytes read.
 
@@ -157,8 +238,13 @@ def read_range(
     """
     begin = layout.offset_bytes(first)
     end = begin + layout.run_bytes(first, count)
-    reading = _RangeReading(fd, version, layout, sink, window or ReadWindow(1), client)
-    with _direct_io(fd) if direct else contextlib.nullcontext():
+    with contextlib.ExitStack() as stack:
+        threads = threads or stack.enter_context(contextlib.closing(stream_threads()))
+        access = SourceAccess(threads, sink.lease_valid, sink.progressed)
+        source = Source(fd, version, client)
+        reading = _RangeReading(access, source, layout, sink, window or ReadWindow(1))
+        if direct:
+            stack.enter_context(direct_io(fd))
         reading.run(begin, end)
     return end - begin
 
@@ -179,32 +265,27 @@ class _RangeReading:
 
     def __init__(
         self,
-        fd: int,
-        version: FileVersion,
+        access: SourceAccess,
+        source: Source,
         layout: ChunkLayout,
         sink: RangeSink,
         window: ReadWindow,
-        client: Credentials | None,
     ) -> None:
-        self._fd = fd
-        self._client = client
-        self._version = version
+        self._access = access
+        self._source = source
         self._layout = layout
         self._sink = sink
         self._window = window
-        # Daemon threads, so that a hung read does not keep the process from exiting.
-        threads_max = window.streams_max + 1  # one commits
-        self._threads = BulkheadPool("read stream", threads_max, threads_max, threads_max)
         self._pieces: deque[_Piece] = deque()  # in flight, by offset
         self._base_latency_s = math.inf
         self._hasher = blake3()
         self._uncommitted: dict[int, bytes] = {}
         self._committing: Future[None] | None = None
         self._committed_s = time.monotonic()
-        with _SOURCE_ERRORS, acting_as(client):
-            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
-            cached = os.fstat(fd)  # no round trip: this check only saves useless reads
-        self._require_unchanged(cached.st_size, cached.st_mtime_ns, cached.st_ctime_ns)
+        with _SOURCE_ERRORS, acting_as(source.client):
+            os.posix_fadvise(source.fd, 0, 0, os.POSIX_FADV_RANDOM)
+            cached = os.fstat(source.fd)  # no round trip: this check only saves useless reads
+        _require_version(source.version, cached.st_size, cached.st_mtime_ns, cached.st_ctime_ns)
 
     def run(self, offset: int, end: int) -> None:
         """Read, hash and commit the bytes from ``offset`` up to ``end``."""
@@ -222,7 +303,6 @@ class _RangeReading:
             if self._pieces or self._committing:
                 wait([piece.elapsed_s for piece in self._pieces])
                 wait([self._committing] if self._committing else [])
-            self._threads.close()
 
     def _fill_window(self, offset: int, end: int) -> int:
         """Start as many reads as the window allows; returns the offset of the next one."""
@@ -233,7 +313,7 @@ class _RangeReading:
                 break
             buffer = _take_buffer()
             alone = not self._pieces and offset + size_bytes == end  # as for every small file
-            start = _call_now if alone else self._call_in_thread
+            start = _call_now if alone else self._access.start
             elapsed_s = start(self._transfer, offset, size_bytes, buffer)
             self._pieces.append(_Piece(offset, size_bytes, buffer, in_flight_bytes, elapsed_s))
             offset += size_bytes
@@ -241,20 +321,7 @@ class _RangeReading:
 
     def _transfer(self, offset: int, size_bytes: int, buffer: memoryview) -> float:
         """Read a piece and write it to the sink; returns how long the read took."""
-        began_s = time.monotonic()
-        done_bytes = 0
-        # O_DIRECT needs an aligned length. Only the last piece of the file is rounded up.
-        aligned = buffer[: size_bytes + -size_bytes % mmap.PAGESIZE]
-        while done_bytes < size_bytes:
-            if not self._sink.lease_valid():
-                raise LeaseExpired("the lease ran out before the range was read")
-            with _SOURCE_ERRORS, acting_as(self._client):  # a buffered read may ask for attributes
-                read_bytes = _pread(self._fd, aligned[done_bytes:], offset + done_bytes)
-            self._note_progress()
-            if read_bytes == 0:
-                raise SourceChanged("the source became shorter while it was read")
-            done_bytes += read_bytes
-        elapsed_s = time.monotonic() - began_s
+        elapsed_s = self._access.read(self._source, offset, size_bytes, buffer)
         self._sink.write_piece(offset, buffer[:size_bytes])
         return elapsed_s
 
@@ -290,7 +357,7 @@ class _RangeReading:
             self._committing = None
         due = time.monotonic() - self._committed_s >= COMMIT_INTERVAL_MIN_S
         if self._uncommitted and due and not self._committing:
-            self._committing = self._call_in_thread(self._commit, self._uncommitted)
+            self._committing = self._access.start(self._commit, self._uncommitted)
             self._uncommitted, self._committed_s = {}, time.monotonic()
 
     def _commit_rest(self) -> None:
@@ -301,27 +368,14 @@ class _RangeReading:
             self._committing.result()
 
     def _commit(self, digests: dict[int, bytes]) -> None:
-        with _SOURCE_ERRORS, acting_as(self._client):
-            found = server_stat(self._fd)
-        self._note_progress()
-        self._require_unchanged(*found)
+        self._access.require_unchanged(self._source)
         self._sink.on_chunks(digests)
 
-    def _note_progress(self) -> None:
-        if not self._sink.progressed():
-            raise LeaseExpired("the file server replied after the lease had been returned")
 
-    def _call_in_thread(self, function: Callable[..., Result], *args: object) -> Future[Result]:
-        try:
-            return self._threads.submit(None, None, function, *args)
-        except NoThread:
-            return _call_now(function, *args)
-
-    def _require_unchanged(self, size_bytes: int, mtime_ns: int, ctime_ns: int) -> None:
-        version = self._version
-        same_ctime = version.ctime_ns in (None, ctime_ns)
-        if not same_ctime or (size_bytes, mtime_ns) != (version.size_bytes, version.mtime_ns):
-            raise SourceChanged("size, modification or change time of the source is another now")
+def _require_version(version: FileVersion, size_bytes: int, mtime_ns: int, ctime_ns: int) -> None:
+    same_ctime = version.ctime_ns in (None, ctime_ns)
+    if not same_ctime or (size_bytes, mtime_ns) != (version.size_bytes, version.mtime_ns):
+        raise SourceChanged("size, modification or change time of the source is another now")
 
 
 def _call_now(function: Callable[..., Result], *args: object) -> Future[Result]:
@@ -351,7 +405,7 @@ def _pread(fd: int, buffer: memoryview, offset: int) -> int:
 
 
 @contextlib.contextmanager
-def _direct_io(fd: int) -> Iterator[None]:
+def direct_io(fd: int) -> Iterator[None]:
     """Set O_DIRECT on the client's open file: under root squash the daemon cannot reopen it."""
     _set_direct(fd, True)
     try:

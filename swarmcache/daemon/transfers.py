@@ -145,7 +145,7 @@ class Transfers:
             transfer.users.clear()
         wanted = (number, version, source.file_server, user_name, chunk_size_bytes)
         self._submit(events.FileWanted(*wanted, can_read=reader is not None))
-        self._release_if_unwanted(version.version_id)
+        self.release_if_unwanted(version.version_id)
 
     def _try_batch(self, version: FileVersion, user: User) -> None:
         """Request a small file as a batch of one, which needs no swarm and no partial file.
@@ -168,7 +168,7 @@ class Transfers:
             transfer.users.setdefault(user.uid, user)
         name = damaged.users[0].name if damaged.users else ""
         self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
-        self._release_if_unwanted(version.version_id)
+        self.release_if_unwanted(version.version_id)
 
     def read_failed(self, version_id: bytes, file: ClientFile, reason: str) -> None:
         """Count a failed read against a borrowed file descriptor."""
@@ -188,10 +188,11 @@ class Transfers:
         while len(self._recent) > RECENT_MAX:
             self._recent.popitem(last=False)
         transfer = self._transfers.get(version_id)
-        self._release_if_unwanted(version_id)
+        self.release_if_unwanted(version_id)
         return [] if transfer is None else transfer.replies
 
-    def _release_if_unwanted(self, version_id: bytes) -> None:
+    def release_if_unwanted(self, version_id: bytes) -> None:
+        """Close the sources of a download that the state machine has ended."""
         if version_id in self._transfers and self._context.state.fetching(version_id) is None:
             for file in self._transfers.pop(version_id).files.values():
                 file.release()
@@ -227,12 +228,19 @@ class Transfers:
         """Carry out ``AddReplica``. ``make`` creates the replica or raises LocalError."""
         self._enqueue(version_id, self._add_replica(version_id, make), events.ReplicaNotAdded)
 
-    def files_arrived(self, version_ids: Sequence[bytes]) -> None:
-        """Make a batch of small files durable. The state machine knows of them already."""
+    def files_arrived(self, version_ids: Sequence[bytes], *, read: bool = False) -> None:
+        """Files of a batch or a group are stored, and the state machine knows it.
+
+        ``read``: they came from the file server.
+        """
         for version_id in version_ids:
-            self._recent[version_id] = None  # now, because a miss may be handled before the task
+            self._recent[version_id] = None  # now, because a miss may be handled before the sync
             if (transfer := self._transfers.get(version_id)) is not None:
-                transfer.from_peers_bytes = transfer.size_bytes
+                transfer.from_peers_bytes = 0 if read else transfer.size_bytes
+                transfer.from_file_server_bytes = transfer.size_bytes if read else 0
+
+    def sync_files(self, version_ids: Sequence[bytes]) -> None:
+        """Make files that have arrived durable."""
         task = self._context.spawn(self._reply_and_sync(version_ids))
         self._tail |= dict.fromkeys(version_ids, task)
 
@@ -279,7 +287,8 @@ class Transfers:
             return
         transfer = self._transfers.setdefault(version_id, Transfer())
         transfer.partial, transfer.predecessors = partial, predecessors
-        self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes))
+        older = tuple(it.digests for it in predecessors.manifests.values()) if predecessors else ()
+        self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes, older))
         digests: dict[int, bytes] = {}
         if partial.resumable:
             pool = self._context.threads.digest

@@ -18,6 +18,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from blake3 import blake3
@@ -62,6 +63,13 @@ def _single_digest(data: memoryview) -> bytes:
     return blake3(data).digest()
 
 
+class Timing(NamedTuple):
+    """The fields of ``ChunkArrived`` with these names."""
+
+    turnaround_s: float
+    receive_s: float
+
+
 class FileCorrupt(ChunkCorrupt):
     """The small file ``version_id`` does not match the digest that its holder sent."""
 
@@ -82,7 +90,7 @@ class _Fetch:
     deadline_s: float
     stall_s: float
     keeps: bool
-    future: Future[float] = field(default_factory=Future)
+    future: Future[Timing] = field(default_factory=Future)
 
 
 class _Pipeline:
@@ -227,7 +235,7 @@ class ChunkFetcher:
         *,
         digest_of: Callable[[memoryview], bytes] | None = None,
         keeps: bool = False,
-    ) -> Future[float]:
+    ) -> Future[Timing]:
         """Fetch a run from a peer's data port. Never blocks; call it from one thread only.
 
         Requests with the same peer, file version and ``stream_number`` share a connection.
@@ -236,7 +244,7 @@ class ChunkFetcher:
         previous response has arrived, and exclude waits for a thread and for
         ``download_rate_max_bytes_per_s``.
 
-        The result is ``ChunkArrived.turnaround_s``. The future fails with PeerUnavailable
+        The future fails with PeerUnavailable
         (unreachable, wrong secret, timeout, closed or wrong protocol), PeerBusy,
         ChunkAbsent, ChunkCorrupt (wrong digest or length), NoThread, or the error of ``write``.
         """
@@ -301,15 +309,16 @@ class ChunkFetcher:
         self._pool.close()
         self._threads.close(SHUTDOWN_S)
 
-    def _fetch_next(self, stream: _Stream, taken: list[_Fetch]) -> float:
-        view = memoryview(b"")
+    def _fetch_next(self, stream: _Stream, taken: list[_Fetch]) -> Timing:
+        view, began_s = memoryview(b""), 0.0
 
         def read(connection: Connection, length: int) -> None:
-            nonlocal view
+            nonlocal view, began_s
             if length != fetch.length:
                 raise ChunkCorrupt(f"{length} bytes for a chunk of {fetch.length}")
             if fetch.keeps:  # only now: a busy peer refuses many requests
                 view = own_buffer(length)
+            began_s = time.monotonic()
             connection.receive_data(view, timeout, self._rate)
 
         with ExitStack() as stack:
@@ -328,10 +337,10 @@ class ChunkFetcher:
             if (fetch.digest_of or _single_digest)(view) != fetch.digest:
                 raise ChunkCorrupt(f"chunk {fetch.request.chunk} is corrupt")
             fetch.write(view)
-        return round_trip_s + time.monotonic() - received_s
+        return Timing(round_trip_s + time.monotonic() - received_s, received_s - began_s)
 
 
-def _resolve(stream: _Stream, taken: list[_Fetch], call: Future[float]) -> None:
+def _resolve(stream: _Stream, taken: list[_Fetch], call: Future[Timing]) -> None:
     """Pass the outcome of a call on to its fetch, also if the call hangs or never ran."""
     future = taken.pop().future if taken else _skip_last(stream, "no thread is available")
     if call.cancelled():
@@ -342,7 +351,7 @@ def _resolve(stream: _Stream, taken: list[_Fetch], call: Future[float]) -> None:
         future.set_result(call.result())
 
 
-def _skip_last(stream: _Stream, reason: str) -> Future[float]:
+def _skip_last(stream: _Stream, reason: str) -> Future[Timing]:
     """Remove a fetch for which there is no call any more, and return its future."""
     fetch = stream.fetches.pop()
     stream.pipeline.skip(reason)

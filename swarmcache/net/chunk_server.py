@@ -93,15 +93,14 @@ class ChunkSource(Protocol):
     """An open file, complete or partial, whose chunks can be served."""
 
     @property
-    def fd(self) -> int:
-        """The file descriptor to read from."""
-
-    @property
     def layout(self) -> ChunkLayout:
         """The offsets and lengths of the chunks."""
 
     def has(self, chunk: int) -> bool:
         """Whether the chunk exists, is on disk and is verified."""
+
+    def extent(self, offset_bytes: int) -> tuple[int, int, int]:
+        """The file descriptor and offset of a byte, and how many bytes follow it in that file."""
 
     def close(self) -> None:
         """Release the file; called once."""
@@ -538,7 +537,8 @@ class ChunkServer:
 def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_bytes: int) -> int:
     if isinstance(source, MemorySource):
         return sock.send(source.data[offset_bytes : offset_bytes + size_bytes])
-    return os.sendfile(sock.fileno(), source.fd, offset_bytes, size_bytes)
+    fd, offset_bytes, following_bytes = source.extent(offset_bytes)
+    return os.sendfile(sock.fileno(), fd, offset_bytes, min(size_bytes, following_bytes))
 
 
 @contextmanager

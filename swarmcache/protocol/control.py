@@ -209,7 +209,8 @@ class Register(Message, tag="register"):
     """The first message on a tracker connection. ``clock_s`` is the node's own clock.
 
     ``stood_in``: the node has used another (acting) tracker since its last session with this one.
-    ``version``: the daemon's release, for display. ``hung``: as in ``Heartbeat``.
+    ``version``: the daemon's release, for display. ``hung``: as in ``Heartbeat``. ``groups``: the
+    node understands ``ServeGroup``.
     """
 
     address: NodeAddress
@@ -223,6 +224,7 @@ class Register(Message, tag="register"):
     stood_in: bool = False
     version: Name | msgspec.UnsetType = msgspec.UNSET
     hung: HungMounts | msgspec.UnsetType = msgspec.UNSET
+    groups: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Join(Message, tag="join"):
@@ -365,11 +367,15 @@ class Locate(Message, tag="locate"):
     nodes_max: Annotated[int, Meta(ge=0, le=LOCATED_NODES_MAX)] = 0
 
 
-class WhoHas(Message, tag="who_has"):
-    """Asks for a few nodes from which to fetch these small files in batches."""
+class WhoHas(Message, tag="who_has", omit_defaults=True):
+    """Asks where to get the files of a batch.
+
+    ``large`` is set if they may be grouped, and marks those that are too large for a batch request.
+    """
 
     request_id: Count
     version_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+    large: Mask | None = None
 
 
 class WantScan(Message, tag="want_scan"):
@@ -510,11 +516,20 @@ class Located(Message, tag="located"):
     holders: Annotated[list[Holders], Meta(max_length=LOCATE_MAX)]
 
 
-class HeldBy(Message, tag="held_by"):
-    """Reply to ``WhoHas``. Each version is assigned to at most one of these holders."""
+class HeldBy(Message, tag="held_by", omit_defaults=True):
+    """Reply to ``WhoHas``. Each version is assigned to at most one of ``holders``, ``groups`` (each
+    to be downloaded as one) and ``later`` (to be asked for again)."""
 
     request_id: Count
     holders: Annotated[list[BatchHolder], Meta(max_length=BATCH_HOLDERS_MAX)]
+    groups: Annotated[list[Mask], Meta(max_length=BATCH_HOLDERS_MAX + 1)] = []
+    later: Mask = b""
+
+
+class ServeGroup(Message, tag="serve_group"):
+    """The tracker now lists the node as a holder of the group of these replicas."""
+
+    member_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
 
 
 class ScanTurn(Message, tag="scan_turn"):
@@ -751,6 +766,7 @@ FromTracker = (
     | Status
     | Located
     | HeldBy
+    | ServeGroup
     | ScanTurn
     | ScanResult
     | Refused

@@ -80,13 +80,15 @@ class LookUp(Request, tag="look_up"):
     """Report which of the attached files are cached.
 
     ``fetch``: first fetch the small files that peers have, for at most ``wait_s``. ``tree``: as for
-    ``Get``.
+    ``Get``. ``group``: also fetch what can be grouped, from peers or the file server, and send
+    ``Progress`` lines meanwhile. Daemons up to 0.3.0 refuse it.
     """
 
     count: Annotated[int, Meta(ge=1, le=LOOK_UP_MAX)]
     fetch: bool = False
     wait_s: Annotated[float, Meta(ge=0)] | None = None
     tree: Path | None = None
+    group: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def descriptor_count(self) -> int:
@@ -394,11 +396,17 @@ class Found(Struct, tag_field="answer", tag="found", omit_defaults=True):
     """Final: the verified copy for each descriptor, in order.
 
     None means no copy; a ``get`` gives the cause. ``fetched``: the indexes of the copies that this
-    request fetched.
+    request fetched. The other fields are only for a request with ``group``. ``read``: those of
+    ``fetched`` that came from the file server. ``timed_out``: the files for which to use the
+    original path, for ``reason``.
     """
 
     paths: list[bytes | None]
     fetched: list[int] = []
+    read: list[int] = []
+    timed_out: list[int] = []
+    reason: str = ""
+    reason_code: str = ""
 
 
 class Original(Struct, tag_field="answer", tag="original"):
@@ -414,7 +422,10 @@ class Original(Struct, tag_field="answer", tag="original"):
 
 
 class Progress(Struct, tag_field="answer", tag="progress"):
-    """Not final: a download's progress. ``joined``: it had started before the request."""
+    """Not final: a download's progress. ``joined``: it had started before the request.
+
+    ``index``: which file of a ``LookUp`` it is about.
+    """
 
     size_bytes: int
     from_peers_bytes: int
@@ -424,6 +435,7 @@ class Progress(Struct, tag_field="answer", tag="progress"):
     waiting_for: str = ""
     joined: bool = False
     waiting_for_slot: bool | None = None  # None: as in version 0.2.0, only ``waiting_for`` tells
+    index: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeStatus(Struct, tag_field="answer", tag="status"):

@@ -441,6 +441,18 @@ class CacheDir:
             chunk_size_bytes = taken_back.chunk_size_bytes
         return self.downloads.begin(version, chunk_size_bytes, user, may_evict=may_evict)
 
+    def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
+        """The files whose path has no replica of any version, and that have no partial file and
+        are not in ``take_damaged``. Raises LocalError."""
+        known_paths = self.index.known_paths([version.path for version in versions])
+        return [
+            version
+            for version in versions
+            if version.path not in known_paths
+            and not self.store.is_damaged(version.version_id)
+            and not self.partials.knows(version.version_id)
+        ]
+
     def begin_batch(
         self,
         versions: Sequence[FileVersion],
@@ -449,24 +461,18 @@ class CacheDir:
         *,
         may_evict: bool = True,
     ) -> FileBatch | None:
-        """Reserve space for those small files that are new here; None if none is.
+        """Reserve space for those files that are ``new_among`` these; None if none is.
 
-        A file is new if its path has no replica of any version, and it has no partial file and is
-        not in ``take_damaged``. The caller must not ``begin`` one of them meanwhile. Raises
-        NoSpace, LocalError.
+        The caller must not ``begin`` one of them meanwhile. Raises NoSpace, LocalError.
         """
         self.root.check_alive()
-        version_ids = [version.version_id for version in versions]
+        new = self.new_among(versions)
         # As for ``knows``: the index may not list all objects yet.
-        here = self.index.listed_among(version_ids) | self._objects.ids(version_ids).keys()
-        known_paths = self.index.known_paths([version.path for version in versions])
+        here = self._objects.ids([version.version_id for version in new])
         wanted = [
             (version, ChunkLayout(version.size_bytes, chunk_size_bytes))
-            for version in versions
+            for version in new
             if version.version_id not in here
-            and version.path not in known_paths
-            and not self.store.is_damaged(version.version_id)
-            and not self.partials.knows(version.version_id)
         ]
         if not wanted:
             return None

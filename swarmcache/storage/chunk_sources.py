@@ -37,6 +37,11 @@ class ChunkSource:
         self.layout = layout
         self.has = has
 
+    def extent(self, offset_bytes: int) -> tuple[int, int, int]:
+        """Where a byte of a chunk that it ``has`` is stored: a file descriptor, the offset in that
+        file, and how many bytes follow there."""
+        return self.fd, offset_bytes, self.layout.size_bytes - offset_bytes
+
     def close(self) -> None:
         """A second call does nothing."""
         file, self._file = self._file, None

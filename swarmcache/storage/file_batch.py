@@ -1,4 +1,4 @@
-"""Stores a batch of small files.
+"""Stores the files of a batch or a group.
 
 Each file arrives whole and verified, so it needs no partial file or journal. The reservation, the
 walk to a user's directory and the index transactions are shared by many files.
@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
-from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
+from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, split_digests
 from swarmcache.storage.cache_index import CacheIndex, Replica, Trust
 from swarmcache.storage.commit import commit
 from swarmcache.storage.disk_calls import Stamp, disk_errors, write_all, write_file
@@ -120,7 +120,7 @@ class FileBatch:
         packed: list[tuple[bytes, bytes]] = []
         for file in files:
             version, layout = self._wanted[file.version_id]
-            manifest = encode_manifest(version, Manifest(layout, (file.digest,)))
+            manifest = encode_manifest(version, Manifest(layout, split_digests(file.digest)))
             if is_packed(version, layout):
                 packed.append((file.version_id, manifest))
             else:

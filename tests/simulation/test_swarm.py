@@ -22,7 +22,9 @@ PATH = b"/export/corpus"
 class Site:
     """A cluster with one file, checked after every event."""
 
-    def __init__(self, nodes, size_bytes=5 * MIB, *, seed=1, slots_max=2, rate=20e6):
+    def __init__(
+        self, nodes, size_bytes=5 * MIB, *, seed=1, slots_max=2, rate=20e6, chunk_size_bytes=MIB
+    ):
         settings = ClusterSettings(
             nodes,
             seed,
@@ -31,7 +33,7 @@ class Site:
             slots_max=slots_max,
             check_every=1,
             originals=True,
-            chunk_size_bytes=MIB,
+            chunk_size_bytes=chunk_size_bytes,
             piece_bytes=PIECE_BYTES,
             clock_spread_s=500.0,
         )

@@ -1,14 +1,15 @@
-"""Batched fetches of small files from peers.
+"""Batches: the missing files of one lookup, which are fetched together.
 
-A single download costs a swarm, neighbours, announcements, a request and a transaction. For a file
-that fits into one chunk, that far exceeds the cost of its bytes. A batch needs one query to the
-tracker and one request per holder.
+A single download costs a swarm, neighbours, announcements, a request and a transaction. Below
+several MiB that exceeds the cost of the bytes. A batch needs one query to the tracker, whose reply
+divides its files. Small ones that a peer has take one request per holder. The others are downloaded
+in groups (``core/groups.py``), or asked for again if another group is about to bring them.
 
-Batches are only an optimisation. A file that no node holds, that its holder does not deliver or
-that this node cannot store leaves the batch, and the client requests it as a single download.
+Batches are only an optimisation. A file for which none of this works leaves the batch, and the
+client requests it as a single download.
 
-Invariant: a file version is in at most one batch, where it is either open (not requested) or in
-flight (requested from exactly one holder); a batch with neither kind has been replied to.
+Invariant: a file version is in at most one batch, where it is open (not requested), in flight
+(requested from exactly one holder) or in a group; a batch with none of these has been replied to.
 """
 
 from __future__ import annotations
@@ -16,13 +17,22 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, chunks_in, mask_from_bytes
+from swarmcache.chunks import (
+    CHUNK_SIZE_MIN_BYTES,
+    FileVersion,
+    chunks_in,
+    mask_from_bytes,
+    mask_of,
+    mask_to_bytes,
+)
+from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, Group, groupable
 from swarmcache.core.node.events import (
     AnswerFiles,
     FetchFiles,
     FilesArrived,
     FilesCorrupt,
     FilesNotKept,
+    FilesWanted,
     HolderBusy,
     HolderFailed,
     NodeEffect,
@@ -40,6 +50,9 @@ BATCH_S = 5.0
 # The same for a batch of one file. It saves milliseconds, so a slow tracker must not cost seconds.
 SINGLE_S = 0.25
 BUSY_PAUSE_S = 0.05  # similar to a download's backoff
+# Files that another node's group has claimed are asked for again after a quarter of the time so
+# far, up to this.
+LATER_PAUSE_MAX_S = 1.0
 STALL_S = 2.0
 DEADLINE_S = 5.0
 DEADLINE_RATE_BYTES_PER_S = 256 * 1024
@@ -50,16 +63,23 @@ BatchEvent = FilesArrived | FilesCorrupt | HolderBusy | HolderFailed | FilesNotK
 @dataclass(slots=True)
 class Batch:
     """One client request. ``query``: the id of the pending tracker query; if None, the next is sent
-    at ``ask_at_s``. ``avoided``: holders that have failed."""
+    at ``ask_at_s``. ``avoided``: holders that have failed. ``groups``: those being downloaded."""
 
-    request: int
+    wanted: FilesWanted
+    answer: AnswerFiles
     open: dict[bytes, FileVersion]
+    began_s: float
     until_s: float
     query: int | None = None
     asked: list[bytes] = field(default_factory=list)
     ask_at_s: float = 0.0
     in_flight: dict[int, dict[bytes, FileVersion]] = field(default_factory=dict)
     avoided: set[str] = field(default_factory=set)
+    groups: set[bytes] = field(default_factory=set)
+
+    @property
+    def request(self) -> int:
+        return self.wanted.request
 
 
 class Batches:
@@ -69,6 +89,7 @@ class Batches:
         self._batches: dict[int, Batch] = {}  # by request
         self._queries: dict[int, Batch] = {}
         self._fetches: dict[int, Batch] = {}
+        self._groups: dict[bytes, Batch] = {}
         self._numbers = 0
         self._count = 0
         self._ended: dict[bytes, bool] = {}
@@ -84,14 +105,17 @@ class Batches:
         ended, self._ended = self._ended, {}
         return ended
 
-    def want(
-        self, request: int, versions: Sequence[FileVersion], now_s: float, effects: list[NodeEffect]
-    ) -> None:
-        """Start a batch of files that have no pending I/O."""
-        assert 0 < len(versions) <= self.capacity, "the batch exceeds the capacity"
-        files = {version.version_id: version for version in versions}
+    def is_open(self, version_id: bytes) -> bool:
+        """Whether a file waits in a batch for the tracker or for another node."""
+        return any(version_id in batch.open for batch in self._batches.values())
+
+    def want(self, wanted: FilesWanted, now_s: float, effects: list[NodeEffect]) -> None:
+        """Start a batch of ``batchable`` files that have no pending I/O."""
+        assert 0 < len(wanted.versions) <= self.capacity, "the batch exceeds the capacity"
+        files = {version.version_id: version for version in wanted.versions}
         until_s = now_s + (BATCH_S if len(files) > 1 else SINGLE_S)
-        batch = self._batches[request] = Batch(request, files, until_s)
+        batch = Batch(wanted, AnswerFiles(wanted.request), files, now_s, until_s)
+        self._batches[wanted.request] = batch
         self._count += len(files)
         self._ask(batch, now_s, effects)
 
@@ -101,21 +125,23 @@ class Batches:
         distrusted: Collection[str],
         now_s: float,
         effects: list[NodeEffect],
-    ) -> None:
-        """Request the files from the holders that the tracker names. The rest leave the batch."""
+    ) -> list[tuple[Group, FilesWanted]]:
+        """Carry out the tracker's reply. The files that it does not assign leave the batch.
+
+        Returns the groups to download. They take their files over, and each ends in
+        ``group_ended``.
+        """
         batch = self._queries.pop(message.request_id, None)
         if batch is None:
-            return
+            return []
         batch.query = None
         asked, batch.asked = batch.asked, []
         for holder in message.holders:
             node = holder.address.node
             if node in distrusted or node in batch.avoided:
                 continue
-            indexes = chunks_in(mask_from_bytes(holder.held))
-            ids = [asked[index] for index in indexes if index < len(asked)]
-            wanted = [batch.open[each] for each in ids if each in batch.open]
-            for some in _portions(wanted):
+            held = _open_among(batch, asked, holder.held)
+            for some in _portions([each for each in held if each.size_bytes <= SMALL_MAX_BYTES]):
                 for version in some:
                     del batch.open[version.version_id]
                 self._numbers += 1
@@ -133,8 +159,29 @@ class Batches:
                         stall_s=STALL_S,
                     )
                 )
-        self._leave(batch, asked)
+        groups = [self._group(batch, _open_among(batch, asked, each)) for each in message.groups]
+        later = {each.version_id for each in _open_among(batch, asked, message.later)}
+        if later:
+            pause_s = min(max((now_s - batch.began_s) / 4, BUSY_PAUSE_S), LATER_PAUSE_MAX_S)
+            batch.ask_at_s = now_s + pause_s
+            batch.until_s = min(now_s + BATCH_S, batch.began_s + CLAIM_WAIT_S)
+        self._leave(batch, [each for each in asked if each not in later])
         self._advance(batch, now_s, effects)
+        return [(group, batch.wanted) for group in groups if group is not None]
+
+    def group_ended(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        """A group is complete, or has been given up."""
+        batch = self._groups.pop(version_id)
+        batch.groups.remove(version_id)
+        self._advance(batch, now_s, effects)
+
+    def group_timed_out(
+        self, version_id: bytes, missing: Sequence[bytes], reason: str, reason_code: str
+    ) -> None:
+        """Have the reply say why these files of a group have not arrived."""
+        answer = self._groups[version_id].answer
+        answer.timed_out += tuple(missing)
+        answer.reason, answer.reason_code = reason, reason_code
 
     def fetch_ended(self, event: BatchEvent, now_s: float, effects: list[NodeEffect]) -> None:
         """Handle the outcome of one ``FetchFiles``."""
@@ -187,7 +234,8 @@ class Batches:
         for request, batch in self._batches.items():
             assert request == batch.request, "a batch under the wrong key"
             parts = [batch.open, *batch.in_flight.values()]
-            assert any(parts), "a batch that has ended and was not answered"
+            assert any(parts) or batch.groups, "a batch that has ended and was not answered"
+            assert all(self._groups[each] is batch for each in batch.groups), "a group is lost"
             for part in parts:
                 assert not seen & part.keys(), "a file is wanted twice"
                 seen |= part.keys()
@@ -213,17 +261,33 @@ class Batches:
             self._leave(batch, list(batch.open))
         if batch.open and batch.query is None and now_s >= batch.ask_at_s:
             self._ask(batch, now_s, effects)
-        if not batch.open and not batch.in_flight:
+        if not (batch.open or batch.in_flight or batch.groups):
             self._cancel_query(batch)
             del self._batches[batch.request]
-            effects.append(AnswerFiles(batch.request))
+            effects.append(batch.answer)
 
     def _ask(self, batch: Batch, now_s: float, effects: list[NodeEffect]) -> None:
         self._numbers += 1
         batch.query = self._numbers
-        batch.asked = list(batch.open)[:LOCATE_MAX]
+        versions = [each for each in batch.wanted.versions if each.version_id in batch.open]
+        batch.asked = [each.version_id for each in versions[:LOCATE_MAX]]
         self._queries[self._numbers] = batch
-        effects.append(SendToTracker(WhoHas(self._numbers, batch.asked)))
+        query = WhoHas(self._numbers, batch.asked)
+        if batch.wanted.file_server:
+            sizes = enumerate(each.size_bytes for each in versions[:LOCATE_MAX])
+            query.large = mask_to_bytes(mask_of(at for at, size in sizes if size > SMALL_MAX_BYTES))
+        effects.append(SendToTracker(query))
+
+    def _group(self, batch: Batch, members: list[FileVersion]) -> Group | None:
+        if len(members) < MEMBERS_MIN or not batch.wanted.file_server:
+            return None
+        group = Group.of(members, batch.request)
+        for version_id in group.member_ids:
+            del batch.open[version_id]
+        self._count -= len(members)
+        batch.groups.add(group.version_id)
+        self._groups[group.version_id] = batch
+        return group
 
     def _cancel_query(self, batch: Batch) -> None:
         """Ignore the tracker's reply to the pending query."""
@@ -240,6 +304,19 @@ class Batches:
     def _end(self, version_id: bytes, *, arrived: bool) -> None:
         self._count -= 1
         self._ended[version_id] = arrived
+
+
+def batchable(versions: Sequence[FileVersion], *, grouped: bool) -> list[FileVersion]:
+    """Those files of a request that a batch can fetch, in the order in which it asks for them."""
+    if grouped:
+        return groupable(versions)
+    return [each for each in versions if 0 < each.size_bytes <= SMALL_MAX_BYTES]
+
+
+def _open_among(batch: Batch, asked: Sequence[bytes], mask: bytes) -> list[FileVersion]:
+    """The open files that a mask in the tracker's reply selects."""
+    ids = [asked[index] for index in chunks_in(mask_from_bytes(mask)) if index < len(asked)]
+    return [batch.open[each] for each in ids if each in batch.open]
 
 
 def _due_s(batch: Batch) -> float:

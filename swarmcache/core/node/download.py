@@ -36,7 +36,7 @@ from swarmcache.chunks import (
 from swarmcache.core.node.chunk_picker import ChunkPicker
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.rack_view import RackView
-from swarmcache.core.node.runs import RUN_MAX_S, run_around, run_length, smooth
+from swarmcache.core.node.runs import RUN_MAX_BYTES, RUN_MAX_S, run_around, run_length, smooth
 from swarmcache.core.node.streams import Stream, pipeline_depth
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
@@ -156,6 +156,7 @@ class Download:
         self._flights: dict[int, dict[str, float]] = {}  # by the first chunk of the run
         self._run_lengths: dict[int, int] = {}  # likewise
         self.run_length = 1  # of new requests, at most
+        self.older: tuple[tuple[bytes, ...], ...] = ()  # see ``SpaceReserved``
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[tuple[int, str], Stream] = {}
         self._digests = [UNKNOWN] * self.chunk_count
@@ -708,6 +709,15 @@ class Download:
             count = max(1, min(count, int(RUN_MAX_S / peer.service_s)))
         if count > 1:
             chunk, count = run_around(chunk, wanted & peer.mask, count)
+        for digests in self.older:  # an older copy has all of a run or none of it
+            pairs = zip(
+                digests[chunk : chunk + count], self._digests[chunk : chunk + count], strict=False
+            )
+            same = [old == new for old, new in pairs]
+            if any(same) and not all(same):
+                count = same.index(not same[0])
+        while count > 1 and self.layout.run_bytes(chunk, count) > RUN_MAX_BYTES:
+            count -= 1  # the chunks of a group differ in size
         self._missing ^= range_mask(chunk, count)
         self._run_lengths[chunk] = count
         return self._ask(chunk, peer, now_s, stream)

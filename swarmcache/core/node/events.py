@@ -124,13 +124,17 @@ class HoldersWanted:
 
 @dataclass(slots=True)
 class FilesWanted:
-    """A local client wants a batch of uncached single-chunk files from peers.
+    """A local client wants a batch of uncached files.
 
     Ends in ``AnswerFiles``. The client then requests the files that did not arrive one by one.
+    ``file_server`` is set if all files are on it, and the driver can read them until the reply.
+    Only then are they grouped.
     """
 
     request: int
     versions: list[FileVersion]
+    file_server: str = ""
+    user: str = ""
 
 
 # --- events: the cache --------------------------------------------------------------------------
@@ -138,10 +142,14 @@ class FilesWanted:
 
 @dataclass(slots=True)
 class SpaceReserved:
-    """Space for the whole file is reserved. ``ChunksRecovered`` follows."""
+    """Space for the whole file is reserved. ``ChunksRecovered`` follows.
+
+    ``older``: the digests of older copies on this node, from which the driver takes whole runs.
+    """
 
     version_id: bytes
     chunk_size_bytes: int
+    older: tuple[tuple[bytes, ...], ...] = ()
 
 
 @dataclass(slots=True)
@@ -321,7 +329,8 @@ class ChunkArrived:
     """The chunk requested from this peer has the expected checksum and is on disk.
 
     ``reused``: the driver took it from an older copy on this node, and the peer sent nothing.
-    ``turnaround_s``: the connection's round trip time plus the time to hash and write the chunk.
+    ``turnaround_s``: the connection's round trip time plus the time to hash and write the run.
+    ``receive_s``: the time from its first byte to its last, or 0 if that is not known.
     """
 
     version_id: bytes
@@ -329,6 +338,7 @@ class ChunkArrived:
     node: str
     reused: bool = False
     turnaround_s: float = 0.0
+    receive_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -770,9 +780,31 @@ class AnswerHolders:
 
 @dataclass(slots=True)
 class AnswerFiles:
-    """Reply to ``FilesWanted`` with the files that are now cached."""
+    """Reply to ``FilesWanted``: no more of its files are on their way.
+
+    ``timed_out``: the files whose group made no progress for too long, for ``reason``. The client
+    uses their original paths, where it would otherwise wait as long again for each.
+    """
 
     request: int
+    timed_out: tuple[bytes, ...] = ()
+    reason: str = ""
+    reason_code: str = ""
+
+
+@dataclass(slots=True)
+class KeepGroup:
+    """Serve these replicas as a group, until ``ForgetGroup``."""
+
+    version_id: bytes
+    member_ids: list[bytes]
+
+
+@dataclass(slots=True)
+class ForgetGroup:
+    """Stop serving a group. Its files stay."""
+
+    version_id: bytes
 
 
 @dataclass(slots=True)
@@ -824,6 +856,8 @@ NodeEffect: TypeAlias = (
     | AnswerHolders
     | AnswerScan
     | AnswerFiles
+    | KeepGroup
+    | ForgetGroup
     | DistrustPeer
     | WarnUnreachable
     | WarnHung

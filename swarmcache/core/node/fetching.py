@@ -5,7 +5,8 @@ Chunk scheduling is in ``download.py``.
 A request times out after ``stall_s`` without progress, however long the whole download takes. The
 timeout is much longer while the local disk works on the file. Waiting for the file server is no
 stall, because the original is on that server too: only ``FILE_SERVER_WAIT_S`` limits it. A download
-without requests continues as long as it makes progress.
+without requests continues as long as it makes progress. A group has no requests of its own, and is
+abandoned when one would time out.
 
 Invariant: ``due_s`` is never later than the next timeout of a request or of the download; requests
 are in order of arrival.
@@ -21,6 +22,7 @@ from enum import Enum, auto
 
 from swarmcache.chunks import FileVersion
 from swarmcache.core import waits
+from swarmcache.core.groups import Group
 from swarmcache.core.node.download import Download
 from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
 
@@ -165,7 +167,7 @@ class Fetching:
         if self.requests:
             at_s = self._deadline_s(next(iter(self.requests.values())))
         else:
-            at_s = max(self.progress_at_s + ABANDON_S, now_s)
+            at_s = max(self._abandon_at_s(), now_s)
         if self._expects_chunks():
             at_s = min(at_s, self._missing_report_due_s(), self.reachability_due_s)
         if self.download is not None and self.on_disk:
@@ -174,8 +176,8 @@ class Fetching:
         return at_s
 
     def is_abandoned(self, now_s: float) -> bool:
-        """The download has had no requests and no progress for ``ABANDON_S``."""
-        return not self.requests and now_s >= self.progress_at_s + ABANDON_S
+        """The download has had no requests and no progress for too long."""
+        return not self.requests and now_s >= self._abandon_at_s()
 
     def take_timed_out(self, now_s: float) -> list[int]:
         """Remove and return the requests that have timed out."""
@@ -219,6 +221,11 @@ class Fetching:
         assert since_s == sorted(since_s), "requests are out of order"
         if self.download is not None:
             self.download.check()
+
+    def _abandon_at_s(self) -> float:
+        if isinstance(self.version, Group):
+            return self._deadline_s(self.progress_at_s)
+        return self.progress_at_s + ABANDON_S
 
     def _deadline_s(self, since_s: float) -> float:
         """When a request that began at ``since_s`` times out."""

@@ -12,7 +12,14 @@ from collections import Counter
 from collections.abc import Iterator
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
-from swarmcache.core.node.events import FetchChunk
+from swarmcache.core.node.events import (
+    ChunkAbsent,
+    ChunkArrived,
+    ChunkCorrupt,
+    FetchChunk,
+    PeerBusy,
+    PeerUnreachable,
+)
 from swarmcache.core.node.runs import RateMeter
 
 STREAMS_MAX = 16
@@ -20,6 +27,7 @@ STREAMS_MAX = 16
 BUFFERS_MAX_BYTES = STREAMS_MAX * CHUNK_SIZE_MAX_BYTES
 
 StreamId = tuple[bytes, int]
+FetchEnded = ChunkArrived | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
 
 
 class InFlight:
@@ -51,12 +59,14 @@ class InFlight:
             self._total_bytes += buffer_bytes
         self._requests[stream] += 1
 
-    def end(
-        self, version_id: bytes, chunk: int, node: str, now_s: float, *, received: bool
-    ) -> FetchChunk:
+    def end(self, event: FetchEnded, now_s: float) -> FetchChunk:
         """Account for a request that has ended, and return it."""
-        request = self._flights.pop((version_id, chunk, node))
-        self.rate.request_ended(request.length_bytes if received else 0, now_s)
+        version_id = event.version_id
+        request = self._flights.pop((version_id, event.chunk, event.node))
+        if isinstance(event, ChunkArrived) and not event.reused:
+            self.rate.request_ended(request.length_bytes, event.receive_s, now_s)
+        else:
+            self.rate.request_ended(0, 0.0, now_s)
         stream = (version_id, request.stream)
         self._requests[stream] -= 1
         if not self._requests[stream]:

@@ -56,6 +56,7 @@ class Session:
         self.reason = "no connection to the tracker yet"
         self.disk = DiskStatus()
         self.disks_lost = 0
+        self.serves_groups = False
         self.asked_period_s = 0.0
         self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
         self.hung: dict[str, tuple[int, float]] = {}  # by file server: transfers, and since when
@@ -103,6 +104,7 @@ class Session:
             totals=self.totals(),
             stood_in=self._stood_in and not stand_in,
             hung=self.hung_mounts(now_s) or UNSET,
+            groups=self.serves_groups or UNSET,
         )
         self._stood_in = stand_in
         if not stand_in:  # it has not seen what an acting tracker was told

@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 from random import Random
 
-from swarmcache.chunks import ChunkLayout, mask_from_bytes, mask_to_bytes, range_mask
-from swarmcache.core.node.batches import Batches, BatchEvent
+from swarmcache.chunks import mask_from_bytes, mask_to_bytes, range_mask
+from swarmcache.core.groups import Group, group_id, layout_of
+from swarmcache.core.node.batches import Batches, BatchEvent, batchable
 from swarmcache.core.node.download import Download
 from swarmcache.core.node.events import (
     AddReplica,
@@ -40,9 +42,11 @@ from swarmcache.core.node.events import (
     FilesNotKept,
     FilesWanted,
     FileWanted,
+    ForgetGroup,
     HolderBusy,
     HolderFailed,
     HoldersWanted,
+    KeepGroup,
     KeysChanged,
     ManifestLoaded,
     MountsProbed,
@@ -82,7 +86,8 @@ from swarmcache.core.node.events import (
     WriteWanted,
 )
 from swarmcache.core.node.fetching import Fetching, Membership, Phase, progress_of
-from swarmcache.core.node.in_flight import BUFFERS_MAX_BYTES, STREAMS_MAX, InFlight
+from swarmcache.core.node.groups import Groups
+from swarmcache.core.node.in_flight import BUFFERS_MAX_BYTES, STREAMS_MAX, FetchEnded, InFlight
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.pending_io import PendingIO
 from swarmcache.core.node.scans import Scans
@@ -127,6 +132,7 @@ from swarmcache.protocol.control import (
     Revoked,
     ScanResult,
     ScanTurn,
+    ServeGroup,
     Status,
     Suspected,
     WriteLease,
@@ -147,7 +153,8 @@ class NodeState:
 
     ``window``: the most streams of one download; equal to every node's number of upload slots.
     ``life``: the daemon's incarnation number, different at every start. ``uploads_of``: the number
-    of uploads that a node last reported, or 0 if unknown.
+    of uploads that a node last reported, or 0 if unknown. ``groups``: whether the node's files have
+    the chunk size that groups need.
     """
 
     def __init__(
@@ -161,6 +168,7 @@ class NodeState:
         buffers_bytes_max: int = BUFFERS_MAX_BYTES,
         life: int = 0,
         uploads_of: Callable[[str], int] = _unknown_load,
+        groups: bool = True,
     ) -> None:
         self.address = address
         self._rng = rng
@@ -177,6 +185,7 @@ class NodeState:
         self._session = Session(
             address, life, self._heartbeat_period_s, lambda: progress_of(self._fetching)
         )
+        self._session.serves_groups = groups
         self._writes = Writes(rng, stall_s, self._session)
         self._swarms = Swarms(
             address.node,
@@ -184,6 +193,7 @@ class NodeState:
             self._session,
             lambda node: uploads_of(node) >= self._window,
         )
+        self._groups = Groups(self._swarms.is_seeded)
         self._queries = TrackerQueries(self._session)
         self._scans = Scans(stall_s)
 
@@ -241,6 +251,7 @@ class NodeState:
             self._swarms.wake_at_s(),
             self._writes.wake_at_s(),
             self._batches.wake_at_s(),
+            self._groups.wake_at_s(),
             self._scans.wake_at_s(),
             self._leases.wake_at_s(),
         )
@@ -259,6 +270,7 @@ class NodeState:
         self._queries.check()
         self._scans.check()
         self._batches.check()
+        self._groups.check()
         self._flights.check()
         self._pending_io.check()
         for request, version_id in self._requests.items():
@@ -317,6 +329,15 @@ class NodeState:
     def fetching(self, version_id: bytes) -> Fetching | None:
         """The state of one wanted file version, for progress displays."""
         return self._fetching.get(version_id)
+
+    def awaited(self, version_id: bytes) -> Fetching | None:
+        """The download that brings a file: that of its group, or else its own."""
+        group = self._fetching.get(self._groups.group_of(version_id) or b"")
+        return group or self._fetching.get(version_id)
+
+    def served_groups(self) -> list[bytes]:
+        """The groups that belong in an announcement of all replicas."""
+        return self._groups.served()
 
     def downloads(self) -> Collection[Fetching]:
         """All file versions that are wanted and not complete."""
@@ -429,7 +450,7 @@ class NodeState:
         self._reserve(fetching, effects)
         return fetching
 
-    # --- batches of small files -------------------------------------------------------------------
+    # --- batches and groups -----------------------------------------------------------------------
 
     def _want_files(self, event: FilesWanted, now_s: float, effects: list[NodeEffect]) -> None:
         """Start a batch. The client requests files that are already being fetched one by one."""
@@ -438,13 +459,15 @@ class NodeState:
             for each in event.versions
             if each.version_id not in self._fetching and each.version_id not in self._pending_io
         }
-        wanted = list(fresh.values())[: self._batches.capacity]
+        file_server = event.file_server if self._session.serves_groups else ""
+        capacity = max(self._batches.capacity - self._groups.awaited_count, 0)
+        wanted = batchable(list(fresh.values()), grouped=bool(file_server))[:capacity]
         if not wanted or not self._session.connected:
             effects.append(AnswerFiles(event.request))
             return
         for version in wanted:
             self._pending_io.begin(version.version_id)
-        self._batches.want(event.request, wanted, now_s, effects)
+        self._batches.want(replace(event, versions=wanted, file_server=file_server), now_s, effects)
 
     def _handle_batch(self, event: BatchEvent, now_s: float, effects: list[NodeEffect]) -> None:
         if isinstance(event, FilesArrived):
@@ -467,6 +490,68 @@ class NodeState:
                 self._answer_blocked(version_id, now_s, effects)
             self._end(version_id, effects)
 
+    def _holders_received(self, message: HeldBy, now_s: float, effects: list[NodeEffect]) -> None:
+        avoided = set(self._swarms.distrusted(now_s))
+        outages = self._swarms.unreachable.current(now_s)
+        avoided.update(node for node, outage in outages.items() if outage.data_port)
+        for group, batch in self._batches.holders_received(message, avoided, now_s, effects):
+            if group.version_id in self._pending_io:  # a read of an earlier attempt hangs
+                self._batches.group_ended(group.version_id, now_s, effects)
+                for member_id in group.member_ids:
+                    self._end(member_id, effects)
+                continue
+            self._groups.open(group)
+            wanted = CopyWanted(group, batch.file_server, batch.user, group.layout.chunk_size_bytes)
+            self._begin_fetching(wanted, True, now_s, effects)
+            self._session.schedule_heartbeat(now_s)
+            self._arm(group.version_id, now_s)
+        self._leave_batches(now_s, effects)
+
+    def _group_received(
+        self, version_id: bytes, chunks: Iterable[int], now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """If these chunks are of a group, their files are now replicas."""
+        for member_id in self._groups.received(version_id, chunks):
+            self._session.count_misses(member_id not in self._fetching)  # see ``_handle_batch``
+            self._answer_blocked(member_id, now_s, effects)
+            self._end(member_id, effects)
+
+    def _close_group(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+        """Announce the files of a group that has ended, and unblock those that have not arrived.
+
+        Announcing them earlier would make a node that comes late form another group.
+        """
+        arrived, missing = self._groups.close(version_id)
+        if arrived:
+            self._session.send(Replicas(arrived), effects)
+        for member_id in missing:
+            self._end(member_id, effects)
+
+    def _time_out_group(self, fetching: Fetching, now_s: float, effects: list[NodeEffect]) -> None:
+        """All that wait for the files of a stalled group get the original path."""
+        group = fetching.version
+        assert isinstance(group, Group)
+        reason, code = why_stalled(fetching, self._session, self._swarms, now_s)
+        missing = [each for each in group.member_ids if self.awaited(each) is fetching]
+        self._batches.group_timed_out(group.version_id, missing, reason, code)
+        for member_id in missing:
+            self._abandon(member_id, reason, now_s, effects, code)
+        self._abandon(group.version_id, reason, now_s, effects)
+
+    def _serve_group(
+        self, member_ids: list[bytes], now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        version_id = group_id(member_ids)
+        if member_ids and not self._groups.is_open(version_id):
+            self._groups.serve(version_id, member_ids, now_s)
+            effects.append(KeepGroup(version_id, member_ids))
+            self._session.send(Replicas([version_id]), effects)  # a ``Leave`` may be under way
+
+    def _forget_groups(self, ids: list[bytes], now_s: float, effects: list[NodeEffect]) -> None:
+        for version_id in ids:
+            effects.append(ForgetGroup(version_id))
+            self._swarms.drop_replica(version_id, now_s, effects)
+
     # --- pending I/O ------------------------------------------------------------------------------
 
     def _reserve(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
@@ -484,6 +569,8 @@ class NodeState:
             fetching = self._fetching.get(version_id)
             if fetching is not None and fetching.phase is Phase.BLOCKED:
                 self._reserve(fetching, effects)
+            elif fetching is None and self._groups.is_open(version_id):
+                self._close_group(version_id, effects)
 
     # --- the cache ------------------------------------------------------------------------------
 
@@ -517,6 +604,7 @@ class NodeState:
             case ReplicaDropped():
                 self._handle_dropped(event.version_id, now_s, effects)
             case ReplicasLost():
+                self._forget_groups(self._groups.take_all(), now_s, effects)
                 self._swarms.lose_replicas(now_s)
                 if self._session.connected:
                     effects.append(AnnounceReplicas())
@@ -536,6 +624,7 @@ class NodeState:
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
 
     def _handle_dropped(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        self._forget_groups(self._groups.take_broken(version_id), now_s, effects)
         self._swarms.drop_replica(version_id, now_s, effects)
         self._join_again(version_id, effects)  # a new download must stay in the swarm
 
@@ -577,7 +666,8 @@ class NodeState:
         fetching = self._fetching.get(event.version_id)
         # A blocked attempt has started no disk I/O, so the failure belongs to an earlier one.
         if fetching is not None and fetching.phase is not Phase.BLOCKED:
-            if isinstance(event, SpaceRefused) or fetching.failures == FAILURES_MAX:
+            final = fetching.failures == FAILURES_MAX or isinstance(fetching.version, Group)
+            if final or isinstance(event, SpaceRefused):
                 self._abandon(event.version_id, event.reason, now_s, effects, event.reason_code)
             else:
                 self._retry(fetching, event.reason, now_s, effects)
@@ -609,10 +699,11 @@ class NodeState:
         fetching.postpone_reachability_check(now_s)
         if isinstance(event, SpaceReserved):
             fetching.chunk_size_bytes = event.chunk_size_bytes
-            layout = ChunkLayout(fetching.version.size_bytes, event.chunk_size_bytes)
+            layout = layout_of(fetching.version, event.chunk_size_bytes)
             fetching.download = Download(
                 fetching.version, layout, self._rng, self._window, self.address.rack
             )
+            fetching.download.older = event.older
             fetching.phase = Phase.RECOVERING
             return
         assert fetching.download is not None, "recovered chunks before space is reserved"
@@ -631,6 +722,10 @@ class NodeState:
         assert fetching.download is not None, "published without a download"
         effects.extend(fetching.download.announcements(math.inf))
         del self._fetching[version_id]
+        if isinstance(group := fetching.version, Group):
+            self._close_group(version_id, effects)
+            self._groups.serve(version_id, group.member_ids, now_s)
+            self._batches.group_ended(version_id, now_s, effects)
         self._end(version_id, effects)
         for request in fetching.requests:
             del self._requests[request]
@@ -661,11 +756,15 @@ class NodeState:
         fetching.requests.clear()
         self._disarm(version_id)
         self._leases.cancel(version_id, reason)
-        if fetching.joined:
+        if fetching.joined or isinstance(fetching.version, Group):  # which has claimed its files
             self._session.send(Leave(version_id), effects)
         self._swarms.leave(version_id, now_s, effects)
         if fetching.phase is not Phase.BLOCKED:
             self._pending_io.drop(version_id, effects, keep=keep)
+        if isinstance(fetching.version, Group):
+            if version_id not in self._pending_io:
+                self._close_group(version_id, effects)
+            self._batches.group_ended(version_id, now_s, effects)
 
     # --- the tracker ----------------------------------------------------------------------------
 
@@ -759,11 +858,9 @@ class NodeState:
             case Located():
                 self._queries.holders_received(message, effects)
             case HeldBy():
-                avoided = set(self._swarms.distrusted(now_s))
-                outages = self._swarms.unreachable.current(now_s)
-                avoided.update(node for node, outage in outages.items() if outage.data_port)
-                self._batches.holders_received(message, avoided, now_s, effects)
-                self._leave_batches(now_s, effects)
+                self._holders_received(message, now_s, effects)
+            case ServeGroup():
+                self._serve_group(message.member_ids, now_s, effects)
 
     def _handle_renewed(self, message: Renewed, now_s: float, effects: list[NodeEffect]) -> None:
         self._session.asked_period_s = message.period_s or 0.0
@@ -840,6 +937,7 @@ class NodeState:
         effects: list[NodeEffect],
     ) -> None:
         if isinstance(event, ChunksRead):
+            self._group_received(event.version_id, event.digests, now_s, effects)
             fetching = self._fetching.get(event.version_id)
             if fetching is not None and fetching.download is not None:
                 held = fetching.download.held
@@ -937,16 +1035,12 @@ class NodeState:
 
     # --- chunks ---------------------------------------------------------------------------------
 
-    def _handle_fetch_end(
-        self,
-        event: ChunkArrived | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable,
-        now_s: float,
-        effects: list[NodeEffect],
-    ) -> None:
-        received = isinstance(event, ChunkArrived) and not event.reused
-        run = self._flights.end(event.version_id, event.chunk, event.node, now_s, received=received)
-        if received:
+    def _handle_fetch_end(self, event: FetchEnded, now_s: float, effects: list[NodeEffect]) -> None:
+        run = self._flights.end(event, now_s)
+        if isinstance(event, ChunkArrived) and not event.reused:
             self._session.count_chunks(run.count, run.length_bytes)
+            chunks = range(run.chunk, run.chunk + run.count)
+            self._group_received(event.version_id, chunks, now_s, effects)
         if not isinstance(event, PeerUnreachable):
             self._swarms.unreachable.reached(event.node, data_port=True)
         self._end(event.version_id, effects)
@@ -1026,12 +1120,21 @@ class NodeState:
         self._scans.tick(now_s, effects)
         self._batches.tick(now_s, effects)
         self._leave_batches(now_s, effects)
+        self._forget_groups(self._groups.take_expired(now_s), now_s, effects)
         self._swarms.tick(now_s, effects)
         for version_id in self._timers.pop_due(now_s):
-            self._tick(version_id, now_s, effects)
+            if version_id in self._fetching:  # a group's timeout ends other downloads
+                self._tick(version_id, now_s, effects)
 
     def _tick(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
         fetching = self._fetching[version_id]
+        if fetching.phase is Phase.BLOCKED and (
+            self.awaited(version_id) is not fetching or self._batches.is_open(version_id)
+        ):
+            fetching.progress_at_s = now_s  # its group or batch has timeouts of its own
+        if fetching.is_abandoned(now_s) and isinstance(fetching.version, Group):
+            self._time_out_group(fetching, now_s, effects)
+            return
         if fetching.is_abandoned(now_s):
             self._abandon(
                 version_id, "no client is waiting for the file", now_s, effects, keep=True

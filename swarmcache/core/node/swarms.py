@@ -84,6 +84,10 @@ class Swarms:
             return fetching.download.held if fetching.download is not None else 0
         return self._seeds.held(version_id)
 
+    def is_seeded(self, version_id: bytes) -> bool:
+        """Whether a neighbour wants this complete file version."""
+        return bool(self._seeds.nodes(version_id))
+
     # --- neighbours -----------------------------------------------------------------------------
 
     def meet(

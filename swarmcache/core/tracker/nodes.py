@@ -45,7 +45,7 @@ class Node:
     incarnation first registered. ``incarnations``: that time for every incarnation seen while this
     address was continuously connected. ``version``, ``progress`` and ``disks_lost``: as last
     reported; a 0.2.0 daemon reports none of them. ``hung``: the file servers at which it has hung
-    transfers.
+    transfers. ``serves_groups``: see ``Register.groups``.
     """
 
     session: int
@@ -67,6 +67,7 @@ class Node:
     progress: dict[bytes, int] | None = None
     disks_lost: int = 0
     hung: tuple[str, ...] = ()
+    serves_groups: bool = False
 
     def __str__(self) -> str:
         return f"{self.address.name or 'an unnamed host'} ({self.remote})"

@@ -90,6 +90,9 @@ class TrackerReplicas:
         """The holders of a file version, in announcement order."""
         return _Names(self._codes(version_id), self._names)
 
+    def holds_all(self, node: str, version_ids: Iterable[bytes]) -> bool:
+        return all(self._code_in(self._entry(each), node) for each in version_ids)
+
     def count(self, node: str) -> int:
         """How many file versions a node holds."""
         return self._holders[node].count if node in self._holders else 0

@@ -46,6 +46,7 @@ from swarmcache.core.tracker.events import (
     TrackerEvent,
 )
 from swarmcache.core.tracker.file_servers import hung_by_file_server, with_file_servers
+from swarmcache.core.tracker.groups import TrackerGroups
 from swarmcache.core.tracker.handover import LEASE_S, Handover
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
 from swarmcache.core.tracker.replicas import TrackerReplicas
@@ -187,6 +188,7 @@ class TrackerState:
         self._swarms = TrackerSwarms(
             rng, self._nodes, self._ledger, self._replicas.holders, peers_max=peers_max
         )
+        self._groups = TrackerGroups(self._nodes, self._replicas, self._swarms)
         self._servers: dict[str, FileServer] = {}  # with claims or leases, now or recently
         self._idle_servers: dict[str, FileServer] = {}  # all others, longest idle first
         self._ranges: dict[int, LeasedRange] = {}
@@ -263,7 +265,7 @@ class TrackerState:
     def _next_deadline_s(self) -> float:
         times_s = [server.ledger.next_expiry_s() for server in self._servers.values()]
         times_s += (self._nodes.wake_at_s(), self._swarms.wake_at_s(), self._scans.wake_at_s())
-        times_s += (self._handover.present_at_s, self._slice_at_s)
+        times_s += (self._handover.present_at_s, self._slice_at_s, self._groups.wake_at_s())
         if self._retries_at_s:
             times_s.append(self._retries_at_s[0])
         if self._earlier:
@@ -279,6 +281,7 @@ class TrackerState:
         self._handover.check()
         self._nodes.check()
         self._replicas.check()
+        self._groups.check()
         self._writes.check()
         self._scans.check()
         for server in self._servers.values():
@@ -352,7 +355,7 @@ class TrackerState:
                 located = self._replicas.located(node.address.node, message)
                 effects.append(SendMessage(session, located))
             case WhoHas():
-                held_by = self._replicas.held_by(node.address.node, message)
+                held_by = self._groups.answer(node.address.node, message, now_s, effects)
                 effects.append(SendMessage(session, held_by))
 
     # --- nodes ----------------------------------------------------------------------------------
@@ -377,6 +380,7 @@ class TrackerState:
         node.remote = self._nodes.remote(session)
         node.life = message.totals.life
         node.version = message.version or ""
+        node.serves_groups = message.groups is True
         if not self._replace_former(node, now_s, effects):
             return
         self._handover.registered(name, message.stood_in, now_s)
@@ -510,10 +514,12 @@ class TrackerState:
         effects.append(SendMessage(node.session, renewed))
 
     def _waits(self, version_id: bytes) -> bool:
-        """Whether this swarm has unread chunks and waits for a slot or for the grace period."""
+        """Whether unread chunks of this swarm wait for a slot, a group or the grace period."""
         swarm = self._swarms.get(version_id)
         if swarm is None or not swarm.unread:
             return False
+        if swarm.deferred:
+            return True
         if self._handover.holding:
             return True
         ledger = self._server(swarm.file_server).ledger
@@ -581,6 +587,7 @@ class TrackerState:
         swarm = self._swarms.get(version_id)
         if swarm is None:
             swarm = self._swarms.create(message, layout)
+            self._groups.swarm_created(swarm, now_s)
             for leased in self._ranges.values():
                 if leased.version_id == version_id:
                     self._enter_range(swarm, leased)
@@ -593,6 +600,7 @@ class TrackerState:
         name = node.address.node
         self._replicas.drop(name, version_id)
         swarm = self._swarms.leave(version_id, name, now_s, effects)
+        self._groups.left(version_id)
         self._grant_swarm(swarm, now_s, effects)
 
     def _add_replicas(
@@ -681,7 +689,7 @@ class TrackerState:
         again if it was fast. Where racks are known, the rack with the fewest readers goes first, so
         that each reads its share.
         """
-        if not swarm.unread:
+        if not swarm.unread or swarm.deferred:
             return None
         able = self._able_to_read(swarm, now_s)
         if swarm.neighbourhood.racks:
@@ -885,6 +893,7 @@ class TrackerState:
         self._nodes.close_silent(now_s, effects)
         self._swarms.end_searches(now_s, effects)
         self._scans.tick(now_s, effects)
+        self._groups.tick(now_s)
         while self._retries_at_s and self._retries_at_s[0] <= now_s:
             self._retries_at_s.popleft()
         for server in self._servers.values():

@@ -108,7 +108,8 @@ class Swarm:
 
     ``users``: the users that want it; it is read on the turn of any of them. ``order``: the
     members, next reader first. ``reread``: the chunks that were leased to a stranded member;
-    ``reread_s``: when that set last grew.
+    ``reread_s``: when that set last grew. ``deferred``: a group is to bring the file, so it is not
+    read yet; see ``groups.py``.
     """
 
     version_id: bytes
@@ -124,16 +125,22 @@ class Swarm:
     stranded: dict[str, Stranded] = field(default_factory=dict)
     reread: int = 0
     reread_s: float = -math.inf
+    deferred: bool = False
 
     @property
     def needs_slot(self) -> bool:
         """Some chunks must be read from the file server."""
-        return bool(self.unread or self.stranded)
+        return bool((self.unread and not self.deferred) or self.stranded)
 
     @property
     def wanted(self) -> bool:
         """Whether any member is still downloading."""
         return self.downloading > 0
+
+    @property
+    def has_reader(self) -> bool:
+        """Whether any member is able to read from the file server."""
+        return any(each.can_read and not each.complete for each in self.members.values())
 
     def unread_by(self, member: Member) -> int:
         """The unread chunks that this member may read. An untrusted one reads only for itself."""

@@ -25,7 +25,7 @@ from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDro
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.handlers.status import waiting_for
+from swarmcache.daemon.handlers.status import progress_of, waiting_for
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.rereads import REREADS_MAX, Histories, Reread
 from swarmcache.daemon.source import SourceFile, is_current, same_version
@@ -249,7 +249,7 @@ class WaitingGet:
         self._file = connection.share(fd)
         self._source = miss.source  # after a reread, the version of that reread
         self._replaces = miss.replaces
-        self._joined = context.state.fetching(miss.source.version.version_id) is not None
+        self._joined = context.state.awaited(miss.source.version.version_id) is not None
         self._rereads: list[Reread] = []
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._number = context.pending.add(self._on_reply)
@@ -268,7 +268,7 @@ class WaitingGet:
 
     def _time_out(self, wait_s: float) -> None:
         state = self._context.state
-        fetching = state.fetching(self._source.version.version_id)
+        fetching = state.awaited(self._source.version.version_id)
         cause = "" if fetching is None else waiting_for(state, fetching)
         if "check" in self._timers or (fetching and fetching.waits_for_file_server(now_s())):
             cause = file_server(self._source.file_server)
@@ -296,19 +296,8 @@ class WaitingGet:
         if self._ended():
             return
         state, version = self._context.state, self._source.version
-        fetching = state.fetching(version.version_id)
-        progress = Progress(version.size_bytes, 0, 0, 0, 0, joined=self._joined)
-        if fetching is not None and (download := fetching.download) is not None:
-            progress = Progress(
-                version.size_bytes,
-                download.from_peers_bytes,
-                download.from_file_server_bytes,
-                download.recovered_bytes,
-                len(download.peers),
-                waiting_for=waiting_for(state, fetching),
-                waiting_for_slot=state.tracker_connected and fetching.waiting_for_slot,
-                joined=self._joined,
-            )
+        progress = progress_of(state, version)
+        progress.joined = self._joined
         self._timers["progress"] = self._context.loop.call_later(PROGRESS_S, self._send_progress)
         self._connection.send(progress)
 

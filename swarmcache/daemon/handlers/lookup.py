@@ -1,80 +1,100 @@
 """Handles ``look_up``: finds the copies of many files with one request and one index query.
 
-On request, missing small files are first fetched from peers as one batch. Files that do not arrive
-that way are reported as not cached, and the client gets them one by one.
+On request, missing files are first fetched, as one batch for each file server. Files that do not
+arrive that way are reported as not cached, and the client gets them one by one.
 
-Invariant: the client's file descriptors are closed when the request ends, and no file that was
-fetched for it is evicted before then.
+Invariant: the client's file descriptors are closed when the request and its batches have ended, and
+no file that was fetched for it is evicted before the reply.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from functools import partial
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.batches import SMALL_MAX_BYTES
-from swarmcache.core.node.events import FilesWanted
+from swarmcache.core.node.batches import batchable
+from swarmcache.core.node.events import AnswerFiles
 from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.groups import GroupTransfers, LentFiles
+from swarmcache.daemon.handlers.get import PROGRESS_S
+from swarmcache.daemon.handlers.status import progress_of
 from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.source import same_version
+from swarmcache.daemon.source import SourceFile, same_version
 from swarmcache.daemon.source_waits import LATE_S
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
-from swarmcache.protocol.local import Found, LookUp
+from swarmcache.protocol.local import Found, LookUp, Progress
 
 log = logging.getLogger(__name__)
 
 BATCH_FILES_MIN = 2  # ``get`` starts the batch for a single file
-# The reply lists what has arrived by then; this is half of the client's timeout. The batch
-# continues, and a later ``get`` for one of its files waits for it.
+# Without ``group`` there are no keepalives, and the reply lists what has arrived by then; this is
+# half of the client's timeout. The batch continues, and a later ``get`` waits for it.
 REPLY_MAX_S = 15.0
-# A lookup has no keepalives. If its file server hangs, it finds nothing after this time, and the
-# client requests the files one by one.
+# If the file server hangs while the sources are examined, the lookup finds nothing after this time,
+# and the client requests the files one by one.
 HANG_MAX_S = 25.0
 
 Result = TypeVar("Result")
+Batches = dict[str, list[FileVersion]]  # by ``FilesWanted.file_server``
 
 
 class Lookup:
     """One request. Files are identified by their index in ``fds``."""
 
     def __init__(
-        self, context: Context, connection: LocalConnection, request: LookUp, fds: list[int]
+        self,
+        context: Context,
+        groups: GroupTransfers,
+        connection: LocalConnection,
+        request: LookUp,
+        fds: list[int],
     ) -> None:
         self._context = context
         self._cache = context.cache
+        self._groups = groups
         self._connection = connection
         self._request = request
         self._fds = fds
+        self._closer: int | None = None  # the thread that may close them itself
+        self._files = ClientFile(-1, lambda _: self._close(), connection.credentials)
         self._hits: dict[int, bytes] = {}  # the paths of the copies that were already there
         self._hit_bytes = 0
-        self._missing: dict[int, FileVersion] = {}  # the batch
+        self._missing: dict[int, FileVersion] = {}  # the files of the batches
+        self._held: list[bytes] = []
+        self._lent = LentFiles(connection.user, self._files, {})
+        self._answers: list[AnswerFiles] = []
+        self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def start(self) -> None:
-        wait_s = self._request.wait_s
-        limit_s = HANG_MAX_S if wait_s is None else min(wait_s + LATE_S, HANG_MAX_S)
-        self._context.source_waits.watch(
-            self._connection, limit_s, lambda: Found([None] * len(self._fds))
-        )
-        self._in_thread(self._examine, self._examined)
+        self._in_thread(self._examine, self._examined, self._request.wait_s)
 
-    def _in_thread(self, function: Callable[[], Result], then: Callable[[Result], None]) -> None:
-        """Call both in one thread. If ``function`` fails or is abandoned, end the request."""
+    def _in_thread(
+        self, function: Callable[[], Result], then: Callable[[Result], None], wait_s: float | None
+    ) -> None:
+        """Call both in one thread. If ``function`` fails or hangs, end the request."""
 
         def on_done(done: Future[Result]) -> None:
             if done.cancelled():
                 self._release()
-                self._connection.close_files(self._fds)
             elif done.exception() is not None:
                 self._end_without_batch()
             else:
                 then(done.result())
 
+        limit_s = HANG_MAX_S if wait_s is None else min(wait_s + LATE_S, HANG_MAX_S)
+        self._context.source_waits.watch(
+            self._connection, limit_s, lambda: Found([None] * len(self._fds))
+        )
         uid = self._connection.user.uid
         mount = self._context.examiner.place(self._fds[0]) if self._fds else None
         try:
@@ -82,19 +102,21 @@ class Lookup:
         except NoThread:
             self._end_without_batch()
 
-    def _examine(self) -> tuple[dict[int, bytes], dict[int, FileVersion]]:
-        """Returns the hits and the files to fetch."""
+    # --- finding the copies -----------------------------------------------------------------------
+
+    def _examine(self) -> Batches:
+        """Find the hits, and return the files to fetch."""
         cache, examiner = self._cache, self._context.examiner
-        hits: dict[int, bytes] = {}
         try:
             seen_s = time.monotonic()
-            examined = examiner.versions(self._fds, self._connection.credentials)
-            versions = {
-                index: version
-                for index, version in enumerate(examined)
-                if version is not None and not cache.contains(version.path)
+            examined = examiner.examine_all(self._fds, self._connection.credentials)
+            sources = {
+                index: source
+                for index, source in enumerate(examined)
+                if source is not None and not cache.contains(source.version.path)
             }
-            hits = self._find(versions, seen_s)
+            versions = {index: source.version for index, source in sources.items()}
+            self._hits = hits = self._find(versions, seen_s)
             adopted = {
                 index: old
                 for index, version in versions.items()
@@ -102,23 +124,32 @@ class Lookup:
             }
             hits |= self._find(adopted, seen_s) if adopted else {}
             self._hit_bytes = sum(versions[index].size_bytes for index in hits)
+            missing = {index: source for index, source in sources.items() if index not in hits}
+            return self._batches(missing) if missing and self._request.fetch else {}
         except Exception:
             log.exception("cannot look up files")  # the client can still get them one by one
-            return hits, {}
-        missing = {
-            index: version
-            for index, version in versions.items()
-            if index not in hits and 0 < version.size_bytes <= SMALL_MAX_BYTES
+            return {}
+
+    def _batches(self, missing: Mapping[int, SourceFile]) -> Batches:
+        grouped = self._request.group is True
+        new = {it.version_id for it in self._cache.new_among([s.version for s in missing.values()])}
+        batches: Batches = {}
+        for source in missing.values():
+            if source.version.version_id in new:
+                batches.setdefault(source.file_server if grouped else "", []).append(source.version)
+        batches = {name: batchable(each, grouped=grouped) for name, each in batches.items()}
+        batches = {name: each for name, each in batches.items() if len(each) >= BATCH_FILES_MIN}
+        ids = {version.version_id for each in batches.values() for version in each}
+        self._missing = {
+            at: it.version for at, it in missing.items() if it.version.version_id in ids
         }
-        if not self._request.fetch or len(missing) < BATCH_FILES_MIN:
-            return hits, {}
         if self._request.tree is not None:
-            for version in missing.values():
+            for version in self._missing.values():
                 try:
-                    cache.keep_together(self._request.tree, version.path)
+                    self._cache.keep_together(self._request.tree, version.path)
                 except LocalError as error:  # the file then goes to any disk with space
                     log.info("cannot assign a file to the disk of its directory: %s", error)
-        return hits, missing
+        return batches
 
     def _find(self, versions: Mapping[int, FileVersion], seen_s: float) -> dict[int, bytes]:
         """The user's copies of files whose sources were examined after ``seen_s``."""
@@ -126,47 +157,22 @@ class Lookup:
         found = zip(versions, paths, strict=True)
         return {index: os.fsencode(path) for index, path in found if path is not None}
 
-    def _examined(self, result: tuple[dict[int, bytes], dict[int, FileVersion]]) -> None:
-        self._hits, missing = result
-        if missing:
-            self._context.loop.call_soon_threadsafe(self._fetch, missing)
+    def _examined(self, batches: Batches) -> None:
+        if batches:
+            self._context.loop.call_soon_threadsafe(self._fetch, batches)
         else:
             self._end({})
 
-    def _fetch(self, missing: dict[int, FileVersion]) -> None:
-        context, connection = self._context, self._connection
-        if not connection.is_open:
-            self._context.count_hits(len(self._hits), self._hit_bytes)
-            self._end_without_batch()
-            return
-        self._missing = missing
-        for version in missing.values():
-            self._cache.hold(version.version_id)
-
-        def stop_waiting(_reply: object = None) -> None:
-            context.pending.remove(number)
-            connection.on_closed.pop(self, None)
-            timer.cancel()
-            if connection.is_open:
-                self._in_thread(self._find_fetched, self._end)
-            else:
-                self._end_without_batch()
-
-        number = context.pending.add(stop_waiting, connection.user)
-        connection.on_closed[self] = stop_waiting
-        wait_s = self._request.wait_s
-        wait_s = REPLY_MAX_S if wait_s is None else min(wait_s, REPLY_MAX_S)
-        timer = context.loop.call_later(wait_s, stop_waiting)
-        context.submit(FilesWanted(number, list(missing.values())))
-
     def _find_fetched(self) -> dict[int, bytes]:
         """The copies that have arrived, if their sources are still the requested versions."""
+        timed_out = self._timed_out()  # their file server may hang
         try:
             seen_s = time.monotonic()
             unchanged = {
                 index: version
                 for index, version in self._missing.items()
-                if same_version(self._fds[index], version, self._connection.credentials)
+                if index not in timed_out
+                and same_version(self._fds[index], version, self._connection.credentials)
             }
             return self._find(unchanged, seen_s)
         except SwarmcacheError as error:
@@ -175,24 +181,102 @@ class Lookup:
             log.exception("cannot look up files")
         return {}
 
+    # --- waiting for the batches ------------------------------------------------------------------
+
+    def _fetch(self, batches: Batches) -> None:
+        context, connection = self._context, self._connection
+        if not connection.is_open:
+            context.count_hits(len(self._hits), self._hit_bytes)
+            self._end_without_batch()
+            return
+        context.source_waits.forget(connection)
+        self._lent.fds = {it.version_id: self._fds[at] for at, it in self._missing.items()}
+        self._held = list(self._lent.fds)
+        for version_id in self._held:
+            self._cache.hold(version_id)
+        connection.on_closed[self] = self._stop_waiting
+        wait_s = self._request.wait_s
+        if self._request.group is True:
+            self._after(PROGRESS_S, "progress", partial(self._send_progress, dict(self._missing)))
+        else:
+            wait_s = REPLY_MAX_S if wait_s is None else min(wait_s, REPLY_MAX_S)
+        if wait_s is not None:
+            self._after(wait_s, "deadline", partial(self._stop_waiting, late=True))
+
+        def answered(answer: AnswerFiles) -> None:
+            if self._timers:
+                self._answers.append(answer)
+                if len(self._answers) == len(batches):
+                    self._stop_waiting()
+
+        self._files.retain()  # the first batch may be answered at once
+        for file_server, versions in batches.items():
+            self._groups.want(versions, file_server, self._lent, answered)
+        self._files.release()
+
+    def _after(self, delay_s: float, name: str, function: Callable[[], None]) -> None:
+        self._timers[name] = self._context.loop.call_later(delay_s, function)
+
+    def _send_progress(self, unreported: dict[int, FileVersion]) -> None:
+        """Report each file that has arrived, and what the first of the others waits for."""
+        self._after(PROGRESS_S, "progress", partial(self._send_progress, unreported))
+        lines, arrived = [], self._lent.arrived
+        for index in [index for index, each in unreported.items() if each.version_id in arrived]:
+            version = unreported.pop(index)
+            size_bytes = version.size_bytes
+            origins = (0, size_bytes) if arrived[version.version_id] else (size_bytes, 0)
+            lines.append(Progress(size_bytes, *origins, 0, 0, waiting_for_slot=False, index=index))
+        for index, version in unreported.items():
+            lines.append(progress_of(self._context.state, version))
+            lines[-1].index = index
+            break
+        self._connection.send(*lines)
+
+    def _stop_waiting(self, *, late: bool = False) -> None:
+        self._connection.on_closed.pop(self, None)
+        while self._timers:
+            self._timers.popitem()[1].cancel()
+        if self._connection.is_open:
+            self._in_thread(self._find_fetched, self._end, 0.0 if late else self._request.wait_s)
+        else:
+            self._end_without_batch()
+
+    def _timed_out(self) -> set[int]:
+        ids = {version_id for answer in self._answers for version_id in answer.timed_out}
+        return {index for index, version in self._missing.items() if version.version_id in ids}
+
+    # --- replying ---------------------------------------------------------------------------------
+
     def _end(self, fetched: dict[int, bytes]) -> None:
         """Runs in the user's thread, since closing files may block."""
         self._context.count_hits(len(self._hits), self._hit_bytes)
+        self._closer = threading.get_ident()
         self._release()
-        self._connection.close_files_here(self._fds)
+        self._closer = None
         self._reply(fetched)
 
     def _end_without_batch(self) -> None:
         """Never blocks. Thread-safe."""
         self._release()
-        self._connection.close_files(self._fds)
         self._reply({})
 
     def _release(self) -> None:
-        for version in self._missing.values():
-            self._cache.release(version.version_id)
+        for version_id in self._held:
+            self._cache.release(version_id)
+        self._files.release()
+
+    def _close(self) -> None:
+        if self._closer == threading.get_ident():
+            self._connection.close_files_here(self._fds)
+        else:
+            self._connection.close_files(self._fds)
 
     def _reply(self, fetched: dict[int, bytes]) -> None:
-        found = self._hits | fetched
-        paths = [found.get(index) for index in range(len(self._fds))]
-        self._connection.finish_from_thread(Found(paths, list(fetched)))
+        copies = self._hits | fetched
+        found = Found([copies.get(index) for index in range(len(self._fds))], list(fetched))
+        found.read = [it for it in fetched if self._lent.arrived.get(self._missing[it].version_id)]
+        for answer in self._answers:
+            if answer.timed_out:
+                found.timed_out = sorted(self._timed_out())
+                found.reason, found.reason_code = answer.reason, answer.reason_code
+        self._connection.finish_from_thread(found)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.dispatch import Dispatcher
+from swarmcache.daemon.groups import GroupTransfers
 from swarmcache.daemon.handlers.admin import AdminHandler
 from swarmcache.daemon.handlers.cache import CacheHandler
 from swarmcache.daemon.handlers.directory import DirectoryHandler
@@ -29,6 +30,7 @@ def build_dispatcher(
     maintenance: Maintenance,
     status: StatusHandler,
     directories: Directories,
+    groups: GroupTransfers,
 ) -> Dispatcher:
     """Create the handlers. Those that serve other nodes also register with ``context.rpc``."""
     get, write = GetHandler(context, transfers), WriteHandler(context, transfers)
@@ -39,7 +41,7 @@ def build_dispatcher(
     dispatcher.route(local.Release, get.release)
     dispatcher.route(local.FellBack, context.outcomes.reported)
     dispatcher.route(local.CheckMounts, MountProbes(context).handle)
-    dispatcher.route(local.LookUp, lambda *request: Lookup(context, *request).start())
+    dispatcher.route(local.LookUp, lambda *request: Lookup(context, groups, *request).start())
     dispatcher.route(local.StatusOf, status.handle)
     dispatcher.route(local.WriteSlot, write.request_slot)
     dispatcher.route(local.SlotHeard, write.acknowledge_slot)

@@ -6,7 +6,9 @@ import os
 
 import msgspec
 
+from swarmcache.chunks import FileVersion
 from swarmcache.clock import now_s
+from swarmcache.core.groups import Group
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.members import member_fields
 from swarmcache.core.node.state import NodeState
@@ -20,7 +22,7 @@ from swarmcache.disk import together
 from swarmcache.errors import LocalError
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.protocol import status as doc
-from swarmcache.protocol.local import Failed, NodeStatus, StatusOf, encode_answer
+from swarmcache.protocol.local import Failed, NodeStatus, Progress, StatusOf, encode_answer
 
 
 class StatusHandler:
@@ -144,6 +146,21 @@ def done_bytes(fetching: Fetching | None) -> int:
     """How much of a download has arrived."""
     download = None if fetching is None else fetching.download
     return 0 if download is None else download.layout.mask_bytes(download.held)
+
+
+def progress_of(state: NodeState, version: FileVersion) -> Progress:
+    """The progress of a wanted file. One that comes with a group arrives all at once."""
+    progress = Progress(version.size_bytes, 0, 0, 0, 0)
+    fetching = state.awaited(version.version_id)
+    if fetching is not None and (download := fetching.download) is not None:
+        progress.peers = len(download.peers)
+        progress.waiting_for = waiting_for(state, fetching)
+        progress.waiting_for_slot = state.tracker_connected and fetching.waiting_for_slot
+        if not isinstance(fetching.version, Group):
+            progress.from_peers_bytes = download.from_peers_bytes
+            progress.from_file_server_bytes = download.from_file_server_bytes
+            progress.recovered_bytes = download.recovered_bytes
+    return progress
 
 
 def waiting_for(state: NodeState, fetching: Fetching) -> str:

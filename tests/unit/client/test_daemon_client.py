@@ -27,7 +27,7 @@ from swarmcache.client.daemon_client import REQUESTS_MAX, Answer, Client, Progre
 from swarmcache.client.exchanges import Exchanges
 from swarmcache.client.local_socket import Connection, Connections
 from swarmcache.client.source import open_source
-from swarmcache.daemon.handlers import lookup as look_ups
+from swarmcache.core.node import batches
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from swarmcache.protocol.local import (
     Answer as DaemonAnswer,
@@ -800,7 +800,7 @@ def test_large_files_are_requested_in_the_given_order(
     run_dir: Path, tmp_path: Path, numbered: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes that read them at the same time share a swarm."""
-    assert exchanges.SMALL_MAX_BYTES == look_ups.SMALL_MAX_BYTES
+    assert exchanges.SMALL_MAX_BYTES == batches.SMALL_MAX_BYTES
     monkeypatch.setattr(exchanges, "SMALL_MAX_BYTES", len(b"small") - 1)
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
         with Client(bytes(daemon.path)) as client:

@@ -87,7 +87,7 @@ def test_under_root_squash_a_file_mounted_over_another_is_refused(
             assert os.readlink(f"/proc/self/fd/{fd}") == str(path)
             with pytest.raises(SourceUnreadable, match="cannot resolve this path"):
                 examiner.examine(fd, client)
-            assert examiner.versions([fd], client) == [None]
+            assert examiner.examine_all([fd], client) == [None]
 
 
 def test_the_error_for_a_private_fuse_mount_names_the_mount_option(

@@ -81,7 +81,7 @@ def test_an_mtime_beyond_64_bits_is_refused(examiner: SourceExaminer) -> None:
 
             with pytest.raises(SourceUnreadable, match="between the years 1677 and 2262"):
                 examine(examiner, file.name)
-            assert examiner.versions([file.fileno()]) == [None], year
+            assert examiner.examine_all([file.fileno()]) == [None], year
 
 
 def test_a_symbolic_link_leads_to_the_real_path(
@@ -295,7 +295,7 @@ def test_a_batch_gives_the_same_versions_as_single_calls(
         stack.callback(os.close, fds[-1])
         files[-1].unlink()
 
-        found = examiner.versions(fds)
+        found = [each and each.version for each in examiner.examine_all(fds)]
 
         assert found[:4] == [examiner.examine(fd).version for fd in fds[:4]]
         assert [bool(each and each.shared) for each in found[:4]] == [False, False, True, False]

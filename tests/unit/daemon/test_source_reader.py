@@ -104,7 +104,7 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
     size = layout.chunk_size_bytes
 
     def write_piece(offset: int, piece: memoryview) -> None:
-        assert offset // size == (offset + len(piece) - 1) // size in chunks
+        assert offset // size in chunks and (offset + len(piece) - 1) // size in chunks
         reading.target[offset : offset + len(piece)] = piece
 
     sink = RangeSink(lambda: True, write_piece, reading.digests.update)

@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from types import NoneType
 from typing import Any
@@ -22,7 +23,7 @@ from typing import Any
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile, chunk_digests
 from swarmcache.core.node.download import DEADLINE_RATE_BYTES_PER_S
 from swarmcache.errors import (
     ChunkAbsent,
@@ -78,6 +79,9 @@ class Source:
     def has(self, chunk: int) -> bool:
         self._before_answer()
         return chunk < self.layout.chunk_count
+
+    def extent(self, offset_bytes: int) -> tuple[int, int, int]:
+        return self.fd, offset_bytes, self.layout.size_bytes - offset_bytes
 
     def close(self) -> None:
         os.close(self.fd)
@@ -230,6 +234,28 @@ async def test_a_write_error_fails_the_future(path: Path) -> None:
                 await asyncio.wrap_future(future)
 
             assert await asyncio.wrap_future(fetch(fetcher, peer)) == CHUNK_BYTES
+
+
+async def test_a_run_is_served_whole_or_not_at_all(path: Path) -> None:
+    last = LAYOUT.chunk_count - 1
+    data = b"".join(map(chunk_bytes, range(1, last + 1)))
+    digest_of, written = partial(chunk_digests, CHUNK_BYTES), []
+
+    def fetch_run(count: int, digests: bytes) -> asyncio.Future[object]:
+        request, write = ChunkRequest(VERSION, 1, 0, count), lambda it: written.append(bytes(it))
+        arguments = (request, len(data), digests, write, 10, 5)
+        return asyncio.wrap_future(fetcher.fetch(peer, 0, *arguments, digest_of=digest_of))
+
+    async with serving(lambda _: Source(path, LAYOUT)) as peer:
+        with fetching() as fetcher:
+            digests = digest_of(memoryview(data))
+            with pytest.raises(ChunkAbsent):
+                await fetch_run(last + 1, digests)
+            with pytest.raises(ChunkCorrupt):
+                await fetch_run(last, digests[:-32] + bytes(32))
+            await fetch_run(last, digests)
+
+    assert written == [data]
 
 
 async def test_a_chunk_of_an_unknown_file_is_absent(path: Path) -> None:
@@ -642,7 +668,7 @@ async def test_a_stalled_receiver_loses_its_upload_slot(
                 peer, 0, ours, CHUNK_SIZE_MAX_BYTES, digest, lambda _: None, 10, 5
             )
 
-            assert await asyncio.wrap_future(future) > 0
+            assert (await asyncio.wrap_future(future)).turnaround_s > 0
 
 
 async def test_stopping_the_server_aborts_uploads(tmp_path: Path) -> None:

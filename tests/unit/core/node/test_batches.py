@@ -332,15 +332,15 @@ def test_an_invalid_tracker_reply_is_harmless(bench: BatchBench) -> None:
 
 
 def test_a_request_stays_within_the_size_limit(bench: BatchBench) -> None:
-    size_bytes = FETCH_MAX_BYTES // 4
-    versions = [FileVersion(b"/nfs/big%d" % number, size_bytes, 7) for number in range(9)]
+    size_bytes = FETCH_MAX_BYTES // 16
+    versions = [FileVersion(b"/nfs/big%d" % number, size_bytes, 7) for number in range(33)]
     bench.want_together(*versions)
     query = bench.query()
-    everything = BatchHolder(LOWER, mask_to_bytes(mask_of(range(9))))
+    everything = BatchHolder(LOWER, mask_to_bytes(mask_of(range(33))))
 
     fetches = of(FetchFiles, bench.from_tracker(HeldBy(query.request_id, [everything])))
 
-    assert [len(fetch.versions) for fetch in fetches] == [4, 4, 1]
+    assert [len(fetch.versions) for fetch in fetches] == [16, 16, 1]
     for fetch in fetches:
         bench.apply(HolderFailed(fetch.fetch, LOWER.node, "reset"))
     for _ in range(2):  # first one file alone, then the others, which have failed in the meantime

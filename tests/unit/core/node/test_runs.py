@@ -46,9 +46,25 @@ def test_idle_time_does_not_lower_the_rate():
     meter = RateMeter()
     for start_s in (0.0, 100.0):
         meter.resume(start_s)
-        meter.request_ended(1000, start_s + 0.5)
+        meter.request_ended(1000, 0.0, start_s + 0.5)
 
     assert meter.bytes_per_s == 2000
+
+
+def test_a_node_that_is_short_of_cpu_time_still_finds_a_fast_link():
+    meter = RateMeter()
+    for second in range(1, 30):
+        meter.request_ended(10**6, 0.001, second)
+
+    assert 0.9e9 < meter.bytes_per_s <= 1e9
+
+
+def test_one_response_that_waited_in_the_socket_hardly_raises_the_rate():
+    meter = RateMeter()
+    for second, receive_s in enumerate([0.1] * 20 + [0.001], 1):
+        meter.request_ended(10**6, receive_s, second)
+
+    assert meter.bytes_per_s < 4e7
 
 
 def test_a_file_arrives_in_whole_runs():
@@ -103,3 +119,13 @@ def test_a_late_run_is_repeated_only_at_a_peer_that_serves_all_of_it():
 
     (hedge,) = download.requests(HEDGE_MIN_S, WINDOW)
     assert (hedge.address.node, hedge.chunk, hedge.count) == ("d", 0, 8)
+
+
+def test_a_run_ends_where_an_older_copy_differs():
+    download = with_runs(8, 8)
+    download.older = (tuple(bytes(32) if chunk == 3 else right(chunk) for chunk in range(8)),)
+    offer(download, "a", range(8))
+
+    requests = download.requests(0.0, WINDOW)
+
+    assert sorted((each.chunk, each.count) for each in requests) == [(0, 3), (3, 1), (4, 4)]

@@ -117,7 +117,9 @@ def digest(chunk: int) -> bytes:
 
 def have(file: FileVersion, *chunks: int, complete: bool = False, first: bool = False) -> Have:
     digests = b"".join(digest(chunk) for chunk in chunks)
-    return Have(file.version_id, list(chunks), digests, complete, CHUNK_BYTES, first=first)
+    return Have(
+        file.version_id, list(chunks), digests, complete, CHUNK_BYTES, first=first, runs=True
+    )
 
 
 class Bench:

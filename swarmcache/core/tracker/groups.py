@@ -1,0 +1,212 @@
+"""Divides the files of a batch into groups (see ``core/groups.py``).
+
+To the rest of the tracker a group is a file version like any other. Two things need its members.
+Files that no node has are *claimed* by the first group that wants them, so that they are not read
+again meanwhile: a batch that only overlaps the group asks for them later, and a swarm of one of
+them is *deferred*. And for files that a node has, that node is told to serve them as a group.
+
+Claims are in memory only. Without them a file may be read twice, but always under a lease.
+
+Invariants: a file is claimed by at most one group; a deferred swarm has a deadline.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from swarmcache.chunks import chunks_in, mask_from_bytes, mask_of, mask_to_bytes
+from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, group_id
+from swarmcache.core.tracker.events import TrackerEffect
+from swarmcache.core.tracker.nodes import TrackerNodes
+from swarmcache.core.tracker.replicas import TrackerReplicas
+from swarmcache.core.tracker.swarms import Swarm, TrackerSwarms
+from swarmcache.protocol.control import BatchHolder, HeldBy, ServeGroup, WhoHas
+
+# How long a claim lasts without a swarm. The node reserves space before it joins.
+CLAIM_S = 2.0
+POLL_S = 0.05  # how soon a deferred swarm notices that its group has ended
+# Claimed files, about 150 bytes each. Beyond this, files are downloaded singly.
+CLAIMED_MAX = 1 << 19
+# The holders that are told to serve a group, and how many are examined to find them. The nodes of
+# a crowd soon serve each other.
+SEEDS_MAX = 4
+SEED_CANDIDATES_MAX = 8
+
+
+@dataclass(slots=True)
+class _Claim:
+    """``joined``: the group has had a swarm. ``until_s``: when it ends without one; else when it is
+    next examined."""
+
+    member_ids: Sequence[bytes]
+    until_s: float
+    joined: bool = False
+
+
+class TrackerGroups:
+    """The claims of one tracker."""
+
+    def __init__(
+        self, nodes: TrackerNodes, replicas: TrackerReplicas, swarms: TrackerSwarms
+    ) -> None:
+        self._nodes = nodes
+        self._replicas = replicas
+        self._swarms = swarms
+        self._claims: OrderedDict[bytes, _Claim] = OrderedDict()  # by group
+        self._claimed: dict[bytes, bytes] = {}  # the group of each file
+        self._deferred: dict[bytes, float] = {}  # the deadline of each swarm
+        self._poll_at_s = 0.0
+
+    def answer(
+        self, own: str, message: WhoHas, now_s: float, effects: list[TrackerEffect]
+    ) -> HeldBy:
+        """Where the node ``own`` gets each file of a batch."""
+        if message.large is None:
+            return self._replicas.held_by(own, message)
+        ids = message.version_ids
+        self._expire(ids, now_s)
+        if self._is_under_way(group_id(ids)):
+            return HeldBy(message.request_id, [], [mask_to_bytes(mask_of(range(len(ids))))])
+        holders, groups, named = [], [], 0
+        large = mask_from_bytes(message.large)
+        for holder in self._replicas.held_by(own, message).holders:
+            held = mask_from_bytes(holder.held)
+            named |= held
+            if self._offer(own, holder, _select(ids, held & large), effects):
+                groups.append(held & large)
+            if held & ~large:
+                holders.append(BatchHolder(holder.address, mask_to_bytes(held & ~large)))
+        unheld, later = self._sort_out(own, ids, named)
+        if self._is_under_way(group_id(_select(ids, unheld))):
+            groups.append(unheld)
+        else:
+            claimed = mask_of(place for place in chunks_in(unheld) if ids[place] in self._claimed)
+            later |= claimed
+            if self._claim(_select(ids, unheld ^ claimed), now_s):
+                groups.append(unheld ^ claimed)
+        masks = [mask_to_bytes(each) for each in groups]
+        return HeldBy(message.request_id, holders, masks, mask_to_bytes(later))
+
+    def swarm_created(self, swarm: Swarm, now_s: float) -> None:
+        """Note the swarm of a group, or defer that of a claimed file."""
+        version_id = swarm.version_id
+        if (claim := self._claims.get(version_id)) is not None:
+            claim.joined = True
+        elif version_id in self._claimed and swarm.unread:
+            self._expire([version_id], now_s)
+            if version_id in self._claimed:
+                swarm.deferred = True
+                self._poll_at_s = self._poll_at_s if self._deferred else now_s + POLL_S
+                self._deferred[version_id] = now_s + CLAIM_WAIT_S
+
+    def left(self, version_id: bytes) -> None:
+        """A node no longer wants a file version, even if it has not joined its swarm."""
+        if version_id in self._claims and not self._has_swarm(version_id):
+            self._release(version_id)
+
+    def wake_at_s(self) -> float | None:
+        """When ``tick`` is next due."""
+        return self._poll_at_s if self._deferred else None
+
+    def tick(self, now_s: float) -> None:
+        """Let deferred swarms queue for a slot, once they are due. The caller grants it."""
+        if not self._deferred or now_s < self._poll_at_s:
+            return
+        self._poll_at_s = now_s + POLL_S
+        self._expire(list(self._deferred), now_s)
+        for version_id, until_s in list(self._deferred.items()):
+            swarm = self._swarms.get(version_id)
+            if swarm is None or version_id not in self._claimed or now_s >= until_s:
+                del self._deferred[version_id]
+                if swarm is not None:
+                    swarm.deferred = False
+                    self._swarms.reclaim(swarm)
+
+    def check(self) -> None:
+        """Assert the invariants."""
+        claimed = [(each, key) for key, claim in self._claims.items() for each in claim.member_ids]
+        assert sorted(claimed) == sorted(self._claimed.items()), "a file is claimed twice"
+        for swarm in self._swarms:
+            assert not swarm.deferred or swarm.version_id in self._deferred, "deferred for good"
+
+    def _has_swarm(self, version_id: bytes) -> bool:
+        return self._swarms.get(version_id) is not None
+
+    def _is_under_way(self, version_id: bytes) -> bool:
+        return version_id in self._claims or self._has_swarm(version_id)
+
+    def _sort_out(self, own: str, ids: Sequence[bytes], named: int) -> tuple[int, int]:
+        """Of the files without a named holder, the masks of those that must be read, and of those
+        whose holders the next reply can name. The others are better downloaded singly."""
+        unheld = later = 0
+        for place, version_id in enumerate(ids):
+            if named >> place & 1:
+                continue
+            if any(name != own for name in self._replicas.holders(version_id)):
+                later |= bool(named) << place
+            elif not self._has_swarm(version_id):
+                unheld |= 1 << place
+        return unheld, later
+
+    def _offer(
+        self, own: str, holder: BatchHolder, member_ids: list[bytes], effects: list[TrackerEffect]
+    ) -> bool:
+        """Have holders of all these files serve them as a group. Returns whether any does."""
+        if len(member_ids) < MEMBERS_MIN:
+            return False
+        version_id = group_id(member_ids)
+        if self._has_swarm(version_id):
+            return True
+        others = islice(self._replicas.holders(member_ids[0]), SEED_CANDIDATES_MAX)
+        candidates = (
+            name
+            for name in dict.fromkeys([holder.address.node, *others])
+            if name != own and self._nodes[name].serves_groups and not self._nodes[name].silent
+            if self._replicas.holds_all(name, member_ids)
+        )
+        seeds = list(islice(candidates, SEEDS_MAX))
+        for name in seeds:
+            self._nodes.send(name, ServeGroup(member_ids), effects)
+            self._replicas.add(name, [version_id])
+        return bool(seeds)
+
+    def _claim(self, member_ids: list[bytes], now_s: float) -> bool:
+        count = len(member_ids)
+        if count < MEMBERS_MIN or len(set(member_ids)) < count:
+            return False
+        if len(self._claimed) + count > CLAIMED_MAX:
+            return False
+        version_id = group_id(member_ids)
+        self._claims[version_id] = _Claim(member_ids, now_s + CLAIM_S)
+        self._claimed |= dict.fromkeys(member_ids, version_id)
+        return True
+
+    def _expire(self, ids: Sequence[bytes], now_s: float) -> None:
+        """End the claims on these files that no group will fulfil, and any others that are due."""
+        for version_id in {self._claimed[each] for each in ids if each in self._claimed}:
+            if not self._is_valid(version_id, now_s):
+                self._release(version_id)
+        while self._claims:
+            version_id, claim = next(iter(self._claims.items()))
+            if claim.until_s > now_s:
+                return
+            if self._is_valid(version_id, now_s):
+                claim.until_s = now_s + CLAIM_S
+                self._claims.move_to_end(version_id)
+            else:
+                self._release(version_id)
+
+    def _is_valid(self, version_id: bytes, now_s: float) -> bool:
+        claim, swarm = self._claims[version_id], self._swarms.get(version_id)
+        return swarm.has_reader if swarm else not claim.joined and now_s < claim.until_s
+
+    def _release(self, version_id: bytes) -> None:
+        for member_id in self._claims.pop(version_id).member_ids:
+            del self._claimed[member_id]
+
+
+def _select(ids: Sequence[bytes], mask: int) -> list[bytes]:
+    return [ids[place] for place in chunks_in(mask)]

@@ -1,0 +1,52 @@
+"""The layout and the id of a group, on which all nodes must agree."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, FileVersion, full_mask
+from swarmcache.core.groups import MEMBER_MAX_BYTES, Group, GroupLayout, groupable
+
+KIB, MIB = 1 << 10, 1 << 20
+sizes = st.one_of(st.integers(1, 10), st.integers(1, 600 * KIB), st.integers(1, MEMBER_MAX_BYTES))
+
+
+def files(*sizes_bytes):
+    return [FileVersion(b"/nfs/%03d" % at, size, 7) for at, size in enumerate(sizes_bytes)]
+
+
+@given(st.lists(sizes, min_size=2, max_size=192))
+def test_the_chunks_are_whole_files_and_the_tracker_counts_as_many(sizes_bytes):
+    layout = GroupLayout.of(sizes_bytes)
+    chunks = range(ChunkLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count)
+
+    assert [at for chunk in chunks for at in layout.members(chunk)] == [*range(len(sizes_bytes))]
+    assert layout.mask_bytes(full_mask(len(chunks))) == sum(sizes_bytes)
+    for chunk in chunks:
+        members = layout.members(chunk)
+        assert layout.length_bytes(chunk) == sum(sizes_bytes[at] for at in members)
+        assert layout.length_bytes(chunk) <= CHUNK_SIZE_MAX_BYTES
+        assert layout.member_at(layout.offset_bytes(chunk)) == members[0]
+
+
+def test_ids_chunks_and_digests_are_those_that_other_releases_compute():
+    group = Group.of(files(100 * KIB, 200 * KIB, 1, MIB, 5))
+
+    assert group.version_id.hex()[:16] == "48774c4800eac4ff"
+    assert group.layout.firsts == (0, 2, 3, 4, 5)
+    assert group.layout.digest(0, {0: b"a" * 32, 1: b"b" * 32}).hex()[:16] == "7f73de639aefb6cf"
+
+
+def test_the_order_of_a_request_does_not_matter():
+    versions = files(1, 2, 3)
+
+    assert groupable(versions[::-1]) == versions
+
+
+def test_a_large_file_is_grouped_only_among_many():
+    assert len(groupable(files(*[8 * MIB] * 16))) == 16
+    assert groupable(files(MIB, MIB, *[8 * MIB] * 15)) == files(MIB, MIB)
+    assert not groupable(files(*[MEMBER_MAX_BYTES + 1] * 100))
+
+
+def test_empty_and_sparse_files_are_not_grouped():
+    assert not groupable([*files(0), FileVersion(b"/nfs/sparse", MIB, 7, data_bytes=4096)])

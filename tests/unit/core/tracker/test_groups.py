@@ -1,0 +1,55 @@
+"""How the tracker divides a batch. ``tests/simulation/test_groups.py`` has whole transfers."""
+
+import pytest
+
+from swarmcache.chunks import chunks_in, mask_from_bytes
+from swarmcache.core.groups import group_id
+from swarmcache.core.tracker.groups import CLAIM_S
+from swarmcache.protocol.control import Leave, Replicas, ServeGroup, WhoHas
+from tests.unit.core.tracker.test_state import Bench
+
+IDS = [bytes([number]) * 32 for number in range(6)]
+
+
+@pytest.fixture
+def bench():
+    bench = Bench()
+    bench.connect("a", "b")
+    return bench
+
+
+def ask(bench, name, ids):
+    """The groups and the files to ask for later, by their places in ``ids``."""
+    bench.say(name, WhoHas(1, ids, b"\xff"))
+    reply = bench.told[-1][1]
+    *groups, later = [chunks_in(mask_from_bytes(it)) for it in (*reply.groups, reply.later)]
+    return groups, later
+
+
+def test_an_overlapping_batch_waits_for_claimed_files_and_groups_the_rest(bench):
+    assert ask(bench, "a", IDS[:4]) == ([[0, 1, 2, 3]], [])
+    assert ask(bench, "b", IDS[:4]) == ([[0, 1, 2, 3]], [])
+    assert ask(bench, "b", IDS[2:]) == ([[2, 3]], [0, 1])
+
+
+@pytest.mark.parametrize("leaves", [True, False])
+def test_a_claim_ends_if_its_group_is_never_joined(bench, leaves):
+    ask(bench, "a", IDS[:4])
+
+    if leaves:
+        bench.say("a", Leave(group_id(IDS[:4])))
+    else:
+        bench.now_s += CLAIM_S
+
+    assert ask(bench, "b", IDS[2:]) == ([[0, 1, 2, 3]], [])
+
+
+def test_a_released_daemon_is_not_told_to_serve_a_group(bench):
+    bench.say("a", Replicas(IDS))
+
+    assert ask(bench, "b", IDS) == ([], [])
+    assert not any(isinstance(message, ServeGroup) for _, message in bench.told)
+
+
+def test_a_file_that_is_named_twice_is_not_claimed(bench):
+    assert ask(bench, "a", [IDS[0], IDS[0]]) == ([], [])
