@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 from blake3 import blake3
@@ -125,19 +125,21 @@ class CopyCheck:
         return True
 
     def first_damaged(
-        self, exact: ScanView | None = None, census: Census | None = None
+        self, exact: ScanView | None, census: Census | None, borrows: Callable[[bytes], bool]
     ) -> bytes | None:
         """The name of an entry that is missing or changed; None if the copy is intact.
 
         With ``exact``, every entry is examined and the directories get the source's times. So is
         every entry for a user who can write into the files. Otherwise only the entries of the
         directories that changed since the last check are, which finds all but a write by root.
-        The ``census`` of an exact check is taken in the same pass.
+        The ``census`` of an exact check is taken in the same pass. ``borrows`` tells whether
+        another copy stands in for an entry that is not in place.
         """
         record = self._record
         stamps = self.stamps(exact)
-        if gone := [name for name in record.stamps if name not in stamps]:
-            return min(gone)
+        for name in sorted(record.stamps.keys() - stamps.keys()):
+            if not borrows(name):
+                return name
         changed = {
             name
             for name, stamp in stamps.items()
@@ -155,7 +157,9 @@ class CopyCheck:
                 census.count(entries)
             for entry, status in self.sift(index, entries)[1]:
                 if not self.is_intact(index, entry, status):
-                    return entry.name
+                    if not borrows(entry.name):
+                        return entry.name
+                    stamps[entry.name.rpartition(b"/")[0]] = _UNKNOWN  # to look at it again
         if self._listing.lost:
             return b""
         record.stamps.update(stamps)
@@ -193,7 +197,9 @@ class CopyCheck:
         hasher = blake3()
         for name, entry in self._listing.segment(index).items():
             if entry.packed and not (record.is_writable(name) or name in record.large_files):
-                hasher.update(self._files.read(record.path_of(name), entry.size_bytes + 1) or b"")
+                hasher.update(
+                    self._files.read_entry(record.root, entry, entry.size_bytes + 1) or b""
+                )
         return hasher.digest() == expected
 
 

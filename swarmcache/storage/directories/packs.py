@@ -120,7 +120,7 @@ class Packs:
         record, rest = cached.record, (data := own_buffer(manifest.layout.size_bytes))
         entries = [entry for entry in cached.listing.segment(index).values() if entry.packed]
         for entry in entries:
-            content = files.read(record.path_of(entry.name), min(entry.size_bytes, len(rest)))
+            content = files.read_entry(record.root, entry, min(entry.size_bytes, len(rest)))
             if content:
                 rest[: len(content)] = content
                 rest = rest[len(content) :]

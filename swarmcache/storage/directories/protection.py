@@ -7,8 +7,9 @@
 - *Youth*: it was handed out or found in use within ``cache.min_age`` (``Record.used_s``).
 
 Pins, holds and use also cover the copies that its symbolic links lead to, on any disk, such as the
-base Python of an environment. Use covers the copies within it too: its job sees their names. A copy
-holds its large files for as long as it exists.
+base Python of an environment, and a parent whose links it may borrow (``borrowing.py``). Use covers
+the copies within it too: its job sees their names. A copy holds its large files for as long as it
+exists.
 
 A single file has the same four: ``CacheIndex.pin``, ``Uses.hold``, ``in_use.py`` and its time of
 last use.
@@ -27,7 +28,7 @@ from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import DiskFailed
 from swarmcache.protocol.layers import LINKING_DIRECTORIES
 from swarmcache.storage.directories.open_paths import UsedPaths, paths_in_use
-from swarmcache.storage.directories.record import CachedDirectory, Listing, directory_id
+from swarmcache.storage.directories.record import CachedDirectory, Listing, Scope, directory_id
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.disk_calls import disk_errors
 from swarmcache.storage.in_use import FILES_MAX
@@ -53,6 +54,8 @@ class Protection:
         self._lock = lock
         self._copies = copies
         self._listed_links: WeakKeyDictionary[Listing, set[bytes]] = WeakKeyDictionary()
+        self._disputes: WeakKeyDictionary[Listing, WeakKeyDictionary[Listing, bool]]
+        self._disputes = WeakKeyDictionary()
         # Of the whole node: its disks, and by how many copies each large file is held.
         self.disks: Sequence[Protection] = [self]
         self.holders: Mapping[bytes, int] = {}
@@ -156,13 +159,30 @@ class Protection:
         found, pending = [cached], [(self, cached)]
         while pending:
             disk, linking = pending.pop()
-            for target in disk._targets(linking):
-                for other in self.disks:
-                    owner = other._owner_of(target, cached)
-                    if owner is not None and owner not in found:
-                        found.append(owner)
-                        pending.append((other, owner))
+            targets = disk._targets(linking)
+            owners = [(e, e._owner_of(target, cached)) for target in targets for e in self.disks]
+            for other, owner in [*owners, *((disk, each) for each in disk._lenders(linking))]:
+                if owner is not None and owner not in found:
+                    found.append(owner)
+                    pending.append((other, owner))
         return found[1:]
+
+    def _lenders(self, cached: CachedDirectory) -> list[CachedDirectory]:
+        """The directories around a copy that have a link where the copy has something else."""
+        record, lenders = cached.record, []
+        above = with_ancestors(os.path.dirname(record.root).rstrip(b"/"))
+        around = (self._copies.get(directory_id(record.user, each)) for each in above)
+        for parent in filter(None, around) if record.scope is Scope.DIRECTORY else ():
+            with self._lock:
+                ours, theirs = cached.listing, parent.listing
+                known = self._disputes.setdefault(ours, WeakKeyDictionary())
+            with suppress(DiskFailed), self._replicas.partials.gate.visit():
+                if theirs not in known:
+                    known[theirs] = _disputes(
+                        ours, theirs, parent.record.name_of(record.root) or b""
+                    )
+                lenders += [parent] if known[theirs] else []
+        return lenders
 
     def _targets(self, cached: CachedDirectory) -> set[bytes]:
         """The texts of the links that the source has into the cache, and of those in a layer."""
@@ -202,3 +222,14 @@ class Protection:
     ) -> Iterator[tuple[Protection, CachedDirectory]]:
         for disk in self.disks if self in self.disks else [self]:
             yield from ((disk, each) for each in list(disk._copies.values()) if wanted(disk, each))
+
+
+def _disputes(inner: Listing, outer: Listing, top: bytes) -> bool:
+    """Whether a link of ``outer`` below ``top``, the root of ``inner``, is another entry there."""
+    for index in outer.indexes_below(top):
+        for name, link in outer.segment(index).items():
+            if link.kind is Kind.SYMLINK and name.startswith(top + b"/"):
+                entry = inner.get(name[len(top) + 1 :])
+                if entry is not None and (entry.kind, entry.target) != (link.kind, link.target):
+                    return True
+    return False

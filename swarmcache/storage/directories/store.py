@@ -18,6 +18,7 @@ from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
 from swarmcache.errors import DiskFailed, LocalError, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
+from swarmcache.storage.directories.borrowing import Borrower
 from swarmcache.storage.directories.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
@@ -124,14 +125,15 @@ class DirectoryStore:
         with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)!r}") as files:
             disk.replicas.root.check_mounted()
             census = Census(record, files) if exact and record.scope is Scope.DIRECTORY else None
-            if CopyCheck(disk, record, listing, files).first_damaged(exact, census) is not None:
-                return False
-            if exact and census:
-                try:
-                    if Surveyor(disk, cached, exact, files).survey(census).surplus:
-                        return False
-                except SourceChanged:
-                    return False  # the build comes to the same conclusion, and raises it
+            check = CopyCheck(disk, record, listing, files)
+            borrows = Borrower(disk, record, listing, files, exact).borrows
+            try:
+                if check.first_damaged(exact, census, borrows) is not None:
+                    return False
+                if exact and census and Surveyor(disk, cached, exact, files).survey(census).surplus:
+                    return False
+            except SourceChanged:
+                return False  # the build comes to the same conclusion, and raises it
         if missing_large_files(self.disks(), record.user, list(record.large_files.values())):
             return False
         return disk.note_used(cached) and cached.record is record

@@ -20,6 +20,7 @@ from functools import cached_property
 from typing import Self
 
 from swarmcache import procfs
+from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.cache_root import CacheRoot
 from swarmcache.storage.disk_calls import (
@@ -169,6 +170,13 @@ class UserFiles:
         ):
             return os.pread(fd, size_bytes, 0)
         return None
+
+    def read_entry(self, top: bytes, entry: Entry, size_bytes: int) -> bytes | None:
+        """``read`` for an entry below a directory, also behind a link (see ``borrowing``)."""
+        data = self.read(path := top + b"/" + entry.name, size_bytes)
+        if data is None and entry.source and any(map(self.link_text, with_ancestors(path))):
+            return self.read(entry.source, size_bytes)
+        return data
 
     def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
         """Whether this is a read-only file of the daemon's with the entry's size and mtime."""
