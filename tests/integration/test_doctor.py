@@ -80,6 +80,15 @@ def test_a_healthy_cache_directory_has_no_findings(settings: Path, filled: Path)
     assert sorted(filled.rglob("*")) == before
 
 
+def test_the_files_of_nested_directories_count_once(settings: Path, root: Path) -> None:
+    cache = Cache.open([root], min_free=lambda _: 0, max_usage=lambda size: size)
+    Tree("/d", {"sub/file": bytes(1 << 20)}).get(cache)
+    Tree("/d/sub", {"file": bytes(1 << 20)}).get(cache)
+    cache.close()
+
+    assert "the cache takes 1.0 MiB" in notes(examine(None, settings))
+
+
 def test_the_files_of_a_cached_directory_are_no_finding(settings: Path, root: Path) -> None:
     cache = Cache.open([root], min_free=lambda _: 0, max_usage=lambda size: size)
     Tree("/nfs/set", {"sub/small": b"1"}).get(cache)

@@ -8,6 +8,7 @@ Invariant: a path counts for at most one copy, the innermost directory that cont
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import stat
@@ -20,6 +21,7 @@ from weakref import WeakKeyDictionary
 
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.errors import DiskFailed, LocalError
 from swarmcache.storage.directories.charges import entry_bytes
 from swarmcache.storage.directories.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry
@@ -27,10 +29,12 @@ from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import is_writable
 from swarmcache.storage.disk_calls import disk_errors
 
-# A token is the work for one listed name, about 2 microseconds. So the walks take up to 2 % of a
-# core, and 0.1 s at a time.
-TOKENS_PER_S = 10_000
-TOKENS_MAX = 50_000
+log = logging.getLogger(__name__)
+
+# A token is the work for one listed name, about 5 microseconds. So the walks take up to 3 % of a
+# core, and 0.15 s at a time, or as long as the listing of one directory takes.
+TOKENS_PER_S = 5_000
+TOKENS_MAX = 25_000
 STATUS_TOKENS = 10
 # A copy is counted again after this part of the time for which it has been unused and unchanged.
 QUIET_SHARE = 0.25
@@ -56,7 +60,7 @@ class Additions:
         self._walk: _Walk | None = None
 
     def count(self, *, even_quiet: bool) -> None:
-        """Update the charges of some copies, least recently counted first. Raises LocalError.
+        """Update the charges of some copies, least recently counted first. Raises DiskFailed.
 
         ``even_quiet``: also of those that are not due.
         """
@@ -70,6 +74,10 @@ class Additions:
             while self._tokens > 0 and (self._walk or due):
                 walk, self._walk = self._walk or _Walk(self._disk, due.popleft()), None
                 self._advance(walk)
+        except DiskFailed:
+            raise
+        except LocalError as error:  # which must not stop an eviction
+            log.warning("%s", error)
         finally:
             self._lock.release()
 

@@ -116,7 +116,7 @@ class Build:
             self._sharer = Sharer(record, self._listing, replicas, reserved=True)
             disk.charges.settle()
             self._common = disk.charges.compare(self._sharer)
-        self._lenders = ExitStack()  # holds the copies whose files the admission counts on
+        self._others_held = ExitStack()  # the copies whose files the admission counts on
         self._own = NOTHING  # the reserved room, without that of the large files
         self._downloads: dict[bytes, int] = {}  # the reserved bytes, by real path
         self._reuses_room = False
@@ -146,21 +146,21 @@ class Build:
         missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
         return missing + (growth - missing)
 
-    def _hold_lenders(self) -> Size:
+    def _hold_others(self) -> Size:
         """Keep the copies that have some of the entries until the start; returns those entries."""
         disk, held = self._disk, set()
         for key in {each.directory_id for some in self._common.sizes for each in some}:
             disk.replicas.uses.hold(key)
-            self._lenders.callback(disk.replicas.uses.release, key)
+            self._others_held.callback(disk.replicas.uses.release, key)
             with disk.lock:
-                if (lender := disk.get(key)) is not None and not lender.busy:
+                if (other := disk.get(key)) is not None and not other.busy:
                     held.add(key)
         return self._common.with_any(held)
 
     def admit(self, room: Room) -> bool:
         """Reserve the room. False if this kind has no more than the last one. Raises NoSpace."""
         plan = self._plan
-        self._lenders.close()
+        self._others_held.close()
         if room is Room.UNSHARED and not self._common.sizes:
             return False
         if room is Room.REUSED:
@@ -176,7 +176,7 @@ class Build:
         if room is Room.UNSHARED:  # what it has already stays if the others go
             shared = self._common.total.at_most(self._disk.charges.shared(self._old))
         else:
-            shared = self._hold_lenders()
+            shared = self._hold_others()
         self._own = self._needed(shared)
         self._allowance = Allowance(
             self.directory,
@@ -212,7 +212,7 @@ class Build:
             self._own.size_bytes - plan.missing_bytes.total(),
             self._own.inodes - plan.missing_inodes.total(),
         )
-        self._lenders.close()
+        self._others_held.close()
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)
@@ -399,7 +399,7 @@ class Build:
         with self._lock:
             self.ended = True
         self._sharer.reserved = False
-        self._lenders.close()
+        self._others_held.close()
         if self._allowance is not None:
             self._allowance.close()
         self._disk.release(self._cached)

@@ -303,10 +303,8 @@ class Registry:
     def freed_by(self, cached: CachedDirectory) -> Size:
         """What the removal of a copy frees, without its large files."""
         record = cached.record
-        inherited = (
-            Size(record.added_bytes, record.added_inodes) if self._around(cached) else Size()
-        )
-        return self.charges.exclusive(record) - inherited
+        freed, added = self.charges.exclusive(record), Size(record.added_bytes, record.added_inodes)
+        return freed if self._around(cached) is None else freed - added
 
     def _around(self, cached: CachedDirectory) -> CachedDirectory | None:
         """The innermost directory that contains a copy."""

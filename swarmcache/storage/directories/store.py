@@ -99,9 +99,8 @@ class DirectoryStore:
             began_s = record.scanned_s if later or scanned_s is None else scanned_s
             view = disk.owners.view(record, cached.listing, began_s, source.mtime_ns)
         with cached.checking:
-            if cached.last_check and cached.last_check.serves(
-                asked_s, oldest_s if view else -math.inf
-            ):
+            last = cached.last_check
+            if last is not None and last.serves(asked_s, oldest_s if view else -math.inf):
                 intact = disk.note_used(cached) and cached.record is record
                 return FinishedCopy.of(disk, record) if intact else None
             check = PassedCheck(time.monotonic(), -math.inf if view is None else view.began_s)

@@ -1,5 +1,6 @@
 """What cached directories count against the limits."""
 
+import errno
 import math
 import os
 import random
@@ -221,6 +222,19 @@ def test_additions_make_other_copies_go_and_stale_counts_do_not(open_cache):
     added.unlink()
     store(cache, b"/new", bytes(6 * UNIT))
     assert old[1].exists()
+
+
+def test_a_walk_that_fails_does_not_stop_an_eviction(open_cache, monkeypatch):
+    cache = open_cache(room_mib=2)
+    copy = Tree("/d", files_of(4)).get(cache)
+
+    def fail(*_):
+        raise OSError(errno.EMFILE, "too many open files")
+
+    monkeypatch.setattr(additions, "Census", fail)
+    store(cache, b"/other", bytes(6 * UNIT))
+
+    assert not copy.exists()
 
 
 def test_a_walk_ends_with_its_tokens_and_continues_when_there_are_more(open_cache, monkeypatch):
