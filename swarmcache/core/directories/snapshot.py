@@ -24,6 +24,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
 from itertools import accumulate
+from operator import attrgetter
 from typing import Annotated
 
 import msgspec
@@ -102,6 +103,12 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
         return self.source or _join(root, self.name)
 
 
+def packed_among(entries: Iterable[Entry]) -> list[Entry]:
+    """Those that are ``packed``, without a call for each."""
+    return [e for e in entries if e.kind is _FILE and e.size_bytes <= PACKED_FILE_MAX_BYTES]
+
+
+_size_of = attrgetter("size_bytes")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
 _decode_sparse = msgspec.msgpack.Decoder(dict[bytes, Annotated[int, Meta(ge=0)]])
@@ -126,7 +133,7 @@ class Segment:
     @classmethod
     def of(cls, files: list[Entry]) -> Segment:
         """A segment of these packed files alone."""
-        size_bytes = sum(entry.size_bytes for entry in files)
+        size_bytes = sum(map(_size_of, files))
         return cls(encode_segment(files), blake3(_encode(files)).digest(), size_bytes, len(files))
 
     def entries(self) -> list[Entry]:
@@ -134,18 +141,17 @@ class Segment:
 
     def files_by_offset(self) -> dict[int, Entry]:
         """The files that take room in the pack."""
-        files = [entry for entry in self.entries() if entry.packed and entry.size_bytes]
-        offsets = accumulate((entry.size_bytes for entry in files), initial=0)
-        return dict(zip(offsets, files, strict=False))
+        return {offset: entry for offset, entry in self._packed() if entry.size_bytes}
 
-    def unpack(self, pack: bytes | memoryview) -> Iterator[tuple[Entry, memoryview]]:
-        """Yield each packed file with its content."""
+    def unpack(self, pack: bytes | memoryview) -> list[tuple[Entry, memoryview]]:
+        """Each packed file with its content."""
         assert len(pack) == self.pack_bytes, "the pack of another segment"
-        view, offset = memoryview(pack), 0
-        for entry in self.entries():
-            if entry.packed:
-                yield entry, view[offset : offset + entry.size_bytes]
-                offset += entry.size_bytes
+        view = memoryview(pack)
+        return [(entry, view[at : at + entry.size_bytes]) for at, entry in self._packed()]
+
+    def _packed(self) -> Iterator[tuple[int, Entry]]:
+        files = packed_among(self.entries())
+        return zip(accumulate(map(_size_of, files), initial=0), files, strict=False)
 
 
 class Snapshot:
@@ -175,7 +181,7 @@ class Snapshot:
     def _add(self, compressed: bytes, entries: list[Entry]) -> None:
         files = [entry for entry in entries if entry.kind is _FILE]
         packed = [entry for entry in files if entry.size_bytes <= PACKED_FILE_MAX_BYTES]
-        pack_bytes = sum(entry.size_bytes for entry in packed)
+        pack_bytes = sum(map(_size_of, packed))
         self.entry_count += len(entries)
         if pack_bytes > PACK_MAX_BYTES or self.entry_count > ENTRIES_MAX:
             raise BadMessage("the snapshot has an oversized pack or too many entries")
@@ -187,7 +193,7 @@ class Snapshot:
         )
         self.originals += [entry for entry in entries if entry.kind is _ORIGINAL]
         self.files += len(files)
-        self.size_bytes += sum(entry.size_bytes for entry in files)
+        self.size_bytes += sum(map(_size_of, files))
 
     def entries(self) -> Iterator[Entry]:
         for segment in self.segments:
@@ -350,7 +356,8 @@ class _NameCheck:
             name = entry.name
             parent, _, base = name.rpartition(b"/")
             valid = name > self._last and parent in self._directories and name[0] != _SLASH
-            if not valid or base in _NO_NAMES or 0 in base or not _is_valid(entry):
+            plain = entry.kind is _FILE and not entry.source
+            if not valid or base in _NO_NAMES or 0 in base or not (plain or _is_valid(entry)):
                 shown = name.decode(errors="surrogateescape")
                 raise BadMessage(f"the snapshot has an invalid entry {shown!r}")
             if entry.kind is _DIRECTORY:

@@ -27,7 +27,6 @@ from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.overlaps import NOTHING, Size
-from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.cache_index import Replica
@@ -253,24 +252,11 @@ class Build:
         call this.
         """
         record, plan, segment = self._record, self._plan, self._snapshot.segments[index]
-        plain: list[memoryview] = []
-        adopted: list[Entry] = []  # requests for single files have cached them meanwhile
+        contents = segment.unpack(pack)
+        if record.large_files or plan.fetched:
+            contents = [each for each in contents if not plan.is_replica(each[0])]
         with self._disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-            writer, view, prefix = self._writer(files), self._view, record.root + b"/"
-            for entry, data in segment.unpack(pack):
-                if plan.is_replica(entry):
-                    continue
-                writable = record.is_writable(entry.name)
-                path = prefix + entry.name
-                direct = plan.fresh and not writable
-                if direct and view.contested:
-                    direct = view.owner(path) is Owner.THIS
-                if direct and files.create(path, entry, data):
-                    plain.append(data)
-                elif writer.put_small(entry, data, writable=writable):
-                    adopted.append(entry)
-                elif not writable:
-                    plain.append(data)
+            plain, adopted = self._writer(files).put_pack(contents, fresh=plan.fresh)
         written_ns, digest = time.time_ns(), digest or blake3(pack).digest()
         checksum = digest if len(plain) == segment.pack_files else blake3(b"".join(plain)).digest()
         with self._lock, self._disk.lock:

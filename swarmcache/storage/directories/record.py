@@ -144,6 +144,12 @@ class Record(Struct, omit_defaults=True):
             return base == ALWAYS_WRITABLE
         return any(fnmatchcase(each, glob) for glob in self.writable for each in (name, base))
 
+    def writable_among(self, names: list[bytes]) -> set[bytes]:
+        """``is_writable`` for many names, which is quick if none is."""
+        if not self.writable and ALWAYS_WRITABLE not in b"/".join(names):
+            return set()
+        return set(filter(self.is_writable, names))
+
 
 class Listing:
     """The entries of a snapshot, decoded one segment at a time. Thread-safe.

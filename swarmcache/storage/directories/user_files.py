@@ -218,35 +218,46 @@ class UserFiles:
 
     # --- writing ------------------------------------------------------------------------------
 
-    def create(self, path: bytes, entry: Entry, data: memoryview) -> bool:
-        """Write a read-only file without a name, and then link it. It needs no lock or rename.
+    def create(self, top: bytes, files: Iterable[tuple[Entry, memoryview]]) -> set[bytes]:
+        """Write read-only files without a name, and then link them. It needs no lock or rename.
 
-        False if the name exists, or the file system cannot do this. Most of the time of a new copy
-        is spent here, hence the few calls.
+        Returns the names of those that were created: not if a name exists, or if the file system
+        cannot do this. Most of the time of a new copy is spent here, hence the few calls.
         """
-        name, parent_fd = self._locate(path, make=True)
-        mode = mode_for(entry.executable)
-        try:
-            fd = os.open(b".", _NAMELESS, mode, dir_fd=parent_fd)
-        except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR):
-                raise
-            return False
-        try:
-            if (written := os.pwrite(fd, data, 0)) < len(data):
-                write_all(fd, data[written:], written)
-            if mode not in self._unmasked:
-                if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
-                    self._unmasked.add(mode)
-                else:
-                    os.fchmod(fd, mode)
-            os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
-            os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=parent_fd, follow_symlinks=True)
-        except FileExistsError:
-            return False
-        finally:
-            os.close(fd)
-        return True
+        created: set[bytes] = set()
+        modes, now_ns = (mode_for(False), mode_for(True)), time.time_ns()
+        opened, parent_fd = None, -1
+        for entry, data in files:
+            parent, _, name = entry.name.rpartition(b"/")
+            if parent != opened:
+                parent_fd = self.directory(top + b"/" + parent if parent else top, make=True)
+                opened = parent
+            mode = modes[entry.executable]
+            try:
+                fd = os.open(b".", _NAMELESS, mode, dir_fd=parent_fd)
+            except OSError as error:
+                if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR):
+                    raise
+                break
+            try:
+                if (written := os.pwrite(fd, data, 0)) < entry.size_bytes:
+                    write_all(fd, data[written:], written)
+                if mode not in self._unmasked:
+                    self._set_mode(fd, mode)
+                os.utime(fd, ns=(now_ns, entry.mtime_ns))
+                os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=parent_fd, follow_symlinks=True)
+                created.add(entry.name)
+            except FileExistsError:
+                pass
+            finally:
+                os.close(fd)
+        return created
+
+    def _set_mode(self, fd: int, mode: int) -> None:
+        if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
+            self._unmasked.add(mode)
+        else:
+            os.fchmod(fd, mode)
 
     @contextmanager
     def new_file(

@@ -130,7 +130,35 @@ class Writer:
         if not is_directory(self._files.status(path)):
             self._disk.remover.make_skeleton(self._files, record, path, self._entries_below(name))
 
-    def put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
+    def put_pack(
+        self, contents: list[tuple[Entry, memoryview]], *, fresh: bool
+    ) -> tuple[list[memoryview], list[Entry]]:
+        """Write small files. ``fresh``: see ``Plan``.
+
+        Returns the content of those that are read-only files now, and the entries of those that
+        requests for single files have cached meanwhile.
+        """
+        record, view = self._record, self._view
+        writable = record.writable_among([entry.name for entry, _ in contents])
+        created: set[bytes] = set()
+        if fresh:
+            ours = (  # lazily, so that each name is checked just before it is created
+                each
+                for each in contents
+                if each[0].name not in writable
+                and (not view.contested or view.owner(record.path_of(each[0].name)) is Owner.THIS)
+            )
+            created = self._files.create(record.root, ours)
+        adopted = [
+            entry
+            for entry, data in contents
+            if entry.name not in created
+            and self._put_small(entry, data, writable=entry.name in writable)
+        ]
+        others = writable.union(entry.name for entry in adopted)
+        return [data for entry, data in contents if entry.name not in others], adopted
+
+    def _put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
         """Write a file from a pack, unless it is there; whether it is there as a replica."""
         files, path = self._files, self._record.path_of(entry.name)
         status = files.status(path)
