@@ -37,7 +37,7 @@ from swarmcache.protocol.directories import (
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
 
-Send = Callable[[Message, bytes | bytearray], None]
+Send = Callable[[Message, bytes | memoryview], None]
 
 
 class Agent:
@@ -100,7 +100,7 @@ class Agent:
 
     def _run(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
         reply = Reply(task.task)
-        result: bytes | bytearray = b""
+        result: bytes | memoryview = b""
         try:
             if isinstance(task, Scan):
                 result = self._scan(task)
@@ -141,7 +141,7 @@ class Agent:
                 return scan_selection(self._root, self._selection, task, self._workers, gate)
             return scan_directory(self._root, task, self._workers, gate)
 
-    def _read_pack(self, task: int, segment: bytes) -> bytearray:
+    def _read_pack(self, task: int, segment: bytes) -> memoryview:
         def gate() -> None:
             while now_s() >= self._leases.get(task, 0.0):
                 with self._changed:

@@ -24,6 +24,7 @@ from swarmcache.client.names import nfs_options
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
+from swarmcache.runtime.buffers import own_buffer
 from swarmcache.runtime.server_stat import refresh_attributes
 
 FILES_PER_TASK = 8
@@ -53,12 +54,12 @@ class Pack:
             if entry.packed and entry.size_bytes:
                 self.unread[size_bytes] = entry
                 size_bytes += entry.size_bytes
-        self.data = bytearray(size_bytes)
+        self.data = own_buffer(size_bytes)
 
 
 def read_pack(
     root: Root, pack: Pack, workers: Workers, gate: Callable[[], None], step: Callable[[], None]
-) -> bytearray:
+) -> memoryview:
     """Read the rest of a pack. ``gate`` is called before each file, and may block or raise;
     ``step`` is called after each.
 
@@ -82,7 +83,7 @@ def _wait_until_settled(files: list[Entry]) -> None:
 def _read_files(
     root: Root, pack: Pack, offsets: list[int], gate: Callable[[], None], step: Callable[[], None]
 ) -> None:
-    buffer = memoryview(pack.data)
+    buffer = pack.data
     for offset in offsets:
         entry = pack.unread[offset]
         gate()

@@ -152,7 +152,7 @@ class Session:
             self._agent = Agent(self._connections, self._root, self._selection, self._send, threads)
         return self._agent
 
-    def _send(self, message: Message, payload: bytes | bytearray = b"") -> None:
+    def _send(self, message: Message, payload: bytes | memoryview = b"") -> None:
         with self._sending:
             self._socket.sendall(encode_frame(message, len(payload)))
             if payload:
