@@ -37,7 +37,7 @@ from benchmarks.report import Figure, Options, Skipped, Spread, in_turns
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 TMPFS = Path("/dev/shm")
 NODES = 4
-RUNS = 3
+RUNS = 1  # all sizes take minutes even so
 # A chunk has at least 256 KiB, a file in a pack at most 1 MiB, and a chunk at most 16 MiB.
 SIZES_BYTES = (
     *(kib * KIB for kib in (4, 16, 110, 250, 260, 1024, 1028, 1536)),
