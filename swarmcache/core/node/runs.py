@@ -17,8 +17,6 @@ SMALL_SWARM_RUN_S = 0.02
 # Each stream has a buffer of this size. Python then costs less than hashing.
 RUN_MAX_BYTES = 8 << 20
 RUN_CHUNKS_MAX = 255  # the count of a request has one byte
-# A peer that is much slower than the link gets shorter runs, so that none takes longer than this.
-RUN_MAX_S = 0.2
 # The throughput is sampled whenever requests have been outstanding for this long.
 SAMPLE_S = 0.01
 BURST_RATE_FIRST_BYTES_PER_S = 25e6  # runs of one chunk
