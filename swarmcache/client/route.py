@@ -5,8 +5,8 @@ A file's size does not choose the route, only how it travels on it:
 =============  ==========================  ======================================================
 route          for                         its files travel
 =============  ==========================  ======================================================
-``FILE``       a file, in a short list     up to 256 KiB in a batch, if a peer has them singly;
-                                           otherwise each in a swarm of its own
+``FILE``       a file, in a short list     up to 16 MiB in a batch with the others; a larger or
+                                           single one in a swarm of its own
 ``SELECTION``  a file, in a long list      up to 1 MiB in packs; larger ones as ``FILE``
 ``DIRECTORY``  a directory                 up to 1 MiB in packs; larger ones as ``FILE``
 ``MIRROR``     a directory, file by file   as ``FILE``

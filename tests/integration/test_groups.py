@@ -166,6 +166,7 @@ def test_a_job_sees_what_it_waits_for_and_another_joins_it(cluster, make):
         joined = []
         one = threads.submit(cluster.a.get, paths[7], strict=True, on_progress=joined.append)
         wait_until(lambda: any(it.joined for it in joined), 30, "the second job")
+        assert b"being fetched" in cluster.nodes[0].run("pin", paths[9]).stderr
         (cluster.top / "pause").unlink()
 
         assert_equal([*answers.result(60), one.result(60)], [*paths, paths[7]])

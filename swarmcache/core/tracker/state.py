@@ -101,6 +101,8 @@ LEASE_MARGIN_S = 0.5
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
 # need more round trips to the tracker.
 RANGE_S = 0.5
+# A lease costs a few milliseconds of messages and threads, so shorter ranges would not end sooner.
+RANGE_MIN_S = 0.02
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
 # A reader gets the next range too if it was at most this much slower than the previous reader,
 # because the whole swarm waits for what it reads. With one node in twenty at a tenth of the rate,
@@ -803,7 +805,7 @@ class TrackerState:
 
         A range is at most half of an equal share of the rest, so that all readers finish together.
         At the start the share assumes that all slots will be used, since more nodes may be about to
-        join.
+        join. It is not made shorter than ``RANGE_MIN_S``, or than one slot's part of the file.
         """
         rate = node.read_bytes_per_s or server.read_bytes_per_s
         readers = server.ledger.slots_max
@@ -812,6 +814,8 @@ class TrackerState:
         if rate and unread.bit_count() < swarm.layout.chunk_count:
             readers = min(readers, len(swarm.members))
         share = -(-unread.bit_count() // (2 * readers)) if readers > 1 else wanted
+        shortest = int(rate * RANGE_MIN_S / swarm.layout.chunk_size_bytes)
+        share = max(share, min(shortest, swarm.layout.chunk_count // server.ledger.slots_max))
         first = (unread & -unread).bit_length() - 1
         rest = ~(unread >> first)
         run = (rest & -rest).bit_length() - 1

@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
+from swarmcache.chunks import FileVersion
+from swarmcache.core.groups import Group
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.ipc import LocalConnection, is_admin
@@ -105,12 +107,23 @@ class CacheHandler:
         """Outcomes for the downloads that this user may see at a path, or else "not cached"."""
         below = path.rstrip(b"/") + b"/"
         fetched = [
-            Outcome(fetching.version.path, False, FETCHED)
-            for fetching in self._state.downloads()
-            if (fetching.version.path == path or fetching.version.path.startswith(below))
-            and (is_admin(user) or user.uid in self._transfers.uids(fetching.version.version_id))
+            Outcome(version.path, False, FETCHED)
+            for version in self._fetched_for(user)
+            if version.path == path or version.path.startswith(below)
         ]
         return fetched if found or fetched else [Outcome(path, False, "not cached")]
+
+    def _fetched_for(self, user: User) -> list[FileVersion]:
+        """The files on their way that this user may see."""
+        found: dict[bytes, FileVersion] = {}
+        for fetching in self._state.downloads():
+            version = fetching.version
+            grouped = isinstance(version, Group) and user.name in fetching.users
+            if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):
+                for each in version.members if isinstance(version, Group) else [version]:
+                    if self._state.awaited(each.version_id) is not None:
+                        found[each.version_id] = each
+        return list(found.values())
 
     def _unlink_outdated(self, path: bytes, inodes: list[int], user: User) -> bool:
         """See ``Rm.inodes``; True if there is a replica at the path. Runs in a thread."""
