@@ -117,26 +117,32 @@ class Lookup:
             }
             versions = {index: source.version for index, source in sources.items()}
             self._hits = hits = self._find(versions, seen_s)
+            others = [version for index, version in versions.items() if index not in hits]
+            new = {each.version_id for each in cache.new_among(others)} if others else set()
             adopted = {
                 index: old
                 for index, version in versions.items()
-                if index not in hits and (old := adopted_version(cache, examiner, version))
+                if index not in hits and version.version_id not in new
+                if (old := adopted_version(cache, examiner, version))
             }
             hits |= self._find(adopted, seen_s) if adopted else {}
             self._hit_bytes = sum(versions[index].size_bytes for index in hits)
-            missing = {index: source for index, source in sources.items() if index not in hits}
+            missing = {
+                index: source
+                for index, source in sources.items()
+                if source.version.version_id in new and index not in hits
+            }
             return self._batches(missing) if missing and self._request.fetch else {}
         except Exception:
             log.exception("cannot look up files")  # the client can still get them one by one
             return {}
 
     def _batches(self, missing: Mapping[int, SourceFile]) -> Batches:
+        """Divide the files of which this node has no version."""
         grouped = self._request.group is True
-        new = {it.version_id for it in self._cache.new_among([s.version for s in missing.values()])}
         batches: Batches = {}
         for source in missing.values():
-            if source.version.version_id in new:
-                batches.setdefault(source.file_server if grouped else "", []).append(source.version)
+            batches.setdefault(source.file_server if grouped else "", []).append(source.version)
         batches = {name: batchable(each, grouped=grouped) for name, each in batches.items()}
         batches = {name: each for name, each in batches.items() if len(each) >= BATCH_FILES_MIN}
         ids = {version.version_id for each in batches.values() for version in each}
