@@ -21,12 +21,15 @@ from itertools import count
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES
 from swarmcache.core.node.runs import RUN_MAX_BYTES
-from swarmcache.daemon.source_reader import ReadWindow, Source, SourceAccess, direct_io
+from swarmcache.daemon.source_reader import (
+    COMMIT_INTERVAL_MIN_S,
+    ReadWindow,
+    Source,
+    SourceAccess,
+    direct_io,
+)
 from swarmcache.errors import LeaseExpired
 from swarmcache.net.buffer_pool import BufferPool
-
-# Finished chunks wait this long for others, since each store costs two index transactions.
-STORE_DELAY_S = 0.02
 
 
 @dataclass(slots=True, eq=False)
@@ -148,7 +151,7 @@ class GroupReading:
             self._finished_bytes += piece.file.version.size_bytes
             if piece.file.ends_chunk is not None:
                 self._storable = len(self._finished)
-                self._store_at_s = min(self._store_at_s, time.monotonic() + STORE_DELAY_S)
+                self._store_at_s = min(self._store_at_s, time.monotonic() + COMMIT_INTERVAL_MIN_S)
 
     def _start_storing(self) -> None:
         """Waits for the previous store, which bounds the memory if the disk is the slower."""

@@ -32,6 +32,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES, ChunkLayout, FileVersion
 from swarmcache.config import Config
+from swarmcache.core.node.runs import RUN_MAX_BYTES
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.mounts import MountTable, find_mount
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
@@ -46,8 +47,8 @@ PIECES_PER_WINDOW_MIN = 4  # so that the server has work while a piece is being 
 # they queue must stay well below the lease margin.
 TARGET_DELAY_MIN_S = 0.05
 QUEUE_DELAY_MAX_S = 0.125
-# Committing 512 KiB chunks from memory one by one took a quarter of the time.
-COMMIT_INTERVAL_MIN_S = 0.004
+# A commit is announced and then requested as one run. It waits this long for a whole run.
+COMMIT_INTERVAL_MIN_S = 0.05
 IDLE_THREADS_MAX = 32
 WINDOWS_MAX = 256  # files whose window is remembered
 
@@ -328,10 +329,14 @@ class _RangeReading:
     def _hash_next_piece(self) -> None:
         """Wait for the oldest piece in flight and hash it."""
         piece = self._pieces[0]
-        if self._uncommitted and self._committing and not piece.elapsed_s.done():
+        while self._uncommitted and not piece.elapsed_s.done():
             # Finished chunks need not wait for a slow read: peers are waiting for them.
-            futures: list[Future[float] | Future[None]] = [piece.elapsed_s, self._committing]
-            wait(futures, return_when=FIRST_COMPLETED)  # type: ignore[misc]
+            if self._committing:
+                futures: list[Future[float] | Future[None]] = [piece.elapsed_s, self._committing]
+                wait(futures, return_when=FIRST_COMPLETED)  # type: ignore[misc]
+            else:
+                left_s = self._committed_s + COMMIT_INTERVAL_MIN_S - time.monotonic()
+                wait([piece.elapsed_s], max(left_s, 0.0))
             self._commit_in_background()
         elapsed_s = piece.elapsed_s.result()
         self._base_latency_s = min(self._base_latency_s, elapsed_s)
@@ -356,6 +361,7 @@ class _RangeReading:
             self._committing.result()
             self._committing = None
         due = time.monotonic() - self._committed_s >= COMMIT_INTERVAL_MIN_S
+        due |= len(self._uncommitted) * self._layout.chunk_size_bytes >= RUN_MAX_BYTES
         if self._uncommitted and due and not self._committing:
             self._committing = self._access.start(self._commit, self._uncommitted)
             self._uncommitted, self._committed_s = {}, time.monotonic()

@@ -101,8 +101,9 @@ LEASE_MARGIN_S = 0.5
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
 # need more round trips to the tracker.
 RANGE_S = 0.5
-# A lease costs a few milliseconds of messages and threads, so shorter ranges would not end sooner.
-RANGE_MIN_S = 0.02
+# A lease costs several milliseconds of messages and threads, and its chunks travel in short runs if
+# it has few. Readers may finish this much apart.
+RANGE_MIN_S = 0.1
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
 # A reader gets the next range too if it was at most this much slower than the previous reader,
 # because the whole swarm waits for what it reads. With one node in twenty at a tenth of the rate,
