@@ -1,7 +1,7 @@
 """Runs: consecutive chunks that travel in one request.
 
 Python's cost is per request, not per byte: a thread hand-off, a write, a journal record, an event
-and an announcement. A run is therefore as long as what the node receives in a few milliseconds. A
+and an announcement. A run is therefore as long as what the node receives in some milliseconds. A
 node can pass a chunk on only when its whole run has arrived, so long runs slow a swarm down, the
 more the larger it is. On a slow link a run is one chunk.
 """
@@ -13,13 +13,13 @@ from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, range_mask
 # The time in which the node's link delivers a run. The last node of a large swarm finishes about 70
 # runs after the first, and that of a small one about 5.
 RUN_S = 0.004
-SMALL_SWARM_RUN_S = 0.02
+SMALL_SWARM_RUN_S = 0.05
 # Each stream has a buffer of this size. Python then costs less than hashing.
 RUN_MAX_BYTES = 8 << 20
 RUN_CHUNKS_MAX = 255  # the count of a request has one byte
 # The throughput is sampled whenever requests have been outstanding for this long.
 SAMPLE_S = 0.01
-BURST_RATE_FIRST_BYTES_PER_S = 25e6  # runs of one chunk
+BURST_RATE_FIRST_BYTES_PER_S = 25e6  # a slow link, until more is known
 
 
 class RateMeter:

@@ -36,8 +36,8 @@ def test_runs_follow_the_link_and_the_size_of_the_swarm():
     def lengths(bytes_per_s, chunk_size_bytes=CHUNK_SIZE_MIN_BYTES):
         return [run_length(bytes_per_s, chunk_size_bytes, small_swarm=it) for it in (False, True)]
 
-    assert lengths(0) == lengths(25e6) == [1, 1]
-    assert lengths(125e6) == [1, 9]
+    assert lengths(0) == lengths(10e6) == [1, 1]
+    assert lengths(125e6) == [1, 23]
     assert lengths(12e9) == [RUN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 2
     assert lengths(12e9, CHUNK_SIZE_MAX_BYTES) == [1, 1]
 
