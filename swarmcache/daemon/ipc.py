@@ -132,6 +132,10 @@ class LocalConnection:
 
     def give_up(self, request: AnyRequest, answer: Answer) -> None:
         """Answer in place of a thread that hangs, and close the connection to its late answer."""
+        if self.request is request and self.is_open:
+            # First, so that the client's next request fails at once and takes another connection.
+            with suppress(OSError):
+                self._sock.shutdown(socket.SHUT_RD)
         if self.send_during(request, answer):
             self._end_request(answer)
             self.close()
