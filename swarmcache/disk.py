@@ -572,9 +572,11 @@ class Cache:
         if len(self._directories) == 1:
             return {self._directories[0]: list(versions)}
         placed: dict[CacheDir, list[FileVersion]] = {}
+        planned: Counter[CacheDir] = Counter()
         for version in versions:
-            for directory in self._candidates(version)[:1]:
+            for directory in self._candidates(version, planned=planned)[:1]:
                 placed.setdefault(directory, []).append(version)
+                planned[directory] += version.stored_bytes
         return placed
 
     def read_files(self, version_ids: Sequence[bytes]) -> list[SmallFile]:
@@ -745,12 +747,14 @@ class Cache:
 
     # --- placement of new files -------------------------------------------------------------------
 
-    def _candidates(self, version: FileVersion, *, decide: bool = True) -> list[CacheDir]:
+    def _candidates(
+        self, version: FileVersion, *, decide: bool = True, planned: Counter[CacheDir] | None = None
+    ) -> list[CacheDir]:
         """The directories that a file may go to, best first.
 
         Prefers one that has part of the file, then one with files of the same source directory,
         then the one with the most free space. ``decide``: send later files of that source directory
-        there too.
+        there too. ``planned``: bytes that are about to be reserved.
         """
         if len(self._directories) < 2:
             return list(self._directories)
@@ -759,7 +763,7 @@ class Cache:
             lambda each: (
                 each.knows(version_id),
                 each.index.count_beside(version.path),
-                each.account.room_bytes(),
+                each.account.room_bytes() - (planned[each] if planned else 0),
             )
         )
         order = list(ranks)
