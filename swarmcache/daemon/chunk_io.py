@@ -132,6 +132,9 @@ class ChunkIO:
                 effect.stall_s,
                 digest_of=digest_of,
                 keeps=keeps,
+                on_progress=bind(
+                    self._context.submit_from_thread, events.RunProgressed(effect.version_id)
+                ),
             )
         except BadMessage as error:
             node = effect.address.node

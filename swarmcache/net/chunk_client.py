@@ -90,6 +90,7 @@ class _Fetch:
     deadline_s: float
     stall_s: float
     keeps: bool
+    on_progress: Callable[[], None] | None
     future: Future[Timing] = field(default_factory=Future)
 
 
@@ -235,6 +236,7 @@ class ChunkFetcher:
         *,
         digest_of: Callable[[memoryview], bytes] | None = None,
         keeps: bool = False,
+        on_progress: Callable[[], None] | None = None,
     ) -> Future[Timing]:
         """Fetch a run from a peer's data port. Never blocks; call it from one thread only.
 
@@ -244,6 +246,8 @@ class ChunkFetcher:
         previous response has arrived, and exclude waits for a thread and for
         ``download_rate_max_bytes_per_s``.
 
+        ``on_progress``: see ``Timeout``.
+
         The future fails with PeerUnavailable
         (unreachable, wrong secret, timeout, closed or wrong protocol), PeerBusy,
         ChunkAbsent, ChunkCorrupt (wrong digest or length), NoThread, or the error of ``write``.
@@ -252,7 +256,9 @@ class ChunkFetcher:
         stream = self._streams.get(key)
         if stream is None or stream.pipeline.error is not None:
             stream = self._streams[key] = _Stream(_Pipeline(peer, self._pool))
-        fetch = _Fetch(request, length, digest, digest_of, write, deadline_s, stall_s, keeps)
+        fetch = _Fetch(
+            request, length, digest, digest_of, write, deadline_s, stall_s, keeps, on_progress
+        )
         stream.pipeline.send(request)
         stream.fetches.append(fetch)
         # A call takes whichever fetch is next, so the order in which threads start is irrelevant.
@@ -331,7 +337,7 @@ class ChunkFetcher:
                 except OSError as error:
                     stream.pipeline.skip(str(error))
                     raise
-                timeout = Timeout(fetch.deadline_s, fetch.stall_s)
+                timeout = Timeout(fetch.deadline_s, fetch.stall_s, fetch.on_progress)
                 round_trip_s = stream.pipeline.receive(timeout, read)
             received_s = time.monotonic()
             if (fetch.digest_of or _single_digest)(view) != fetch.digest:

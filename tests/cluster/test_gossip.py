@@ -104,7 +104,8 @@ def timed_get(swarm: Swarm, node: Host, file: Path) -> float:
 
 def test_a_flood_of_garbage_gets_no_reply_and_slows_no_transfer(tmp_path: Path) -> None:
     with Box(hosts=3, directory=tmp_path) as box:
-        swarm = Swarm(box)
+        # Chunks of a whole run, so that the first transfer has filled the receive buffers.
+        swarm = Swarm(box, {"transfer.chunk_size": "8MiB"})
         swarm.start()
         victim, *holders = box.nodes
         wait_for_others(swarm, box.nodes)

@@ -36,7 +36,7 @@ from swarmcache.chunks import (
 from swarmcache.core.node.chunk_picker import ChunkPicker
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.rack_view import RackView
-from swarmcache.core.node.runs import RUN_MAX_BYTES, run_around, run_length, smooth
+from swarmcache.core.node.runs import RUN_MAX_BYTES, RUN_MAX_S, run_around, run_length, smooth
 from swarmcache.core.node.streams import Stream, pipeline_depth
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
@@ -704,9 +704,7 @@ class Download:
     ) -> FetchChunk:
         chunk = self._picker.pick(wanted & peer.mask)
         assert chunk is not None, "the peer has no wanted chunk"
-        count = self.run_length if peer.runs else 1
-        if peer.service_s > SLOW_FACTOR * self._service_s:  # its runs take no longer than others
-            count = max(1, int(count * self._service_s / peer.service_s))
+        count = self._run_length_of(peer)
         if count > 1:
             chunk, count = run_around(chunk, wanted & peer.mask, count)
         for digests in self.older:  # an older copy has all of a run or none of it
@@ -721,6 +719,15 @@ class Download:
         self._missing ^= range_mask(chunk, count)
         self._run_lengths[chunk] = count
         return self._ask(chunk, peer, now_s, stream)
+
+    def _run_length_of(self, peer: PeerView) -> int:
+        """A slow peer gets shorter runs. One that has failed may have missed a run's deadline."""
+        count = self.run_length if peer.runs and not peer.failures else 1
+        if count > 1 and peer.service_s:
+            if peer.service_s > SLOW_FACTOR * self._service_s:
+                count = int(count * self._service_s / peer.service_s)
+            count = min(count, int(RUN_MAX_S / peer.service_s))
+        return max(count, 1)
 
     def _next_hedge(self, now_s: float) -> FetchChunk | None:
         """With nothing new to request, repeat the oldest overdue request at a second peer."""

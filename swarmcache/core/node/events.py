@@ -342,6 +342,14 @@ class ChunkArrived:
 
 
 @dataclass(slots=True)
+class RunProgressed:
+    """A run that takes long has brought another chunk's worth of bytes. Not one of its final
+    events."""
+
+    version_id: bytes
+
+
+@dataclass(slots=True)
 class ChunkCorrupt:
     """The chunk from this peer does not match the digest that the peer announced."""
 
@@ -526,6 +534,7 @@ NodeEvent: TypeAlias = (
     | ChunkAbsent
     | PeerBusy
     | PeerUnreachable
+    | RunProgressed
     | FilesArrived
     | FilesCorrupt
     | HolderBusy

@@ -16,6 +16,9 @@ RUN_S = 0.004
 SMALL_SWARM_RUN_S = 0.05
 # Each stream has a buffer of this size. Python then costs less than hashing.
 RUN_MAX_BYTES = 8 << 20
+# For a peer that is much slower than the link. A stream of a node that is short of CPU time must
+# stay within it.
+RUN_MAX_S = 2.0
 RUN_CHUNKS_MAX = 255  # the count of a request has one byte
 # The throughput is sampled whenever requests have been outstanding for this long.
 SAMPLE_S = 0.01

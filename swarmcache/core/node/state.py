@@ -72,6 +72,7 @@ from swarmcache.core.node.events import (
     ReplicasRecovered,
     RequestGone,
     ReserveSpace,
+    RunProgressed,
     ScanEnded,
     ScanWanted,
     SpaceRefused,
@@ -213,6 +214,10 @@ class NodeState:
                 self._handle_reading(event, now_s, effects)
             case TimePassed():
                 self._handle_time(now_s, effects)
+            case RunProgressed():
+                if (fetching := self._fetching.get(event.version_id)) is not None:
+                    fetching.progress_at_s = now_s
+                    fetching.postpone_reachability_check(now_s)
             case KeysChanged():
                 self._session.heartbeat_now(now_s)
                 self._handle_time(now_s, effects)

@@ -7,8 +7,10 @@ from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, chunks_in, range_mask
 from swarmcache.core.node.download import HEDGE_MIN_S
+from swarmcache.core.node.events import AnswerOriginal, RunProgressed
 from swarmcache.core.node.runs import RUN_MAX_BYTES, RateMeter, run_around, run_length
 from tests.unit.core.node.test_download import CHUNK_BYTES, WINDOW, fresh, right
+from tests.unit.core.node.test_state import Bench, of, version
 
 
 def offer(download, node, chunks, *, runs=True):
@@ -129,3 +131,25 @@ def test_a_run_ends_where_an_older_copy_differs():
     requests = download.requests(0.0, WINDOW)
 
     assert sorted((each.chunk, each.count) for each in requests) == [(0, 3), (3, 1), (4, 4)]
+
+
+def test_a_run_that_is_still_arriving_keeps_the_job_waiting():
+    bench, file = Bench(), version()
+    bench.begin(file)
+
+    for _ in range(10):
+        bench.wait_until(bench.now_s + 4)
+        bench.apply(RunProgressed(file.version_id))
+    assert not of(AnswerOriginal, bench.seen)
+
+    assert of(AnswerOriginal, bench.wait_until(bench.now_s + 5))
+
+
+def test_a_peer_that_has_failed_is_asked_for_single_chunks():
+    download = with_runs(8, 8)
+    offer(download, "a", range(8))
+    download.requests(0.0, WINDOW)
+
+    download.peer_failed(0, "a", 37.0)
+
+    assert {each.count for each in download.requests(60.0, WINDOW)} == {1}
