@@ -30,6 +30,7 @@ PACKAGES = ("swarmcache", "simulations")
 MODULES = (
     "swarmcache/core/node/chunk_picker.py",
     "swarmcache/chunks.py",
+    "swarmcache/core/groups.py",
     "swarmcache/core/node/download.py",
     "swarmcache/core/node/fetching.py",
     "swarmcache/core/gossip/state.py",

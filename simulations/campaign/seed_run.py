@@ -327,7 +327,7 @@ class _Run:
             )
 
     def _probe_batch(self) -> None:
-        """A batch that no peer holds costs one query and no wait.
+        """A batch without groups that no peer holds costs one query and no wait.
 
         It has two files, because the short timeout of a batch of one would hide a wait.
         """
@@ -335,7 +335,7 @@ class _Run:
         paths, now_s = [b"/export/small probe 1", b"/export/small probe 2"], cluster.engine.now_s
         for path in paths:
             cluster.file_server.current[path] = FileVersion(path, 1, 0)
-        self.clients.want_together_at(now_s, self._alive()[0], paths)
+        self.clients.want_together_at(now_s, self._alive()[0], paths, grouped=False)
         self._run_until(now_s + 1.0)
         ended = not self.clients.together
         self.watch.require("no batch waits in vain", ended, "a batch without holders waits")

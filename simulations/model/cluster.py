@@ -143,12 +143,14 @@ class Cluster(Runtime):
         event = FileWanted(request, version, FILE_SERVER, user, chunk_size_for, can_read)
         self.post(node, event)
 
-    def want_files(self, node: Node, versions: Sequence[FileVersion], request: int) -> None:
+    def want_files(
+        self, node: Node, versions: Sequence[FileVersion], request: int, *, grouped: bool
+    ) -> None:
         """A local client requests a batch of uncached files."""
         for version in versions:
             self.versions[version.version_id] = version
         node.batches.add(request)
-        self.post(node, FilesWanted(request, list(versions), FILE_SERVER, USER))
+        self.post(node, FilesWanted(request, list(versions), FILE_SERVER if grouped else "", USER))
 
     def batch_ended(self, node: Node, request: int) -> None:
         """The daemon has replied to a batch request, or has exited."""

@@ -806,21 +806,22 @@ class TrackerState:
 
         A range is at most half of an equal share of the rest, so that all readers finish together.
         At the start the share assumes that all slots will be used, since more nodes may be about to
-        join. It is not made shorter than ``RANGE_MIN_S``, or than one slot's part of the file.
+        join. Later ranges take at least ``RANGE_MIN_S``, unless that is more than one slot's part.
         """
         rate = node.read_bytes_per_s or server.read_bytes_per_s
         readers = server.ledger.slots_max
         wanted_bytes = min(rate * RANGE_S or RANGE_FIRST_BYTES, swarm.layout.size_bytes)
         wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
+        shortest = 1
         if rate and unread.bit_count() < swarm.layout.chunk_count:
+            shortest_bytes = min(rate * RANGE_MIN_S, swarm.layout.size_bytes / readers)
+            shortest = int(shortest_bytes / swarm.layout.chunk_size_bytes)
             readers = min(readers, len(swarm.members))
         share = -(-unread.bit_count() // (2 * readers)) if readers > 1 else wanted
-        shortest = int(rate * RANGE_MIN_S / swarm.layout.chunk_size_bytes)
-        share = max(share, min(shortest, swarm.layout.chunk_count // server.ledger.slots_max))
         first = (unread & -unread).bit_length() - 1
         rest = ~(unread >> first)
         run = (rest & -rest).bit_length() - 1
-        return first, min(wanted, share, run)
+        return first, min(wanted, max(share, shortest), run)
 
     def _end_range(
         self, node: Node, lease_id: int, held: int | None, effects: list[TrackerEffect]

@@ -263,7 +263,7 @@ def test_range_size_follows_the_rate_and_shrinks_at_the_end() -> None:
 
     last = [lease.count for lease in bench.leases()[-6:]]
     assert last == sorted(last, reverse=True)
-    assert last[-1] == 1
+    assert last[-1] == 2, "what is read in RANGE_MIN_S"
 
 
 def test_first_member_does_not_lease_a_whole_small_file() -> None:
