@@ -38,6 +38,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("many_files", 18),
         ("directory_costs", 3),
         ("sizes --file-sizes 4KiB", 5),
+        ("lists", 3),
         pytest.param("directories", 12, marks=pytest.mark.box),
         pytest.param("swarm", 4, marks=pytest.mark.box),
         pytest.param("slow_reads", 2, marks=pytest.mark.box),

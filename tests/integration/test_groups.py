@@ -154,6 +154,7 @@ def test_a_file_that_changes_during_the_read_is_cached_as_it_is_afterwards(clust
         (cluster.top / "pause").unlink()
 
         assert_equal(answers.result(60), paths)
+    assert len(cluster.nodes[0].listed(paths[5])) == 1, "the new bytes are the old version too"
 
 
 def test_a_job_sees_what_it_waits_for_and_another_joins_it(cluster, make):

@@ -76,7 +76,7 @@ def test_the_files_of_a_node_that_died_are_not_waited_for():
     site.get_all(site.nodes[0])
     site.run_until(lambda: site.read_bytes)
     site.clients.want(Client(site.nodes[1], PATHS[-1]))
-    site.run_for(0.1)
+    site.run_for(0.5)
     assert not site.nodes[1].disk.published()
 
     site.processes.kill(site.nodes[0])

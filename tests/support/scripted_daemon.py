@@ -60,6 +60,8 @@ class ScriptedDaemon:
         self.asked: list[Asked] = []
         self.fallbacks: Counter[str] = Counter()
         self.connections = 0
+        self.knows_groups = True  # which 0.3.0 does not
+        self.look_ups: list[LookUp] = []
         self._answer = answer
         self._open: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
@@ -140,6 +142,10 @@ class ScriptedDaemon:
         if isinstance(request, LookUp):  # all misses, so the client requests each file singly
             for _ in range(request.count):
                 os.close(descriptors.pop(0))
+            self.look_ups.append(request)
+            if request.group is True and not self.knows_groups:
+                connection.sendall(encode_answer(Failed("not a request")))
+                return False
             connection.sendall(encode_answer(Found([None] * request.count)))
             return True
         if isinstance(request, GetTree):  # refused as by 0.2.0, so the client asks file by file

@@ -810,6 +810,18 @@ def test_large_files_are_requested_in_the_given_order(
     assert asked == sorted(asked)
 
 
+def test_a_daemon_that_refuses_groups_is_asked_without_them_from_then_on(
+    run_dir: Path, tmp_path: Path, numbered: list[bytes]
+) -> None:
+    with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
+        daemon.knows_groups = False
+        with Client(bytes(daemon.path)) as client:
+            for _ in range(2):
+                assert all(answer.cached for answer in client.get_all(numbered[:2]))
+
+    assert [each.group is True for each in daemon.look_ups] == [True, False, False]
+
+
 class Stopped:
     """A poll() that is suspended (SIGSTOP) and returns after the timeout without new events."""
 

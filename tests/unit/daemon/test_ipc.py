@@ -532,6 +532,30 @@ async def test_a_user_with_too_many_pending_calls_is_refused(tmp_path: Path) -> 
         server.close()
 
 
+async def test_no_request_is_accepted_once_the_previous_one_is_given_up(
+    daemon: Daemon, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would be reset when the connection is closed."""
+
+    def give_up(connection: LocalConnection) -> None:
+        connection.request = request = daemon.asked[-1][0]
+        with monkeypatch.context() as before_the_close:
+            before_the_close.setattr(LocalConnection, "close", lambda _: None)
+            connection.give_up(request, Cached(b"/cache/f", hit=True))
+        try:
+            client.send(STATUS)
+        except BrokenPipeError:
+            refused.append(True)
+        connection.close()
+
+    refused: list[bool] = []
+    daemon.answer = give_up
+    client.send(STATUS)
+
+    assert (await client.line())["answer"] == "cached"
+    assert refused
+
+
 async def test_a_user_with_too_many_hung_closes_is_refused(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
