@@ -171,6 +171,8 @@ def test_links_and_odd_entries(cluster, tree):
     for name in ("absolute/a", "val/v", "val/cycle/v", "blob", "small", "z"):
         assert (copy / name).read_bytes() == (tree / name).read_bytes()
         assert (copy / name).resolve().is_relative_to(cluster.nodes[0].cache_dir)
+    for name in ("blob", "small"):
+        assert (copy / name).lstat().st_mtime_ns == (tree / name).stat().st_mtime_ns
     assert (copy / "z").samefile(copy / "sub" / "a")
     assert (copy / "z").stat().st_mode & 0o4100 == 0o100
     assert [name for name, _ in answer.originals] == [b"above", b"fifo"]

@@ -128,7 +128,7 @@ class Model:
                 continue
             self._check_entry(name, join(path, below), seen, exact=exact)
             if exact and alone:
-                self._check_own_time(name, join(path, below), seen)
+                self._check_own_time(top, name, join(path, below), seen)
             if path == join(self.copy, top):
                 self.floors[name] = self.source.tick if exact else self.tick_of(name, seen)
 
@@ -149,12 +149,16 @@ class Model:
             states = {(s.content, s.executable) for s in (self.source.at(name, t) for t in ticks)}
             require((seen.content, seen.executable) in states, 5, path, f"is still {seen}")
 
-    def _check_own_time(self, name, path, seen):
+    def _check_own_time(self, top, name, path, seen):
         now = self.source.at(name)
         changed = name == VENV or any(os.path.dirname(each) == path for each in self.touched)
         is_link = now.link is not None and seen.link is not None
         if is_link or (now.content == "directory" and not changed):
             same = seen.own_mtime_ns == now.own_mtime_ns
+            target = os.path.normpath(join(os.path.dirname(name), now.link or ""))
+            if is_link and now.is_file and not is_within(target, top):
+                # The copy has the file in place of the link: a large one as a link to its replica.
+                same |= seen.own_mtime_ns == now.mtime_ns
             require(same, 3, path, f"has the time {seen.own_mtime_ns}, not {now.own_mtime_ns}")
 
     def check_layer(self, path, entries, *, exact, with_base):

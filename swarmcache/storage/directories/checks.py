@@ -28,6 +28,8 @@ from swarmcache.storage.user_tree import User
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9
+# The entries whose symbolic link has their mtime. That of a file leads to its replica.
+TIMED_LINKS = (Kind.SYMLINK, Kind.FILE)
 QUERIED_MAX = 500
 _UNKNOWN = 0  # as a stamp
 
@@ -70,7 +72,7 @@ class CopyCheck:
             return is_directory(status)
         path = record.path_of(entry.name)
         if (text := self.link_text(entry)) is not None:
-            timed = entry.kind is Kind.SYMLINK and entry.mtime_ns
+            timed = entry.kind in TIMED_LINKS and entry.mtime_ns
             return files.link_text(path) == text and not (timed and not has_mtime(status, entry))
         if entry.kind is Kind.HARD_LINK:
             target = files.status(record.path_of(entry.target))

@@ -15,7 +15,7 @@ from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import LocalError
 from swarmcache.locations import LINK_MTIME_NS
-from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.checks import TIMED_LINKS, CopyCheck
 from swarmcache.storage.directories.open_paths import paths_in_use
 from swarmcache.storage.directories.owners import ScanView, outdated
 from swarmcache.storage.directories.record import Listing, Record, Scope
@@ -191,7 +191,7 @@ class Writer:
             if self._may_stay_a_directory(entry) and is_directory(status):
                 self._link_from_within(entry)
                 return
-            mtime_ns = entry.mtime_ns if entry.kind is Kind.SYMLINK else 0
+            mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
             with files.new_symlink(text, mtime_ns) as scratch:
                 self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
         elif entry.kind is Kind.HARD_LINK:
