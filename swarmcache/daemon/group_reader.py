@@ -21,13 +21,7 @@ from itertools import count
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES
 from swarmcache.core.node.runs import RUN_MAX_BYTES
-from swarmcache.daemon.source_reader import (
-    COMMIT_INTERVAL_MIN_S,
-    ReadWindow,
-    Source,
-    SourceAccess,
-    direct_io,
-)
+from swarmcache.daemon.source_reader import ReadWindow, Source, SourceAccess, direct_io
 from swarmcache.errors import LeaseExpired
 from swarmcache.net.buffer_pool import BufferPool
 
@@ -151,7 +145,8 @@ class GroupReading:
             self._finished_bytes += piece.file.version.size_bytes
             if piece.file.ends_chunk is not None:
                 self._storable = len(self._finished)
-                self._store_at_s = min(self._store_at_s, time.monotonic() + COMMIT_INTERVAL_MIN_S)
+                due_s = time.monotonic() + self._window.commit_interval_s
+                self._store_at_s = min(self._store_at_s, due_s)
 
     def _start_storing(self) -> None:
         """Waits for the previous store, which bounds the memory if the disk is the slower."""

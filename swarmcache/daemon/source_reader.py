@@ -32,7 +32,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES, ChunkLayout, FileVersion
 from swarmcache.config import Config
-from swarmcache.core.node.runs import RUN_MAX_BYTES
+from swarmcache.core.node.runs import RUN_MAX_BYTES, commit_interval_s
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.mounts import MountTable, find_mount
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
@@ -47,8 +47,6 @@ PIECES_PER_WINDOW_MIN = 4  # so that the server has work while a piece is being 
 # they queue must stay well below the lease margin.
 TARGET_DELAY_MIN_S = 0.05
 QUEUE_DELAY_MAX_S = 0.125
-# A commit is announced and then requested as one run. It waits this long for a whole run.
-COMMIT_INTERVAL_MIN_S = 0.05
 IDLE_THREADS_MAX = 32
 WINDOWS_MAX = 256  # files whose window is remembered
 
@@ -85,6 +83,11 @@ class ReadWindow:
     def __init__(self, streams_max: int) -> None:
         self.streams_max = streams_max
         self.size_bytes = 2 * PIECE_MIN_BYTES
+        self._peak_bytes_per_s = 0.0
+
+    @property
+    def commit_interval_s(self) -> float:
+        return commit_interval_s(self._peak_bytes_per_s)
 
     @property
     def piece_bytes(self) -> int:
@@ -95,7 +98,9 @@ class ReadWindow:
     def update(self, in_flight_bytes: int, elapsed_s: float, base_latency_s: float) -> None:
         """Account for a read that took ``elapsed_s``, issued with this much in flight."""
         target_s = max(base_latency_s + min(base_latency_s, QUEUE_DELAY_MAX_S), TARGET_DELAY_MIN_S)
-        wanted_bytes = in_flight_bytes * target_s / elapsed_s if elapsed_s > 0 else math.inf
+        bytes_per_s = in_flight_bytes / elapsed_s if elapsed_s > 0 else math.inf
+        self._peak_bytes_per_s = max(self._peak_bytes_per_s, bytes_per_s)
+        wanted_bytes = bytes_per_s * target_s
         if elapsed_s <= target_s:  # a window that was not full is no reason to shrink
             size_bytes = max(wanted_bytes, self.size_bytes)
         else:
@@ -335,7 +340,7 @@ class _RangeReading:
                 futures: list[Future[float] | Future[None]] = [piece.elapsed_s, self._committing]
                 wait(futures, return_when=FIRST_COMPLETED)  # type: ignore[misc]
             else:
-                left_s = self._committed_s + COMMIT_INTERVAL_MIN_S - time.monotonic()
+                left_s = self._committed_s + self._window.commit_interval_s - time.monotonic()
                 wait([piece.elapsed_s], max(left_s, 0.0))
             self._commit_in_background()
         elapsed_s = piece.elapsed_s.result()
@@ -360,7 +365,7 @@ class _RangeReading:
         if self._committing and self._committing.done():
             self._committing.result()
             self._committing = None
-        due = time.monotonic() - self._committed_s >= COMMIT_INTERVAL_MIN_S
+        due = time.monotonic() - self._committed_s >= self._window.commit_interval_s
         due |= len(self._uncommitted) * self._layout.chunk_size_bytes >= RUN_MAX_BYTES
         if self._uncommitted and due and not self._committing:
             self._committing = self._access.start(self._commit, self._uncommitted)

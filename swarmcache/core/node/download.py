@@ -434,7 +434,7 @@ class Download:
 
     def set_rate(self, bytes_per_s: float) -> None:
         """Size the following runs for the rate at which this node receives."""
-        small = self._neighbours_most <= FEW_NEIGHBOURS_MAX
+        small = self._is_small
         self.run_length = run_length(bytes_per_s, self.layout.chunk_size_bytes, small_swarm=small)
 
     def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
@@ -526,6 +526,11 @@ class Download:
 
     # --- internals --------------------------------------------------------------------------------
 
+    @property
+    def _is_small(self) -> bool:
+        """Whether the swarm has had few neighbours throughout."""
+        return self._neighbours_most <= FEW_NEIGHBOURS_MAX
+
     def _haves(self, mask: int) -> list[Have]:
         chunks = chunks_in(mask)
         return [
@@ -583,7 +588,7 @@ class Download:
 
     def _is_common(self, chunk: int) -> bool:
         """Whether enough neighbours have the chunk to delay its announcement."""
-        enough = 1 if self._neighbours_most <= FEW_NEIGHBOURS_MAX else COMMON_HOLDERS
+        enough = 1 if self._is_small else COMMON_HOLDERS
         return self._picker.holders(chunk) >= enough
 
     def _end_request(self, chunk: int, node: str, now_s: float) -> float:
@@ -721,10 +726,14 @@ class Download:
         return self._ask(chunk, peer, now_s, stream)
 
     def _run_length_of(self, peer: PeerView) -> int:
-        """A slow peer gets shorter runs. One that has failed may have missed a run's deadline."""
+        """A slow peer gets shorter runs. One that has failed may have missed a run's deadline.
+
+        A short run takes longer per chunk, so a peer that was unlucky once would keep looking
+        slow. Only a large swarm, which many late runs delay, therefore compares its peers.
+        """
         count = self.run_length if peer.runs and not peer.failures else 1
         if count > 1 and peer.service_s:
-            if peer.service_s > SLOW_FACTOR * self._service_s:
+            if not self._is_small and peer.service_s > SLOW_FACTOR * self._service_s:
                 count = int(count * self._service_s / peer.service_s)
             count = min(count, int(RUN_MAX_S / peer.service_s))
         return max(count, 1)

@@ -19,6 +19,8 @@ RUN_MAX_BYTES = 8 << 20
 # For a peer that is much slower than the link. A stream of a node that is short of CPU time must
 # stay within it.
 RUN_MAX_S = 2.0
+COMMIT_MIN_S = 0.05
+COMMIT_MAX_S = 0.25
 RUN_CHUNKS_MAX = 255  # the count of a request has one byte
 # The throughput is sampled whenever requests have been outstanding for this long.
 SAMPLE_S = 0.01
@@ -68,6 +70,15 @@ def run_length(bytes_per_s: float, chunk_size_bytes: int, *, small_swarm: bool) 
     run_s = SMALL_SWARM_RUN_S if small_swarm else RUN_S
     count = int(min(bytes_per_s * run_s, RUN_MAX_BYTES)) // chunk_size_bytes
     return min(max(count, 1), RUN_CHUNKS_MAX)
+
+
+def commit_interval_s(peak_bytes_per_s: float) -> float:
+    """How long chunks that were read from a file server wait for the rest of a longest run.
+
+    A commit is announced and then requested as one run. A reader whose peak rate would fill a run
+    in time is only short of CPU time, and short runs would keep it so.
+    """
+    return COMMIT_MAX_S if peak_bytes_per_s * COMMIT_MIN_S >= RUN_MAX_BYTES else COMMIT_MIN_S
 
 
 def run_around(chunk: int, candidates: int, count_max: int) -> tuple[int, int]:

@@ -807,6 +807,9 @@ class TrackerState:
         A range is at most half of an equal share of the rest, so that all readers finish together.
         At the start the share assumes that all slots will be used, since more nodes may be about to
         join. Later ranges take at least ``RANGE_MIN_S``, unless that is more than one slot's part.
+
+        The node's other downloads count as further work of this size. They keep the slots and the
+        links busy, so the files of a directory need not each be spread over all readers.
         """
         rate = node.read_bytes_per_s or server.read_bytes_per_s
         readers = server.ledger.slots_max
@@ -817,7 +820,8 @@ class TrackerState:
             shortest_bytes = min(rate * RANGE_MIN_S, swarm.layout.size_bytes / readers)
             shortest = int(shortest_bytes / swarm.layout.chunk_size_bytes)
             readers = min(readers, len(swarm.members))
-        share = -(-unread.bit_count() // (2 * readers)) if readers > 1 else wanted
+        work = unread.bit_count() * self._swarms.downloads_of(node.address.node)
+        share = -(-work // (2 * readers)) if readers > 1 else wanted
         first = (unread & -unread).bit_length() - 1
         rest = ~(unread >> first)
         run = (rest & -rest).bit_length() - 1

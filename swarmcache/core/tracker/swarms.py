@@ -211,6 +211,10 @@ class TrackerSwarms:
         """The file versions whose swarms a node belongs to."""
         return self._of_node.get(node, ())
 
+    def downloads_of(self, node: str) -> int:
+        """In how many swarms a node is not complete."""
+        return sum(not self[each].members[node].complete for each in self.of(node))
+
     # --- joining ----------------------------------------------------------------------------------
 
     def create(self, message: Join, layout: ChunkLayout) -> Swarm:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, chunks_in, range_mask
 from swarmcache.core.node.download import HEDGE_MIN_S
 from swarmcache.core.node.events import AnswerOriginal, RunProgressed
-from swarmcache.core.node.runs import RUN_MAX_BYTES, RateMeter, run_around, run_length
+from swarmcache.core.node.runs import (
+    RUN_MAX_BYTES,
+    RateMeter,
+    commit_interval_s,
+    run_around,
+    run_length,
+)
 from tests.unit.core.node.test_download import CHUNK_BYTES, WINDOW, fresh, right
 from tests.unit.core.node.test_state import Bench, of, version
 
@@ -153,3 +160,21 @@ def test_a_peer_that_has_failed_is_asked_for_single_chunks():
     download.peer_failed(0, "a", 37.0)
 
     assert {each.count for each in download.requests(60.0, WINDOW)} == {1}
+
+
+@pytest.mark.parametrize(("neighbours", "count"), [(8, 32), (9, 8)])
+def test_only_a_large_swarm_shortens_the_runs_of_a_slower_peer(neighbours, count):
+    download = with_runs(200, 1, peers="abcdefghi"[:neighbours])
+    for chunk, node, elapsed_s in ((0, "a", 0.0001), (1, "b", 0.02)):
+        offer(download, node, [chunk])
+        download.requests(0.0, 1)
+        download.chunk_arrived(chunk, node, elapsed_s)
+    download.run_length = 32
+    offer(download, "b", range(8, 200))
+
+    assert download.requests(1.0, 1)[0].count == count
+
+
+def test_only_a_reader_that_could_fill_a_run_waits_longer_for_it():
+    assert commit_interval_s(0.0) == commit_interval_s(125e6) == 0.05
+    assert commit_interval_s(1.25e9) == 0.25

@@ -271,11 +271,26 @@ def test_first_member_does_not_lease_a_whole_small_file() -> None:
     bench.connect("a", "b")
     bench.join("a", chunks=400)
     bench.finish(bench.out()[0], rate=1000.0 * MIB)
+    bench.say("a", Leave(FILE))
 
     bench.join("a", file=OTHER, chunks=16)
     bench.join("b", file=OTHER, chunks=16)
 
     assert [lease.count for lease in bench.leases() if lease.version_id == OTHER] == [2, 4]
+
+
+def test_a_node_with_many_downloads_leases_whole_files():
+    bench = Bench(slots_max=8)
+    bench.connect("a")
+    bench.join("a", chunks=400)
+    bench.finish(bench.out()[0], rate=1000.0 * MIB)
+    files = [bytes([number]) * 32 for number in range(100, 116)]
+    for file in files:
+        bench.join("a", file=file, chunks=16)
+    while bench.out():
+        bench.finish(bench.out()[0], rate=1000.0 * MIB)
+
+    assert [lease.count for lease in bench.leases() if lease.version_id == files[-1]] == [16]
 
 
 @pytest.mark.parametrize("elapsed_s", [1e-300, 0.0, -1.0, 1e300, float("inf"), float("nan")])
