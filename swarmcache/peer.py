@@ -319,6 +319,8 @@ class Daemon:
                 self._io.fetch_files(effect)
             case _ if isinstance(effect, DiskEffect):
                 self._transfers.carry_out(effect)
+            case events.DetachReader():
+                self._groups.detach(effect)
             case events.KeepGroup():
                 self._groups.keep(effect)
             case events.ForgetGroup():

@@ -47,6 +47,7 @@ from swarmcache.core.node.events import (
     AnswerSlot,
     AnswerStatus,
     CheckCopy,
+    DetachReader,
     DialPeer,
     DistrustPeer,
     DropPartial,
@@ -221,6 +222,8 @@ class Cluster(Runtime):
         match effect:
             case _ if self.groups.carry_out(node, effect):
                 pass
+            case DetachReader():
+                self.readings.detach(node, effect.lease_id)
             case KeepGroup():
                 self.groups.keep(node, effect)
             case ForgetGroup():

@@ -24,6 +24,7 @@ from swarmcache.core.node.events import (
     ChunksRead,
     RangeReadDone,
     RangeReadFailed,
+    ReaderDetached,
     ReadRange,
     WriteFailed,
 )
@@ -34,6 +35,7 @@ class RangeReading:
 
     __slots__ = (
         "chunk",
+        "detached",
         "effect",
         "flow",
         "incarnation",
@@ -57,6 +59,7 @@ class RangeReading:
         self.since_s = now_s
         self.piece_since_s = now_s
         self.flow: ServerRead | None = None
+        self.detached = False
 
     def lease_is_over(self, now_s: float) -> bool:
         """Whether the lease has expired on its holder's clock."""
@@ -110,6 +113,14 @@ class Readings:
         self.server.enter(reading, now_s)
         first_byte_s = now_s + 2 * self._settings.latency_s
         self._engine.at(first_byte_s, self._next_piece, reading)
+
+    def detach(self, node: Node, lease_id: int) -> None:
+        """Carry out ``DetachReader``."""
+        for reading in self.active[node]:
+            if reading.effect.lease_id == lease_id:
+                reading.detached = True
+                version_id = reading.effect.version_id
+                self._runtime.soon(node, ReaderDetached(lease_id), version_id=version_id)
 
     def _next_piece(self, reading: RangeReading) -> None:
         """Request the next piece if the lease is still valid."""
@@ -169,6 +180,9 @@ class Readings:
         version_id = effect.version_id
         if node.incarnation != reading.incarnation:
             return
+        if reading.detached:
+            self.fail(reading, "the group has ended")
+            return
         group = node.disk.groups.get(version_id)
         sources = [version_id] if group is None else group.members(chunk)
         if not all(self.server.is_current(self._runtime.versions[each]) for each in sources):
@@ -204,4 +218,4 @@ class Readings:
         self.server.leave(reading)
         self.active[node].pop(reading)
         failed = RangeReadFailed(effect.version_id, effect.lease_id, reason, source_changed)
-        self._runtime.soon(node, failed, version_id=effect.version_id)
+        self._runtime.soon(node, failed, version_id=None if reading.detached else effect.version_id)

@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 import mmap
 import os
+import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -22,7 +23,7 @@ from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES
 from swarmcache.core.node.runs import RUN_MAX_BYTES
 from swarmcache.daemon.source_reader import ReadWindow, Source, SourceAccess, direct_io
-from swarmcache.errors import LeaseExpired
+from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed
 from swarmcache.net.buffer_pool import BufferPool
 
 
@@ -50,6 +51,39 @@ class _Piece:
     size_bytes: int
     in_flight_bytes: int
     elapsed_s: Future[float]
+
+
+class StoreFence:
+    """Lets a reader store files until it is closed. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._storing = 0
+        self._on_closed: Callable[[], None] | None = None
+
+    @contextmanager
+    def storing(self) -> Iterator[None]:
+        """Raises LeaseExpired once the fence is closed."""
+        with self._lock:
+            if self._on_closed is not None:
+                raise LeaseExpired("the group has ended while its read hung")
+            self._storing += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._storing -= 1
+                self._notify()
+
+    def close(self, on_closed: Callable[[], None]) -> None:
+        """Does not block: ``on_closed`` is called when the running stores have ended."""
+        with self._lock:
+            self._on_closed = on_closed
+            self._notify()
+
+    def _notify(self) -> None:
+        if self._on_closed is not None and not self._storing:
+            self._on_closed()
 
 
 class GroupReading:
@@ -84,8 +118,9 @@ class GroupReading:
                 self._begin(file, direct)
             while self._pieces:
                 self._finish_oldest()
-        except LeaseExpired:
+        except (LeaseExpired, SourceChanged, SourceFailed):
             self._store_rest()
+            self._store_later_chunks(files)
             raise
         else:
             self._store_rest()
@@ -159,6 +194,20 @@ class GroupReading:
             self._store_and_release(self._take_storable())
         if self._storing is not None:
             self._storing.result()
+
+    def _store_later_chunks(self, files: Sequence[ReadFile]) -> None:
+        """After a failed read, store the chunks behind it that are sound, or they would be read
+        again."""
+        wait([piece.elapsed_s for piece in self._pieces])
+        sound: list[ReadFile] = []
+        chunk: list[ReadFile] = []
+        for file in files:
+            chunk.append(file)
+            if file.ends_chunk is not None:
+                sound += chunk if all(each.digests and each.data for each in chunk) else []
+                chunk = []
+        if sound:
+            self._store(sound)
 
     def _take_storable(self) -> list[ReadFile]:
         files = self._finished[: self._storable]

@@ -20,7 +20,7 @@ from swarmcache.core.node import events
 from swarmcache.daemon.chunk_io import SOURCE_ERRORS, ChunkIO, read_failure
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
-from swarmcache.daemon.group_reader import GroupReading, ReadFile
+from swarmcache.daemon.group_reader import GroupReading, ReadFile, StoreFence
 from swarmcache.daemon.maintenance import Maintenance
 from swarmcache.daemon.source_reader import Source, SourceReader
 from swarmcache.daemon.transfers import Transfers
@@ -78,6 +78,7 @@ class GroupTransfers:
         self._buffers = BufferPool(READ_BUFFERS_MAX_BYTES)
         self._lent: dict[int, LentFiles] = {}  # by request
         self._downloads: dict[bytes, _Download] = {}
+        self._fences: dict[int, StoreFence] = {}  # of the running reads, by lease
         self._served: dict[bytes, GroupFiles] = {}  # complete or not
         self._offered: dict[bytes, list[bytes]] = {}  # whose manifests have not been read yet
 
@@ -112,6 +113,10 @@ class GroupTransfers:
         """The replicas that a file version is served from."""
         files = self._served.get(version_id)
         return [version_id] if files is None else files.member_ids
+
+    def detach(self, effect: events.DetachReader) -> None:
+        if (fence := self._fences.get(effect.lease_id)) is not None:
+            fence.close(bind(self._submit_after_stores, events.ReaderDetached(effect.lease_id)))
 
     def keep(self, effect: events.KeepGroup) -> None:
         if effect.version_id not in self._served:
@@ -233,12 +238,14 @@ class GroupTransfers:
         bulkhead = download.group.home or fetching.file_server  # as in ``ChunkIO.read_range``
         read = bind(self._read, download, effect, fetching.file_server)
         download.lent.owner.retain()
+        self._fences[effect.lease_id] = StoreFence()
         try:
             self._context.threads.read.submit(
                 bulkhead, fetching.user, read, then=bind(self._range_ended, effect)
             )
         except NoThread as error:
             download.lent.owner.release()
+            del self._fences[effect.lease_id]
             self._submit(events.RangeReadFailed(effect.version_id, effect.lease_id, str(error)))
 
     def _read(
@@ -257,8 +264,9 @@ class GroupTransfers:
             of_members = {index: file.digest for index, file in members.items()}
             chunks = [file.ends_chunk for file in files if file.ends_chunk is not None]
             digests = {chunk: layout.digest(chunk, of_members) for chunk in chunks}
-            self._store(download, digests, members, read=True)
-            self._submit_after_stores(events.ChunksRead(effect.version_id, lease_id, digests))
+            with self._fences[lease_id].storing():
+                self._store(download, digests, members, read=True)
+                self._submit_after_stores(events.ChunksRead(effect.version_id, lease_id, digests))
 
         try:
             direct = self._reader.is_remote(group.members[0].path)
@@ -286,6 +294,7 @@ class GroupTransfers:
 
     def _range_ended(self, effect: events.ReadRange, future: Future[tuple[int, float]]) -> None:
         """May run in any thread."""
+        del self._fences[effect.lease_id]
         if future.cancelled():
             return
         submit, error = self._submit_after_stores, future.exception()

@@ -133,7 +133,7 @@ def test_the_files_of_a_group_are_ordinary_replicas(cluster, make):
 
 
 def test_one_unreadable_file_does_not_fail_the_others(cluster, make):
-    paths = make(1000)
+    paths = make(300_000)
     bad = paths.pop().rename(paths[0].with_name("bad"))
 
     *answers, failed = cluster.c.get_many([*paths, bad], timeout_s=60)
@@ -141,6 +141,7 @@ def test_one_unreadable_file_does_not_fail_the_others(cluster, make):
     assert_equal(answers, paths)
     assert not failed.cached
     assert "Input/output error" in failed.reason
+    assert singles(cluster) == [str(bad)], "a sound file is read again"
 
 
 def test_a_file_that_changes_during_the_read_is_cached_as_it_is_afterwards(cluster, make):

@@ -5,9 +5,11 @@ from random import Random
 import pytest
 
 from simulations.model.clients import Client
+from simulations.model.nodes import Trap
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import CLAIM_WAIT_S
 from swarmcache.core.node.groups import SERVED_S
+from swarmcache.core.node.leases import HUNG_S
 from tests.simulation.test_swarm import MIB, Site
 
 COUNT, FILE_BYTES = 24, 3 * MIB // 2
@@ -41,6 +43,19 @@ def test_a_crowd_reads_its_files_once_as_one_group():
     site.finish()
 
     assert (site.copies_read, site.cluster.groups.completed, site.singles) == (1, 6, 0)
+
+
+def test_a_read_that_hangs_ends_the_group_on_every_node():
+    site = Shards(3, slots_max=3)
+    for node in site.nodes:
+        node.traps["read slow"] = [Trap("read slow", 100.0)]
+    site.get_all(*site.nodes)
+    site.run_for(HUNG_S + 3)
+
+    ids = [version.version_id for version in site.cluster.file_server.current.values()]
+    assert [len(set(ids) & set(node.disk.published())) for node in site.nodes] == [COUNT] * 3
+    site.run_for(100.0)
+    site.finish()
 
 
 def test_a_crowd_gets_files_that_were_cached_singly_as_one_group():

@@ -473,6 +473,13 @@ class RangeReadFailed:
 
 
 @dataclass(slots=True)
+class ReaderDetached:
+    """The hung reader of this lease has stored its last file; see ``DetachReader``."""
+
+    lease_id: int
+
+
+@dataclass(slots=True)
 class TimePassed:
     """The time returned by ``wake_at_s`` has been reached."""
 
@@ -543,6 +550,7 @@ NodeEvent: TypeAlias = (
     | ChunksRead
     | RangeReadDone
     | RangeReadFailed
+    | ReaderDetached
     | TimePassed
     | KeysChanged
     | MountsProbed
@@ -802,6 +810,14 @@ class AnswerFiles:
 
 
 @dataclass(slots=True)
+class DetachReader:
+    """Keep the hung reader of a group from storing further files, so that they can be downloaded
+    singly. Ends in ``ReaderDetached``, unless the read ends first."""
+
+    lease_id: int
+
+
+@dataclass(slots=True)
 class KeepGroup:
     """Serve these replicas as a group, until ``ForgetGroup``."""
 
@@ -865,6 +881,7 @@ NodeEffect: TypeAlias = (
     | AnswerHolders
     | AnswerScan
     | AnswerFiles
+    | DetachReader
     | KeepGroup
     | ForgetGroup
     | DistrustPeer

@@ -30,8 +30,8 @@ class NodeLease:
     """A range of chunks that this node may read until ``Leases.until_s``.
 
     ``ran_out``: it expired before it was renewed. ``cancelled``: why it must end early.
-    ``returned``: the tracker no longer counts it. ``gap_max_s``: the longest time between two
-    completed reads.
+    ``returned``: the tracker no longer counts it. ``detached``: its hung reader no longer uses the
+    disk, so it is not pending I/O. ``gap_max_s``: the longest time between two completed reads.
     """
 
     version_id: bytes
@@ -47,6 +47,7 @@ class NodeLease:
     ran_out: bool = False
     returned: bool = False
     hung: bool = False
+    detached: bool = False
 
     @property
     def hung_at_s(self) -> float:
@@ -150,6 +151,12 @@ class Leases:
             lease.hung = True
         return hung
 
+    def detach(self, lease_id: int) -> NodeLease | None:
+        """Mark and return a hung lease, unless its reader has stopped."""
+        if (lease := self._leases.get(lease_id)) is not None:
+            lease.detached = True
+        return lease
+
     def cancel(self, version_id: bytes, reason: str) -> None:
         """Stop all reads of this file version."""
         for lease in self._leases.values():
@@ -173,5 +180,5 @@ class Leases:
         ``pending_io``: the file versions with pending I/O.
         """
         for lease in self._leases.values():
-            assert lease.version_id in pending_io, "a lease without a reader"
+            assert lease.detached or lease.version_id in pending_io, "a lease without a reader"
             assert lease.returned or not lease.hung, "a hung reader holds a slot"

@@ -34,6 +34,7 @@ from swarmcache.core.node.events import (
     ChunksRead,
     ChunksRecovered,
     CopyWanted,
+    DetachReader,
     DiskMeasured,
     FallbacksCounted,
     FilePublished,
@@ -62,6 +63,7 @@ from swarmcache.core.node.events import (
     PublishFile,
     RangeReadDone,
     RangeReadFailed,
+    ReaderDetached,
     ReadRange,
     RefuseReplica,
     ReplicaAdded,
@@ -143,6 +145,7 @@ DOWNLOADS_MAX = 4096  # half of this per user, since downloads outlive their cli
 # Retries after a disk error. A disk that is lost or unexpectedly full may be replaced by one that
 # works, but the client's wait must stay bounded.
 FAILURES_MAX = 1
+HANGS = "the read hangs"
 
 
 def _unknown_load(node: str) -> int:
@@ -214,6 +217,9 @@ class NodeState:
                 self._handle_reading(event, now_s, effects)
             case TimePassed():
                 self._handle_time(now_s, effects)
+            case ReaderDetached():
+                if (lease := self._leases.detach(event.lease_id)) is not None:
+                    self._end(lease.version_id, effects)
             case RunProgressed():
                 if (fetching := self._fetching.get(event.version_id)) is not None:
                     fetching.progress_at_s = now_s
@@ -500,7 +506,8 @@ class NodeState:
         outages = self._swarms.unreachable.current(now_s)
         avoided.update(node for node, outage in outages.items() if outage.data_port)
         for group, batch in self._batches.holders_received(message, avoided, now_s, effects):
-            if group.version_id in self._pending_io:  # a read of an earlier attempt hangs
+            if group.version_id in self._pending_io or self._leases.reads(group.version_id):
+                # An earlier attempt has not ended yet, or its read hangs.
                 self._batches.group_ended(group.version_id, now_s, effects)
                 for member_id in group.member_ids:
                     self._end(member_id, effects)
@@ -985,7 +992,8 @@ class NodeState:
                 self._session.send(failed, effects)
                 if event.source_changed:
                     self._source_changed(failed, now_s, effects)
-        self._end(version_id, effects)
+        if not lease.detached:
+            self._end(version_id, effects)
 
     def _source_changed(
         self, cause: RangeFailed | Revoked, now_s: float, effects: list[NodeEffect]
@@ -994,18 +1002,25 @@ class NodeState:
         self._abandon(cause.version_id, cause.reason, now_s, effects, code, unreadable=unreadable)
 
     def _return_hung_leases(self, now_s: float, effects: list[NodeEffect]) -> None:
-        """Free the slots and ranges of the readers that have just become hung."""
+        """Free the slots and ranges of the readers that have just become hung.
+
+        A group ends on every node, as when a read fails: the same file may hang for each of them.
+        """
         hung = self._leases.take_hung(now_s)
         # First, so that the tracker counts the outstanding reads before it grants their slots.
         self._report_hung(now_s, effects)
         for lease_id, lease in hung.items():
-            self._join_again(lease.version_id, effects)
+            version_id, is_group = lease.version_id, self._groups.is_open(lease.version_id)
+            self._join_again(version_id, effects)
             if not lease.returned:
                 self._range_ends(lease)
                 held = self._held_of(lease) if lease.cancelled is None else b""
-                failed = RangeFailed(lease_id, lease.version_id, held, "the read hangs", hung=True)
+                failed = RangeFailed(lease_id, version_id, held, HANGS, is_group, hung=True)
                 self._session.send(failed, effects)
-                self._advance(lease.version_id, now_s, effects)
+                self._advance(version_id, now_s, effects)
+            if is_group:
+                effects.append(DetachReader(lease_id))
+                self._abandon(version_id, HANGS, now_s, effects)
 
     def _report_hung(self, now_s: float, effects: list[NodeEffect]) -> None:
         reads = [(lease.file_server, lease.progress_at_s) for lease in self._leases.hung()]

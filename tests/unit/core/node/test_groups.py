@@ -6,7 +6,7 @@ from swarmcache.chunks import FileVersion, full_mask, mask_to_bytes
 from swarmcache.core.groups import Group
 from swarmcache.core.node import events
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.control import BatchHolder, HeldBy, Leave, Renewed, Replicas
+from swarmcache.protocol.control import BatchHolder, HeldBy, Leave, RangeFailed, Renewed, Replicas
 from tests.unit.core.node.test_batches import REQUEST, BatchBench
 from tests.unit.core.node.test_state import LOWER, of
 
@@ -81,3 +81,23 @@ def test_a_released_tracker_leaves_large_files_to_single_downloads():
     effects = bench.from_tracker(HeldBy(bench.query().request_id, [BatchHolder(LOWER, ALL)]))
 
     assert effects == [events.AnswerFiles(REQUEST)]
+
+
+def test_a_hung_read_ends_the_group_and_frees_its_files_once_it_is_detached(bench):
+    bench.lease(GROUP, 5, 0, 3)
+    for _ in range(11):
+        bench.from_tracker(Renewed(bench.now_s + 3, []))
+        bench.wait_until(bench.now_s + 1)
+
+    assert [(each.hung, each.source_changed) for each in sent(RangeFailed, bench)] == [(True, True)]
+    assert events.DetachReader(5) in bench.seen
+    assert bench.answers() == 1
+    assert not of(events.ReserveSpace, bench.seen)
+
+    bench.apply(events.ReaderDetached(5))
+    assert [each.version for each in of(events.ReserveSpace, bench.seen)] == [FILES[2]]
+    assert bench.state.hung_mounts(bench.now_s)
+
+    bench.apply(events.RangeReadFailed(GROUP.version_id, 5, "too late"))
+    assert not bench.state.hung_mounts(bench.now_s)
+    assert not of(events.AnswerOriginal, bench.seen)
