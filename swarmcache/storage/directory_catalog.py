@@ -162,7 +162,7 @@ class Selected:
 
 
 def select(directories: Sequence[CacheDir], path: bytes, user: User | None) -> list[Selected]:
-    """What a source path or the path of a copy stands for, innermost first.
+    """What a source path or the path of a copy stands for: innermost first, then newest first.
 
     With ``user``, only that user's copies.
     """
@@ -181,7 +181,7 @@ def select(directories: Sequence[CacheDir], path: bytes, user: User | None) -> l
                 with directory.gate.visit():
                     if cached.listing.get(part := path[len(top) + 1 :]) is not None:
                         found.append(Selected(directory, cached, part))
-    return sorted(found, key=lambda each: each.record.root, reverse=True)
+    return sorted(found, key=lambda each: (each.record.root, each.record.scanned_s), reverse=True)
 
 
 def survey(

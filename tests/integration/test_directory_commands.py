@@ -202,6 +202,17 @@ def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, par
     assert sum("not verified" in line["note"] for line in lines) == 1
 
 
+def test_verify_takes_the_checksums_of_the_latest_request(cluster):
+    files = [put(cluster.sources / "listed" / str(n), b"first") for n in range(1000)]
+    assert cluster.a.run("get", *files).returncode == 0
+    put(files[3], b"later")
+    get(cluster.a, files[0].parent)
+
+    lines = run(cluster.a, "verify", files[0].parent)
+
+    assert [line["note"] for line in lines] == [""] * len(files)
+
+
 def test_ls_and_forget_agree_that_a_named_copy_is_in_use(cluster, model):
     copy = get(cluster.a, model)
     cluster.a.wait_until_idle()
