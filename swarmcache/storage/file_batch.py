@@ -161,4 +161,5 @@ class FileBatch:
     def _link(self, replicas: Sequence[Replica], user: User) -> None:
         objects = {replica.path: object_name(replica.version_id) for replica in replicas}
         for path, error in self._tree.link_all(user, objects, self._objects.fd).items():
-            log.warning("no link for uid %d to %s: %s", user.uid, os.fsdecode(path), error)
+            # Mostly the user's copy of an older version, which the next lookup replaces.
+            log.info("no link for uid %d to %s: %s", user.uid, os.fsdecode(path), error)
