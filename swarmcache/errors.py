@@ -141,7 +141,7 @@ class RequestUnread(DaemonUnavailable):
 
 
 class DaemonBusy(DaemonUnavailable):
-    """This user has reached the daemon's connection limit."""
+    """This user has reached the daemon's limit of connections or open files."""
 
     reason_code = ReasonCode.OVERLOADED
 

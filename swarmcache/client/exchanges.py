@@ -80,6 +80,9 @@ SMALL_MAX_BYTES = 256 << 10  # see ``core/node/batches.py``
 # Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
 # daemon's threads would only contend.
 LOOK_UPS_MAX = 2
+# How often and how long a call asks a busy daemon again while none of its requests is under way.
+BUSY_PAUSE_S = 0.1
+BUSY_MAX_S = 30.0
 SPARE_FDS = 3  # left free when file descriptors run out: for a connection, and to create an alias
 CLOCK_TICK_MAX_NS = 10_000_000  # file timestamps lag the clock by up to one tick
 
@@ -386,6 +389,8 @@ class Exchanges:
         self._unreported: list[str] = []  # the reason codes of fallbacks decided here
         # Out of file descriptors or connections: a request must finish before another starts.
         self._exhausted = False
+        self._busy_since_s: float | None = None  # since when the daemon has refused all requests
+        self._resume_at_s: float | None = None  # the end of the pause after such a refusal
 
     def close(self) -> None:
         """Cancel the requests in flight and close all sources, and report the fallbacks."""
@@ -433,7 +438,7 @@ class Exchanges:
 
     def start(self) -> bool:
         """Start on the next paths. Returns False if there are none or enough are in flight."""
-        if self._exhausted:
+        if self._exhausted or self._resume_at_s is not None:
             return False
         if self._missed and len(self._in_flight) < REQUESTS_MAX:
             self._ask(self._missed.pop(0))  # a few dozen at most
@@ -449,7 +454,7 @@ class Exchanges:
 
     def poll_timeout_s(self) -> float:
         """Return the longest time to wait for a reply."""
-        wake_at_s = min(each.silent_at_s for each in self._unanswered())
+        wake_at_s = self._resume_at_s or min(each.silent_at_s for each in self._unanswered())
         if self._deadline_s is not None:
             wake_at_s = min(wake_at_s, self._deadline_s + GRACE_S)
         return max(0.0, wake_at_s - time.monotonic()) + 0.001
@@ -457,6 +462,8 @@ class Exchanges:
     def receive(self, wait_s: float = 0.0) -> None:
         """Handle the replies that have arrived, and timeouts."""
         self._poll(wait_s)
+        if self._resume_at_s is not None and time.monotonic() >= self._resume_at_s:
+            self._resume_at_s = None
         if self._timed_out():
             # This process may have been suspended (SIGSTOP) after poll() returned. Replies that
             # arrived since then were on time, so poll again.
@@ -577,6 +584,10 @@ class Exchanges:
         reports: list[Progress] = []
         try:
             found = _read_found(look_up, reports if self._on_progress else None)
+        except DaemonBusy:
+            self._forget(look_up).close()
+            self._shrink(look_up.files)
+            return
         except DaemonRefused:
             self._forget(look_up).close()
             if look_up.group:  # a daemon up to 0.3.0
@@ -593,8 +604,17 @@ class Exchanges:
         for progress in reports:
             self._report(progress)
         if found is not None:
+            self._busy_since_s = None
             self._connections.give_back(self._forget(look_up))
             self._take_found(look_up.files, found)
+
+    def _shrink(self, refused: list[Exchange]) -> None:
+        """Ask for the files of a batch that a busy daemon has refused in halves, or singly."""
+        self._look_up_files = self._look_up_files_max = max(len(refused) // 2, FEW_FILES)
+        if len(refused) > FEW_FILES:
+            self._put_back(refused)
+        else:
+            self._missed += refused
 
     def _take_found(self, files: list[Exchange], found: Found) -> None:
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
@@ -672,6 +692,21 @@ class Exchanges:
         else:
             self._fall_back(exchange, str(error), error.reason_code)
 
+    def _ask_when_free(self, exchange: Exchange, error: DaemonBusy) -> None:
+        """Retry on a connection of this call, or else after a pause, in which the user's other
+        processes may finish their requests."""
+        exchange.attempts -= 1
+        if self._has_connection():
+            self._exhausted = not self._connections.has_idle
+        else:
+            now_s = time.monotonic()
+            self._busy_since_s = self._busy_since_s or now_s
+            if now_s >= self._busy_since_s + BUSY_MAX_S or self._wait_s() == 0:
+                self._give_up([exchange], error)
+                return
+            self._resume_at_s = now_s + BUSY_PAUSE_S
+        self._missed.append(exchange)
+
     def _time_out(self, late: Exchange | LookUp, fault: DaemonUnavailable) -> None:
         self._forget(late).close()
         self._give_up(late.files if isinstance(late, LookUp) else [late], fault)
@@ -690,10 +725,8 @@ class Exchanges:
             if exchange.reused:  # the pooled connection's daemon had already exited
                 exchange.attempts -= 1
                 self._ask(exchange)
-            elif isinstance(error, DaemonBusy) and self._has_connection():
-                exchange.attempts -= 1
-                self._missed.append(exchange)
-                self._exhausted = not self._connections.has_idle
+            elif isinstance(error, DaemonBusy):
+                self._ask_when_free(exchange, error)
             elif not isinstance(error, RequestUnread):
                 self._fall_back(exchange, str(error), error.reason_code)
             elif exchange.attempts == 1:  # the daemon exited; a new one may be starting
@@ -708,7 +741,7 @@ class Exchanges:
             reason = f"the daemon sent an invalid reply: {error}"
             self._fall_back(exchange, reason, ReasonCode.DAEMON_FAILED)
         else:
-            exchange.reused = False
+            exchange.reused, self._busy_since_s = False, None
             exchange.silent_at_s = time.monotonic() + SILENCE_MAX_S
             if progress is not None:
                 exchange.progress = progress
@@ -846,8 +879,9 @@ def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None
     """
     assert look_up.connection is not None
     for line in look_up.connection.receive(FOUND_MAX_BYTES):
-        if is_failure(line) and parse_answer(line).get("busy") is not True:
-            raise DaemonRefused("the daemon has refused a lookup")
+        if is_failure(line):
+            busy = parse_answer(line).get("busy") is True
+            raise (DaemonBusy if busy else DaemonRefused)("the daemon has refused a lookup")
         if not is_progress(line):
             return Found(line, len(look_up.files))
         if reports is not None:

@@ -60,6 +60,8 @@ BACKLOG_BYTES = 256 << 20  # the status of 10,000 nodes takes a few MiB
 # users. A normal client passes up to 400 at a time (LOOK_UPS_MAX in exchanges.py), and a systemd
 # service may open half a million.
 USER_SHARE = 1 / 4
+OWNER_SHARE = 1 / 2  # of any other daemon, which needs the rest for connections and copies
+TOO_MANY_OPEN = "the daemon has too many of your files open: raise its limit (ulimit -Hn)"
 # Equal to the client's send timeout (SEND_MAX_S in local_socket.py).
 REQUEST_S = 10.0
 # The daemon stops reading from a client that leaves more than this unread. Most answers are
@@ -243,7 +245,7 @@ class LocalConnection:
 
     def _readable(self) -> None:
         try:
-            data, descriptors = _receive(self._sock)
+            data, descriptors, truncated = _receive(self._sock)
         except BlockingIOError:
             return
         except OSError as error:
@@ -252,7 +254,7 @@ class LocalConnection:
             self.close()
             return
         self._descriptors.extend(descriptors)
-        too_many = not self._server.count_descriptors(self.user.uid, len(descriptors))
+        room = self._server.count_descriptors(self.user.uid, len(descriptors))
         if not data:
             self.client_left = True
             self.close()
@@ -263,8 +265,9 @@ class LocalConnection:
         if len(self._descriptors) > DESCRIPTORS_MAX:
             self._refuse(f"more than {DESCRIPTORS_MAX} descriptors without a request")
             return
-        if descriptors and too_many:
-            self._refuse("the daemon has too many of your files open")
+        # A batch must leave room of its own size, so that single requests are the last to wait.
+        if truncated or (descriptors and room < len(descriptors) - 1):
+            self._refuse(TOO_MANY_OPEN, busy=True)
             return
         if len(self._received) > LINE_MAX_BYTES:
             self._refuse(f"a request is at most {LINE_MAX_BYTES} bytes long")
@@ -321,8 +324,8 @@ class LocalConnection:
         fds = [self._descriptors.popleft() for _ in range(count)]
         self._server.handler(self, request, fds)
 
-    def _refuse(self, reason: str) -> None:
-        self.send(Failed(reason))
+    def _refuse(self, reason: str, *, busy: bool = False) -> None:
+        self.send(Failed(reason, busy))
         self.close()
 
 
@@ -392,15 +395,15 @@ class LocalServer:
     def forget(self, connection: LocalConnection) -> None:
         self.connections.pop(connection, None)
 
-    def count_descriptors(self, uid: int, change: int) -> bool:
-        """Adjust a user's count of open descriptors; True if it is within the limit.
+    def count_descriptors(self, uid: int, change: int) -> int:
+        """Adjust a user's count of open descriptors, and return how many more are allowed.
         Thread-safe."""
         with self._counting:
             count = self._descriptors[uid] + change
             self._descriptors[uid] = count
             if not count:
                 del self._descriptors[uid]
-        return count <= self._descriptors_per_user_max
+        return self._descriptors_per_user_max - count
 
     def _accept(self) -> None:
         try:
@@ -453,25 +456,27 @@ def is_admin(user: User) -> bool:
     return user.uid in (0, os.geteuid())
 
 
-def _receive(sock: socket.socket) -> tuple[bytes, list[int]]:
-    """Receive bytes and close-on-exec descriptors. Raises OSError.
+def _receive(sock: socket.socket) -> tuple[bytes, list[int], bool]:
+    """Receive bytes and close-on-exec descriptors, and whether this process had no room for some
+    of the descriptors. Raises OSError.
 
     ``socket.recv_fds`` ignores its flags, and an ``fcntl`` per descriptor would cost more than the
     rest.
     """
     space = socket.CMSG_LEN(DESCRIPTORS_MAX * array("i").itemsize)
-    data, messages, _, _ = sock.recvmsg(LINE_MAX_BYTES, space, socket.MSG_CMSG_CLOEXEC)
+    data, messages, flags, _ = sock.recvmsg(LINE_MAX_BYTES, space, socket.MSG_CMSG_CLOEXEC)
     descriptors = array("i")
     for level, kind, content in messages:
         if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
             descriptors.frombytes(content[: len(content) - len(content) % descriptors.itemsize])
-    return data, descriptors.tolist()
+    truncated = bool(flags & socket.MSG_CTRUNC) and len(descriptors) < DESCRIPTORS_MAX
+    return data, descriptors.tolist(), truncated
 
 
 def descriptors_per_user_max() -> int:
     """One user's limit of open descriptors. A daemon that is not root's has only one user."""
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return int(most * USER_SHARE) if os.getuid() == 0 else most
+    return int(most * (USER_SHARE if os.getuid() == 0 else OWNER_SHARE))
 
 
 def _listen(path: Path) -> socket.socket:

@@ -633,7 +633,7 @@ class End(Struct, tag_field="answer", tag="end"):
 class Failed(Struct, tag_field="answer", tag="failed", omit_defaults=True):
     """Final: the request was invalid, or the daemon's disk failed while it was handled.
 
-    ``busy``: the only problem is that the user has too many connections.
+    ``busy``: the only problem is that the user has too many connections or open files.
     """
 
     reason: str

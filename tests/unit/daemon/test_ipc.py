@@ -238,7 +238,8 @@ async def test_a_user_is_limited_to_a_share_of_the_descriptors(
     assert (await first.line())["answer"] == "cached"
 
     sent(second, STATUS + GET[:1], opened(tmp_path, 2, 3))
-    assert (await second.line())["reason"] == "the daemon has too many of your files open"
+    refusal = await second.line()
+    assert refusal["busy"] and "too many of your files open" in refusal["reason"]
     assert await second.line() == {}
     async with asyncio.timeout(DEADLINE_S):
         answer = ""
