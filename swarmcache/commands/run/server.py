@@ -23,7 +23,7 @@ from swarmcache.commands.run.directories import Directories
 from swarmcache.commands.run.limits import space_settings
 from swarmcache.commands.run.messages import Plan, send, send_problem
 from swarmcache.commands.run.prefetch import prefetch
-from swarmcache.commands.run.server_log import start_logging
+from swarmcache.commands.run.server_log import FirstAttempts, start_logging
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
 from swarmcache.errors import LocalError
@@ -60,13 +60,14 @@ def serve(plan: Plan, directories: Directories, alive_fd: int) -> None:
     config = load({**options, "cluster.tracker": tracker}, os.environ)
     keyring = Keyring(lifecycle.cluster_keys(config))
     os.environ["SWARMCACHE_SOCKET"] = str(config.daemon.socket)  # for ``prefetch``
-    start_logging(directories.own / "log", alone=plan.alone)
+    attempts = start_logging(directories.own / "log", alone=plan.alone)
     if tracker == offer and os.fork() == 0:
         uvloop.new_event_loop().run_until_complete(_serve_tracker(config, keyring, listener))
     listener.close()
     os.close(alive_fd)
     daemon = _JobDaemon(config, keyring)
-    uvloop.new_event_loop().run_until_complete(_serve(plan, config, daemon, directories, given))
+    serving = _serve(plan, config, daemon, directories, given, attempts)
+    uvloop.new_event_loop().run_until_complete(serving)
 
 
 def _options(
@@ -121,7 +122,12 @@ class _JobDaemon(Daemon):
 
 
 async def _serve(
-    plan: Plan, config: Config, daemon: _JobDaemon, directories: Directories, given: set[str]
+    plan: Plan,
+    config: Config,
+    daemon: _JobDaemon,
+    directories: Directories,
+    given: set[str],
+    attempts: FirstAttempts,
 ) -> NoReturn:
     await daemon.start()
     if "cache.min_age" not in given:
@@ -130,7 +136,7 @@ async def _serve(
         _warn_in_memory(config, directories)
     earlier_files = daemon.sample_of_files()
     send(messages.Serving())
-    preparing = asyncio.create_task(_prepare(plan, config, daemon))
+    preparing = asyncio.create_task(_prepare(plan, config, daemon, attempts))
     await _end_of_stdin()
     preparing.cancel()
     status = daemon.status()
@@ -163,12 +169,14 @@ async def _end_of_stdin() -> None:
     await _in_thread(lambda: os.read(0, 1))  # nothing follows ``Join``
 
 
-async def _prepare(plan: Plan, config: Config, daemon: Daemon) -> None:
-    try:
+async def _prepare(plan: Plan, config: Config, daemon: Daemon, attempts: FirstAttempts) -> None:
+    with suppress(TimeoutError):
         async with asyncio.timeout(_TRACKER_WAIT_MAX_S):
             while not daemon.status()["tracker_connected"]:  # noqa: ASYNC110 (it has no event)
                 await asyncio.sleep(0.02)
-    except TimeoutError:
+    connected = daemon.status()["tracker_connected"]
+    attempts.end(connected=connected)
+    if not connected:
         send_problem(f"cannot reach the tracker at {config.cluster.tracker}: try --interface")
     await _in_thread(lambda: prefetch(plan.options.prefetch))
     send(messages.Ready())

@@ -9,13 +9,13 @@ import traceback
 from pathlib import Path
 
 from swarmcache.commands.run.messages import send_problem
-from swarmcache.daemon import identity, shortages
+from swarmcache.daemon import identity, shortages, tracker_session
 from swarmcache.errors import PeerUnavailable
 from swarmcache.net import link
 from swarmcache.runtime.logs import ServerLog, formatter_for, one_line
 
 
-def start_logging(file: Path, *, alone: bool) -> None:
+def start_logging(file: Path, *, alone: bool) -> FirstAttempts:
     """``alone``: there are no other nodes, so it does not matter which files they could share."""
     os.dup2(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), 2)
     handler, forwarder = ServerLog(sys.stderr), Forwarder()
@@ -26,11 +26,38 @@ def start_logging(file: Path, *, alone: bool) -> None:
     if alone:
         forwarder.addFilter(lambda record: record.name != identity.__name__)
     logging.basicConfig(handlers=[forwarder, handler], level=logging.WARNING)
+    return FirstAttempts(forwarder)
 
 
 def _is_about_a_node_that_left(record: logging.LogRecord) -> bool:
     """Daemons exit without closing their links. If one crashes, its agent reports that."""
     return record.name == link.__name__ and PeerUnavailable in map(type, record.args or ())
+
+
+class FirstAttempts(logging.Filter):
+    """Holds back the warnings about the tracker from ``handler`` until ``end``.
+
+    The tracker starts at the same time as the daemons. On a busy node it can take longer than their
+    first attempts to connect, which is no problem if a later attempt succeeds.
+    """
+
+    def __init__(self, handler: logging.Handler) -> None:
+        super().__init__()
+        self._handler = handler
+        self._last: logging.LogRecord | None = None
+        handler.addFilter(self)
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.name != tracker_session.__name__ or record.levelno > logging.WARNING:
+            return True
+        self._last = record
+        return False
+
+    def end(self, *, connected: bool) -> None:
+        """Without a connection, pass on the last warning, which has the cause."""
+        self._handler.removeFilter(self)
+        if self._last is not None and not connected:
+            self._handler.handle(self._last)
 
 
 class Forwarder(logging.Handler):

@@ -33,7 +33,7 @@ from swarmcache.commands.run.messages import (
 from swarmcache.commands.run.places import Place, best_first, examine
 from swarmcache.commands.run.problems import LINES_MAX, Problems, isolated
 from swarmcache.commands.run.removal import remove_tree
-from swarmcache.commands.run.server_log import Forwarder
+from swarmcache.commands.run.server_log import FirstAttempts, Forwarder
 from swarmcache.locations import job_of
 from swarmcache.procfs import memory_limit_bytes
 
@@ -318,6 +318,19 @@ def test_an_exception_in_a_daemon_is_forwarded_once_with_its_cause(capfd):
     first, long = capfd.readouterr().out.encode().splitlines()
     assert decode_report(first).text == "error: upload 0 failed: AttributeError: no\\x09such name"
     assert len(long) < 1024, "srun splits longer lines"
+
+
+def test_a_tracker_that_is_lost_after_a_slow_start_is_reported(capfd):
+    log, forwarder = logging.Logger("swarmcache.daemon.tracker_session"), Forwarder()
+    log.addHandler(forwarder)
+    attempts = FirstAttempts(forwarder)
+
+    for reason in ("no connection to the tracker", "lost the tracker"):
+        log.warning("%s", reason)
+        attempts.end(connected=True)
+
+    (line,) = capfd.readouterr().out.encode().splitlines()
+    assert decode_report(line).text == "warning: lost the tracker"
 
 
 def test_only_nodes_that_read_the_same_files_without_any_exchange_are_isolated():
