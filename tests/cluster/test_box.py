@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,19 @@ def box(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Box]:
 @pytest.fixture
 def able() -> None:
     require()
+
+
+@pytest.fixture
+def real_time(able: None) -> Iterator[None]:
+    """The test and its processes run before all others, so that their speed is the box's own.
+
+    A nice value would count within one session only (autogroup), and each process has its own.
+    """
+    former = os.sched_getscheduler(0), os.sched_getparam(0)
+    with suppress(PermissionError):  # as in a container; ``best_mbit`` then has to retry
+        os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
+    yield
+    os.sched_setscheduler(0, *former)
 
 
 def transfer_mbit(sender: Host, receiver: Host, size_bytes: int) -> float:
@@ -180,7 +194,7 @@ def test_another_user_runs_our_interpreter_and_reads_what_it_may(box: Box) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("direction", ["up", "down"])
-def test_a_link_carries_its_nominal_rate(able: None, tmp_path: Path, direction: str) -> None:
+def test_a_link_carries_its_nominal_rate(real_time: None, tmp_path: Path, direction: str) -> None:
     with Box(hosts=2, rate_mbit=None, directory=tmp_path) as box:
         shaped, free = box.nodes
         sender, receiver = (shaped, free) if direction == "up" else (free, shaped)
@@ -194,7 +208,7 @@ def test_a_link_carries_its_nominal_rate(able: None, tmp_path: Path, direction: 
 
 
 @pytest.mark.slow
-def test_a_rate_can_be_changed_and_lifted(able: None, tmp_path: Path) -> None:
+def test_a_rate_can_be_changed_and_lifted(real_time: None, tmp_path: Path) -> None:
     with Box(hosts=2, rate_mbit=RATE_MBIT, directory=tmp_path) as box:
         sender, receiver = box.nodes
         sender.shape(up_mbit=50, down_mbit=None)
@@ -208,7 +222,7 @@ def test_a_rate_can_be_changed_and_lifted(able: None, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_senders_share_the_rate_of_one_receiver(able: None, tmp_path: Path) -> None:
+def test_senders_share_the_rate_of_one_receiver(real_time: None, tmp_path: Path) -> None:
     receive = RECEIVER.replace('create_server(("", 9000))', 'create_server(("", int(sys.argv[1])))')
     send = SENDER.replace("9000", "int(sys.argv[3])")
 
@@ -396,21 +410,22 @@ def test_the_access_log_distinguishes_concurrent_from_sequential_readers(box: Bo
 
 
 @pytest.mark.slow
-def test_one_reader_gets_the_whole_link_of_the_file_server(box: Box) -> None:
+def test_one_reader_gets_the_whole_link_of_the_file_server(real_time: None, tmp_path: Path) -> None:
     def copy_mbit() -> float:
         # A new file each time, to avoid the node's page cache.
         file = box.export / f"big{next(numbers)}"
         write_random(file, 32 * MIB)
         sent_bytes = box.fs.bytes_sent()
         begin_s = time.monotonic()
-        box.nodes[2].run(["cp", file, box.nodes[2].disk])
+        box.nodes[0].run(["cp", file, box.nodes[0].disk])
         duration_s = time.monotonic() - begin_s
         assert 1.04 <= (box.fs.bytes_sent() - sent_bytes) / (32 * MIB) <= 1.06
         return 32 * MIB * 8e-6 / duration_s
 
     numbers = itertools.count()
     wanted_mbit = 0.85 * RATE_MBIT  # includes the start-up of cp
-    assert best_mbit(copy_mbit, wanted_mbit) >= wanted_mbit
+    with Box(hosts=1, rate_mbit=RATE_MBIT, directory=tmp_path) as box:
+        assert best_mbit(copy_mbit, wanted_mbit) >= wanted_mbit
 
 
 def test_nodes_distinguish_successive_versions_from_put(box: Box) -> None:
@@ -553,7 +568,7 @@ def test_without_root_the_reason_is_named(box: Box) -> None:
 
 
 @pytest.mark.slow
-def test_eight_nodes_are_set_up_within_five_seconds(able: None, tmp_path: Path) -> None:
+def test_eight_nodes_are_set_up_within_five_seconds(real_time: None, tmp_path: Path) -> None:
     begin_s = time.monotonic()
     with Box(hosts=8, directory=tmp_path):
         assert time.monotonic() - begin_s <= 5.0

@@ -1,7 +1,7 @@
 """Gossip between hosts: a flood of garbage, secret rotation, and the loss of most nodes.
 
-``FLOOD_S=10 pytest tests/cluster/test_gossip.py -k flood -s`` floods for that long with a strict
-limit, and needs an idle machine.
+``FLOOD_S=10 pytest tests/cluster/test_gossip.py -k flood -s`` floods for that long and also
+compares the wall times of two transfers, which needs an idle machine.
 """
 
 from __future__ import annotations
@@ -28,30 +28,33 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 FLOOD_PER_S = 20_000
 FLOOD_S = int(os.environ.get("FLOOD_S", "4"))
-# The allowed slowdown of a transfer. Beside other tests, two transfers differ by more than that
-# anyway, sometimes by enough to need another attempt.
+# The allowed slowdown of a transfer. The limit on CPU time follows from it: in the worst case, a
+# transfer stands still while the event loop handles the flood.
 SLOWER_MAX = 1.2 if FLOOD_S >= 10 else 1.6
-ATTEMPTS_MAX = 4
 # Two nodes take some 25 s to find that six others are dead.
 DETECTION_MAX_S = 90.0
 # Half of the datagrams have a valid header, so the kernel's filter passes them. They are small, to
-# take only 8% of the 200 Mbit/s link. Prints how many were sent.
+# take only 8% of the 200 Mbit/s link. The flood lasts until it has the given count and SIGUSR1 has
+# come. A starved flooder takes longer: a burst to catch up would overflow the link's queue.
 FLOODER = """
-import random, socket, sys, time
-host, port, tag, per_s, duration_s = sys.argv[1], int(sys.argv[2]), *sys.argv[3:]
+import random, signal, socket, sys, time
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
+host, tag, (port, per_s, count) = *sys.argv[1:3], map(int, sys.argv[3:])
 head = b"\\x01" + bytes.fromhex(tag)
 sock = socket.socket(type=socket.SOCK_DGRAM)
 sock.connect((host, port))
 rng = random.Random(1)
 noise = [rng.randbytes(rng.randrange(20, 80)) for _ in range(500)]
 noise += [head + rng.randbytes(rng.randrange(30, 80)) for _ in range(500)]
-began_s = time.monotonic()
-sent = 0
-while (elapsed_s := time.monotonic() - began_s) < float(duration_s):
-    while sent < elapsed_s * float(per_s):
+print("flooding", file=sys.stderr, flush=True)
+sent, due_s = 0, time.monotonic()
+while sent < count or not signal.sigpending():
+    for _ in range(per_s // 1000):
         sock.send(noise[sent % len(noise)])
         sent += 1
-    time.sleep(0.001)
+    now_s = time.monotonic()
+    due_s = max(due_s + 0.001, now_s - 0.01)
+    time.sleep(max(due_s - now_s, 0))
 print(sent)
 """
 
@@ -96,6 +99,12 @@ def received_by(host: Host) -> int:
     return tables["Udp:"]["InDatagrams"] + tables["Udp:"]["NoPorts"] + tables["Icmp:"]["InMsgs"]
 
 
+def loop_cpu_s(daemon: Process) -> float:
+    """The CPU time of the main thread, which runs the event loop."""
+    fields = Path(f"/proc/{daemon.pid}/task/{daemon.pid}/stat").read_text().rpartition(")")[2]
+    return sum(map(int, fields.split()[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
 def timed_get(swarm: Swarm, node: Host, file: Path) -> float:
     began_s = time.monotonic()
     swarm.assert_all_cached([swarm.cluster.get(node, file, options=["--strict"])], file)
@@ -116,29 +125,32 @@ def test_a_flood_of_garbage_gets_no_reply_and_slows_no_transfer(tmp_path: Path) 
         Path(f"/proc/{daemon.pid}/clear_refs").write_text("5")  # resets VmHWM
 
         key = ClusterKey.from_secret(swarm.cluster.secret_file.read_bytes().strip(), "default")
-        command = [sys.executable, "-c", FLOODER, victim.address, str(Cluster.DAEMON_PORT)]
-        command += [key.key_id[:KEY_TAG_BYTES].hex(), str(FLOOD_PER_S), str(FLOOD_S)]
-        sent, undisturbed_s, disturbed_s = 0, 0.0, 1.0
-        for attempt in range(1, ATTEMPTS_MAX + 1):
-            quiet, busy = (
-                held_by(swarm, holders, f"{name}{attempt}") for name in ("quiet", "busy")
-            )
-            undisturbed_s = timed_get(swarm, victim, quiet)
-            flooder = box.head.start(command)
-            disturbed_s = timed_get(swarm, victim, busy)
-            assert flooder.wait(TRANSFER_S) == 0
-            assert int(flooder.stdout) >= 0.9 * FLOOD_PER_S * FLOOD_S
-            sent += int(flooder.stdout)
-            if disturbed_s <= SLOWER_MAX * undisturbed_s:
-                break  # Otherwise retry: the machine may have been busy.
+        command = [sys.executable, "-c", FLOODER, victim.address, key.key_id[:KEY_TAG_BYTES].hex()]
+        command += map(str, (Cluster.DAEMON_PORT, FLOOD_PER_S, FLOOD_PER_S * FLOOD_S))
+        quiet, busy = (held_by(swarm, holders, name) for name in ("quiet", "busy"))
+        before_s = loop_cpu_s(daemon)
+        undisturbed_s = timed_get(swarm, victim, quiet)
+        between_s = loop_cpu_s(daemon)
+        flooder = box.head.start(command)
+        flooder.wait_for_stderr("flooding", PATIENCE_S)
+        disturbed_s = timed_get(swarm, victim, busy)
+        flooder.signal(signal.SIGUSR1)
+        assert flooder.wait(TRANSFER_S) == 0
 
+        sent = int(flooder.stdout)
+        flood_cpu_s = (loop_cpu_s(daemon) - between_s) - (between_s - before_s)
+        loop_share = flood_cpu_s / (sent / FLOOD_PER_S)
         grown_bytes = memory_bytes(daemon, "VmHWM") - before_bytes
         refused = gossip(swarm, victim)["refused"]
         print(f"{sent} sent, {refused}, get {undisturbed_s:.2f} s, then {disturbed_s:.2f} s,")
+        print(f"{loop_share:.0%} of the event loop's time,")
         print(f"memory {grown_bytes / MIB:+.1f} MiB of {before_bytes / MIB:.0f} MiB")
+        assert sent >= FLOOD_PER_S * FLOOD_S
         assert sum(refused.values()) > 0.5 * sent
         assert grown_bytes <= 8 * MIB
-        assert disturbed_s <= SLOWER_MAX * undisturbed_s
+        assert loop_share <= 1 - 1 / SLOWER_MAX
+        if FLOOD_S >= 10:
+            assert disturbed_s <= SLOWER_MAX * undisturbed_s
         assert received_by(box.head) == answers
         assert_no_member_was_lost(swarm)
         assert all(gossip(swarm, node)["others"] == 2 for node in box.nodes)

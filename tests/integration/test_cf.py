@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -26,7 +24,6 @@ COMMAND = [
     "from swarmcache.cli import main; sys.exit(main())",
     "cf",
 ]
-EOF_S_MAX = 0.1
 
 
 @pytest.fixture
@@ -428,38 +425,20 @@ def test_without_its_python_it_prints_the_original(source: Path, tmp_path: Path)
 def test_stdin_is_not_read_and_stdout_ends_with_the_process(
     daemon: ScriptedDaemon, source: Path, tmp_path: Path, command: list[str]
 ) -> None:
-    """RASR reads until end of file, so a child that inherited the pipe would block it.
+    """RASR reads until end of file, so a child that inherited the pipe would block it."""
+    with subprocess.Popen(
+        [*command, str(source)],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+    ) as process:
+        assert process.stdout is not None
+        assert process.wait(timeout=30) == 0
+        fd = process.stdout.fileno()
+        os.set_blocking(fd, False)
 
-    Takes the best of several runs, because a busy host may delay the reading thread.
-    """
-    late_s = []
-    for _ in range(5):
-        with subprocess.Popen(
-            [*command, str(source)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-        ) as process:
-            ends_s: list[float] = []
-            printed: list[bytes] = []
-
-            def read(
-                process: subprocess.Popen[bytes] = process,
-                printed: list[bytes] = printed,
-                ends_s: list[float] = ends_s,
-            ) -> None:
-                assert process.stdout is not None
-                printed.append(process.stdout.read())
-                ends_s.append(time.monotonic())
-
-            reader = threading.Thread(target=read)
-            reader.start()
-            assert process.wait(timeout=30) == 0
-            ended_s = time.monotonic()
-            reader.join(timeout=30)
-            assert printed == [copy_of(tmp_path, source) + b"\n"]
-            late_s.append(ends_s[0] - ended_s)
-    assert min(late_s) < EOF_S_MAX
+        assert os.read(fd, 1 << 16) == copy_of(tmp_path, source) + b"\n"
+        assert os.read(fd, 1) == b""  # raises BlockingIOError while any writer is left
     assert daemon.path.exists()
 
 

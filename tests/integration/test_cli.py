@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -192,10 +193,12 @@ def test_get_strict_exits_0_when_all_are_cached(daemon: ScriptedDaemon, source: 
 
 def test_get_passes_the_timeout_on(run_dir: Path, source: Path) -> None:
     with ScriptedDaemon(run_dir, lambda _: [Original("not in time")]) as daemon:
-        done = run("get", "--timeout", "3", "--socket", daemon.path, source)
+        began_s = time.monotonic()
+        done = run("get", "--timeout", "77", "--socket", daemon.path, source)
+        took_s = time.monotonic() - began_s
 
     assert (done.returncode, done.stdout) == (0, bytes(source) + b"\n")
-    assert getattr(daemon.asked[0].request, "wait_s", None) == pytest.approx(3, abs=1)
+    assert 77 - took_s <= daemon.asked[0].request.wait_s <= 77
 
 
 @pytest.mark.parametrize(
