@@ -68,7 +68,8 @@ def test_signals_end_commands_in_the_middle_of_a_transfer(nfs):
         nfs.n1.start(f"python {marks}/run.py {marks}/{name} {line} || echo $?")
         for name, (_, line, _) in cases.items()
     ]
-    nfs.n1.run("\n".join(f"until [[ -s {marks}/{name} ]]; do sleep 0.2; done" for name in cases))
+    seen = marks.replace("/var", "/local/n1", 1)
+    nfs.server.run("\n".join(f"wait_for 300 test -s {seen}/{name}" for name in cases))
     nfs.server.run("cut_off n1")
 
     nfs.n1.run(f"touch {marks}/hung", "root")

@@ -145,9 +145,11 @@ class Guest:
         stack.callback(os.close, theirs)
         # The guest has one processor, and switches between host processes are fastest on one core.
         core = Path("/proc/thread-self/stat").read_text().rpartition(")")[2].split()[36]
+        # With SCHED_BATCH, a process that wakes the other is not preempted just before it sleeps.
         # All of the guest's host processes end with process 1 of this PID namespace.
         command = [
             *("setpriv", "--pdeathsig", "KILL", "taskset", "--cpu-list", core),
+            *("chrt", "--batch", "0"),
             *("unshare", "--pid", "--fork", "--kill-child", "sh", "-c", '"$@"; exit', "sh"),
             PACKAGES / "root/usr/bin/linux.uml",
             *("mem=2G", f"uml_dir={directory}", "umid=guest", f"init={directory}/init.sh"),

@@ -5,13 +5,17 @@
 # client with its own caches. The server sees a node's /var/tmp as /local/NODE/tmp.
 . /guest/settings
 
+# pause SECONDS: sleep without a new process. That takes 40 ms of the guest's one processor, so a
+# loop that polls with sleep and grep takes half of it from the program that it waits for.
+pause() { read -rt "$1" <>/local/silent || true; }
+
 # wait_for SECONDS COMMAND...
 wait_for() {
   local end=$((SECONDS + $1))
   shift
   until "$@" &>/dev/null; do
     ((SECONDS < end)) || { echo "timed out waiting for: $*" >&2; return 1; }
-    sleep 0.2
+    pause 0.2
   done
 }
 
@@ -55,7 +59,7 @@ server_start() {
 server_stop() { rpc.nfsd 0; }
 
 # served: the bytes that the server has read for its clients.
-served() { awk '$1 == "io" {print $2}' /proc/net/rpc/nfsd; }
+served() { [[ $(</proc/net/rpc/nfsd) =~ $'\n'io\ ([0-9]+) ]] && echo "${BASH_REMATCH[1]}"; }
 
 # --- the nodes -----------------------------------------------------------------------------------
 
@@ -129,9 +133,9 @@ daemon() {
     echo $! >"/local/$name/daemon.pid"
   done
   for name; do
-    until grep -q 'connected to the tracker' "/local/$name/log"; do
+    until [[ $(<"/local/$name/log") == *'connected to the tracker'* ]]; do
       kill -0 "$(<"/local/$name/daemon.pid")" || { cat "/local/$name/log" >&2; return 1; }
-      sleep 0.5
+      pause 0.2
     done
   done
 }
