@@ -134,7 +134,7 @@ def _compile(copy: Path, modules: Sequence[str], optimization: str) -> None:
     compiling = subprocess.run(
         [sys.executable, "-P", "-m", "mypyc", *modules],
         cwd=copy,
-        env=environment(copy) | {"MYPYC_OPT_LEVEL": optimization},
+        env=environment(copy) | {"MYPYC_OPT_LEVEL": optimization, "MYPYC_DEBUG_LEVEL": "0"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -5,7 +5,6 @@ The assertions use the file server's log of reads and writes.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ from random import Random
 
 import msgspec
 import pytest
+from blake3 import blake3
 
 from swarmcache.locations import COPY_PREFIX
 from tests.support.box import REPOSITORY, Box, Cluster, Host, Process
@@ -57,7 +57,7 @@ class Storm:
             name = f"{node.name}-{number}"
             data = self._random.randbytes(self._size_bytes())
             (node.disk / name).write_bytes(data)
-            self.digests[name] = hashlib.sha256(data).hexdigest()
+            self.digests[name] = blake3(data).hexdigest()
             commands.append(["cp", str(node.disk / name), str(self.written)])
             commands.append(["get", "--strict", str(self.corpus[number])])
         (node.disk / "logs").mkdir()

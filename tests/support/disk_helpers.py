@@ -23,6 +23,7 @@ from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_index import CacheIndex
 from swarmcache.storage.partial import Partial
 from swarmcache.storage.user_tree import User
+from tests.support import fork_server
 
 # The scripts import everything from here.
 __all__ = [
@@ -164,7 +165,7 @@ def killed(root: Path, script: str) -> None:
         def die(*ignored): os.kill(os.getpid(), signal.SIGKILL)
     """
     program = textwrap.dedent(head) + textwrap.dedent(script) + "\ndie()\n"
-    done = subprocess.run(
+    done = fork_server.run(
         [sys.executable, "-c", program, str(REPOSITORY), str(root)],
         capture_output=True,
         text=True,

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from blake3 import blake3
+
 from swarmcache.client.daemon_client import Client
 from swarmcache.errors import DaemonUnavailable
 from tests.support.box import Box, Cluster, Host, Process, wait_until
@@ -55,16 +57,21 @@ class Reader:
     lease_id: int
 
 
+def random_bytes(size_bytes: int) -> bytes:
+    """Several times as fast as ``os.urandom``."""
+    return blake3(os.urandom(16)).digest(size_bytes)
+
+
 def digest_of(path: Path) -> str:
-    """The SHA-256 of a file, which may be on a node's disk."""
+    """The BLAKE3 of a file, which may be on a node's disk."""
     with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+        return hashlib.file_digest(file, blake3).hexdigest()
 
 
 class Swarm:
     """swarmcache on all nodes of a box, observed from outside.
 
-    ``digests``: by path, the SHA-256 of every version put on the file server, the current one last.
+    ``digests``: by path, the digest of every version put on the file server, the current one last.
     """
 
     def __init__(self, box: Box, settings: Mapping[str, object] | None = None) -> None:
@@ -87,9 +94,9 @@ class Swarm:
 
     def put(self, name: str, size_bytes: int) -> Path:
         """Create or replace a file of random bytes on the file server."""
-        data = os.urandom(size_bytes)
+        data = random_bytes(size_bytes)
         path = self.box.put(name, data)
-        self.digests.setdefault(path, []).append(hashlib.sha256(data).hexdigest())
+        self.digests.setdefault(path, []).append(blake3(data).hexdigest())
         return path
 
     def append(self, path: Path, size_bytes: int) -> None:
