@@ -75,6 +75,7 @@ cluster-setup: .venv/.cluster box-packages $(CONDA_PYTHONS:%=.venv/conda-%/.read
 	&& micromamba create --quiet --yes --prefix "$$PWD/$(@D)" --override-channels \
 	    --channel conda-forge python=$* pip >/dev/null \
 	&& $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
+	&& $(@D)/bin/python -m compileall -q swarmcache \
 	&& touch $@
 
 box-packages: ## install the Debian packages of the cluster tests (as root)
