@@ -133,7 +133,8 @@ class ChunkIO:
                 digest_of=digest_of,
                 keeps=keeps,
                 on_progress=bind(
-                    self._context.submit_from_thread, events.RunProgressed(effect.version_id)
+                    self._context.submit_from_thread,
+                    events.RunProgressed(effect.version_id, effect.address.node),
                 ),
             )
         except BadMessage as error:

@@ -12,7 +12,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from ipaddress import ip_address
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, DIGEST_BYTES, split_digests
+from swarmcache.chunks import DIGEST_BYTES, split_digests
 from swarmcache.core.node.in_flight import STREAMS_MAX
 from swarmcache.errors import NoThread, PeerUnavailable
 from swarmcache.net.dns import Lookups
@@ -49,7 +49,7 @@ _NO_RTT = 0xFFFFFFFF
 class Timeout:
     """The two timeouts of a request: in total, and without progress.
 
-    ``on_progress`` is called at most once per ``tick_s``, for at least a chunk of bytes.
+    ``on_progress`` is called at most once per ``tick_s``, if bytes have arrived.
     """
 
     def __init__(
@@ -57,7 +57,6 @@ class Timeout:
     ) -> None:
         self._moved_at_s = self._reported_at_s = time.monotonic()
         self._on_progress = on_progress
-        self._unreported_bytes = 0
         self._deadline_at_s = self._moved_at_s + deadline_s
         self._deadline_s = deadline_s
         self._stall_s = stall_s
@@ -72,15 +71,13 @@ class Timeout:
             raise PeerUnavailable(f"no byte for {self._stall_s:g} s")
         return min(self._deadline_at_s, self._moved_at_s + self._stall_s) - now_s
 
-    def moved(self, size_bytes: int) -> None:
+    def moved(self) -> None:
         """Record progress. Raises PeerUnavailable after the deadline."""
         self._moved_at_s = time.monotonic()
         if self._moved_at_s >= self._deadline_at_s:
             raise PeerUnavailable(f"not finished within {self._deadline_s:g} s")
-        self._unreported_bytes += size_bytes
-        is_due = self._moved_at_s >= self._reported_at_s + self.tick_s
-        if is_due and self._on_progress and self._unreported_bytes >= CHUNK_SIZE_MIN_BYTES:
-            self._reported_at_s, self._unreported_bytes = self._moved_at_s, 0
+        if self._on_progress and self._moved_at_s >= self._reported_at_s + self.tick_s:
+            self._reported_at_s = self._moved_at_s
             self._on_progress()
 
     def extend(self, waited_s: float) -> None:
@@ -197,7 +194,7 @@ class Connection:
                 continue
             if count == 0:
                 raise ConnectionResetError("the peer closed the connection")
-            timeout.moved(count)
+            timeout.moved()
             filled += count
 
 

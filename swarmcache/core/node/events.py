@@ -343,10 +343,10 @@ class ChunkArrived:
 
 @dataclass(slots=True)
 class RunProgressed:
-    """A run that takes long has brought another chunk's worth of bytes. Not one of its final
-    events."""
+    """More bytes of a run that takes long have arrived from a peer. Not one of its final events."""
 
     version_id: bytes
+    node: str
 
 
 @dataclass(slots=True)

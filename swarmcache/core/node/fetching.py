@@ -144,6 +144,13 @@ class Fetching:
         if self.joined:
             self.membership = Membership.WAITING_FOR_SLOT if waiting else Membership.JOINED
 
+    def receiving_from(self, node: str, now_s: float) -> None:
+        """A peer is slow but sends. That is progress, unless its requests keep failing."""
+        peer = self.download.peers.get(node) if self.download is not None else None
+        if peer is not None and not peer.error:
+            self.progress_at_s = now_s
+            self.postpone_reachability_check(now_s)
+
     def retry(self, now_s: float) -> Fetching:
         """A new attempt after a disk error. It takes over the waiting requests."""
         requests, self.requests = self.requests, {}

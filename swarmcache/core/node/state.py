@@ -222,8 +222,7 @@ class NodeState:
                     self._end(lease.version_id, effects)
             case RunProgressed():
                 if (fetching := self._fetching.get(event.version_id)) is not None:
-                    fetching.progress_at_s = now_s
-                    fetching.postpone_reachability_check(now_s)
+                    fetching.receiving_from(event.node, now_s)
             case KeysChanged():
                 self._session.heartbeat_now(now_s)
                 self._handle_time(now_s, effects)

@@ -16,8 +16,9 @@ from swarmcache.core.node.runs import (
     run_around,
     run_length,
 )
+from swarmcache.net.chunk_connections import Timeout
 from tests.unit.core.node.test_download import CHUNK_BYTES, WINDOW, fresh, right
-from tests.unit.core.node.test_state import Bench, of, version
+from tests.unit.core.node.test_state import LOWER, Bench, of, version
 
 
 def offer(download, node, chunks, *, runs=True):
@@ -143,13 +144,28 @@ def test_a_run_ends_where_an_older_copy_differs():
 def test_a_run_that_is_still_arriving_keeps_the_job_waiting():
     bench, file = Bench(), version()
     bench.begin(file)
+    bench.meet(LOWER, file)
 
     for _ in range(10):
         bench.wait_until(bench.now_s + 4)
-        bench.apply(RunProgressed(file.version_id))
+        bench.apply(RunProgressed(file.version_id, LOWER.node))
     assert not of(AnswerOriginal, bench.seen)
 
-    assert of(AnswerOriginal, bench.wait_until(bench.now_s + 5))
+    bench.state.fetching(file.version_id).download.peers[LOWER.node].error = "too slow"
+    bench.wait_until(bench.now_s + 4)
+    bench.apply(RunProgressed(file.version_id, LOWER.node))
+    assert of(AnswerOriginal, bench.wait_until(bench.now_s + 1.1)), "a failed peer counts"
+
+
+def test_a_few_bytes_are_progress():
+    reports = []
+    timeout = Timeout(1000.0, 1000.0, lambda: reports.append(True))
+    timeout.moved()
+    assert not reports
+
+    timeout.tick_s = 0.0
+    timeout.moved()
+    assert reports
 
 
 def test_a_peer_that_has_failed_is_asked_for_single_chunks():
