@@ -434,8 +434,8 @@ class Download:
 
     def set_rate(self, bytes_per_s: float) -> None:
         """Size the following runs for the rate at which this node receives."""
-        small = self._is_small
-        self.run_length = run_length(bytes_per_s, self.layout.chunk_size_bytes, small_swarm=small)
+        size_bytes = self.layout.chunk_size_bytes
+        self.run_length = run_length(bytes_per_s, size_bytes, small_swarm=self._is_small)
 
     def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
         """The requests to send now: the first of up to ``streams_max`` new streams, then those that
