@@ -84,7 +84,8 @@ class IndexRebuild:
         objects = {bytes.fromhex(name) for name in names if VERSION_ID_NAME.fullmatch(name)}
         beside = (name.removesuffix(SUFFIX) for name in names if name.endswith(SUFFIX))
         manifests = {bytes.fromhex(name) for name in beside if VERSION_ID_NAME.fullmatch(name)}
-        yield
+        if names or listed:
+            yield
         halves = (objects ^ manifests) | (listed - objects - manifests)
         for batch in _batches(halves):
             self._remove_halves(batch)

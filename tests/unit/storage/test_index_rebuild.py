@@ -285,8 +285,7 @@ def test_a_commit_during_the_scan_is_not_mistaken_for_an_incomplete_pair(root: P
     where = object_of(root, version)
     where.rename(root / "away")
     slices = cache.list_objects()
-    for _ in range(version.version_id[0] + 1):  # one per directory, as long as there are no files
-        next(slices)
+    next(slices)  # lists the only directory that is not empty
     (root / "away").rename(where)
 
     for _ in slices:
