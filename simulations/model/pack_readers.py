@@ -65,9 +65,9 @@ class _FileRead(Flow):
 
     def __init__(self, runtime: Runtime, read: PackRead, on_end: Callable[[], None]) -> None:
         self.on_end = on_end
-        links = (runtime.file_server.up, read.node.down)
+        up, down = runtime.file_server.up, read.node.down
         size_bytes = read.unread[-1].size_bytes
-        super().__init__(*links, size_bytes, math.inf, between(None, read.node.rack))
+        super().__init__(up, down, size_bytes, math.inf, between(None, read.node.rack))
 
     def ended(self, complete: bool) -> None:
         self.on_end()
