@@ -317,6 +317,10 @@ class _Request:
         def answered(answer: NodeAnswer) -> None:
             del self._daemon.readers[answer.request]
             if isinstance(answer, events.AnswerOriginal):
+                # As in the daemon, the first failure cancels the other packs. A second one would
+                # reach the request while it is releasing, and withdraw it.
+                for other in self._asked:
+                    self._model.waiters.pop(other, None)
                 self._post(ev.Failed(pack_error(answer)))
             else:
                 self._runtime.check_replica(node, version)

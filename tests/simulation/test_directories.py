@@ -32,3 +32,7 @@ def test_clients_that_stall_or_die_in_a_pack_reveal_a_bug(name, seed, failure):
 
     with planted(bug):
         assert failure in (run_seed(seed).failure or "")
+
+
+def test_two_packs_that_fail_at_the_same_instant_lead_to_another_scan():
+    assert run_seed(1165).failure is None
