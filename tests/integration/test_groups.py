@@ -132,8 +132,9 @@ def test_the_files_of_a_group_are_ordinary_replicas(cluster, make):
     assert cluster.nodes[1].run("verify", paths[0].parent).returncode == 0
 
 
-def test_one_unreadable_file_does_not_fail_the_others(cluster, make):
-    paths = make(300_000)
+@pytest.mark.parametrize(("size_bytes", "files_per_chunk"), [(1000, COUNT), (300_000, 1)])
+def test_one_unreadable_file_does_not_fail_the_others(cluster, make, size_bytes, files_per_chunk):
+    paths = make(size_bytes)
     bad = paths.pop().rename(paths[0].with_name("bad"))
 
     *answers, failed = cluster.c.get_many([*paths, bad], timeout_s=60)
@@ -141,7 +142,8 @@ def test_one_unreadable_file_does_not_fail_the_others(cluster, make):
     assert_equal(answers, paths)
     assert not failed.cached
     assert "Input/output error" in failed.reason
-    assert singles(cluster) == [str(bad)], "a sound file is read again"
+    its_chunk = [*paths, bad][-files_per_chunk:]
+    assert sorted(singles(cluster)) == list(map(str, its_chunk)), "a sound chunk is read again"
 
 
 def test_a_file_that_changes_during_the_read_is_cached_as_it_is_afterwards(cluster, make):

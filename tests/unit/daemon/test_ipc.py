@@ -239,7 +239,10 @@ async def test_a_user_is_limited_to_a_share_of_the_descriptors(
 
     sent(second, STATUS + GET[:1], opened(tmp_path, 2, 3))
     refusal = await second.line()
-    assert refusal["busy"] and "too many of your files open" in refusal["reason"]
+    assert refusal["busy"] is True
+    assert refusal["reason"] == (
+        "the daemon has too many of your files open: raise its limit (ulimit -Hn)"
+    )
     assert await second.line() == {}
     async with asyncio.timeout(DEADLINE_S):
         answer = ""

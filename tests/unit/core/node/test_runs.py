@@ -151,10 +151,18 @@ def test_a_run_that_is_still_arriving_keeps_the_job_waiting():
         bench.apply(RunProgressed(file.version_id, LOWER.node))
     assert not of(AnswerOriginal, bench.seen)
 
+    assert of(AnswerOriginal, bench.wait_until(bench.now_s + 5))
+
+
+def test_bytes_from_a_peer_that_has_failed_are_no_progress():
+    bench, file = Bench(), version()
+    bench.begin(file)
+    bench.meet(LOWER, file)
+
     bench.state.fetching(file.version_id).download.peers[LOWER.node].error = "too slow"
     bench.wait_until(bench.now_s + 4)
     bench.apply(RunProgressed(file.version_id, LOWER.node))
-    assert of(AnswerOriginal, bench.wait_until(bench.now_s + 1.1)), "a failed peer counts"
+    assert of(AnswerOriginal, bench.wait_until(bench.now_s + 1.1))
 
 
 def test_a_few_bytes_are_progress():
