@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import pwd
@@ -38,6 +39,12 @@ from tests.support.descriptors import open_descriptors
 GET = b'{"op": "get", "path": "L25mcy9m"}\n'
 STATUS = b'{"op": "status"}\n'
 DEADLINE_S = 10.0
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _no_leftovers() -> None:
+    """The garbage of earlier modules may own descriptors, whose closing would change the counts."""
+    gc.collect()
 
 
 def wait_for_descriptors(count: int) -> None:
