@@ -58,18 +58,18 @@ def prepare_get(
         )
     if extract_limit is not None and not extract:
         raise BadOption("--extract-limit", "needs --extract")
-    if extract and (bundle or all_or_nothing or max_stale is not None or writable):
+    if extract and (bundle or all_or_nothing or max_stale is not None):
         raise BadOption("--extract", "is not for bundles or directories")
     client, end = Client(socket, config_file), b"\0" if nul else b"\n"
+    options = directory_options(max_stale, writable)
     if extract:
-        limit_bytes = _limit_bytes(extract_limit)
+        limit_bytes, globs = _limit_bytes(extract_limit), options.writable if options else []
         return lambda: print_answers(
-            lambda on_progress: _extracted(client, files, timeout, limit_bytes, on_progress),
+            lambda on_progress: _extracted(client, files, timeout, limit_bytes, globs, on_progress),
             strict=strict,
             progress=progress,
             end=end,
         )
-    options = directory_options(max_stale, writable)
     return lambda: run_get(
         files,
         client=client,
@@ -210,15 +210,18 @@ def _extracted(
     names: list[str],
     timeout_s: float | None,
     limit_bytes: int | None,
+    writable: list[bytes],
     on_progress: Callable[[Progress], None] | None,
 ) -> Iterator[Answer]:
     from swarmcache.client.archives.get import extract_archive
+    from swarmcache.client.archives.variants import SHARED, Writable
 
     end_s = None if timeout_s is None else time.monotonic() + timeout_s
     for asked in map(os.fsencode, names):
         left_s = time_left_s(end_s, time.monotonic())
+        variant = Writable(writable) if writable else SHARED
         try:
-            yield extract_archive(client, asked, left_s, on_progress, limit_bytes)
+            yield extract_archive(client, asked, left_s, on_progress, limit_bytes, variant)
         except (NotCached, SourceUnreadable) as error:
             yield Answer(asked, asked, usable=False, reason=str(error))
 

@@ -26,7 +26,8 @@ ExtractOption = Annotated[
     typer.Option(
         "--extract",
         help="Each FILE is a tar or zip archive: unpack it in the cache and print the directory."
-        " If that fails, print nothing for it and exit with 1.",
+        " If that fails, print nothing for it and exit with 1. With --writable, each call gets a"
+        " new directory. For a packed environment, see env.",
     ),
 ]
 ExtractLimitOption = Annotated[

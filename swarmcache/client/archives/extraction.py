@@ -16,8 +16,8 @@ from typing import IO
 
 from swarmcache.client import open_files
 from swarmcache.client.archives.formats import DECODE_ERRORS, read_members
-from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.archives.unpack import Unpacker, disk_bytes
+from swarmcache.client.archives.variants import Variant
 from swarmcache.client.calls import check_cancelled
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.exchanges import Answer, Exchanges, Progress
@@ -76,7 +76,9 @@ class Extraction:
         end_s: float,
         on_progress: OnProgress | None,
         limit_bytes: int | None,
+        variant: Variant,
     ) -> None:
+        self._variant = variant
         self._client = client
         self._asked = asked
         self._source = source
@@ -135,8 +137,9 @@ class Extraction:
                 stack.callback(open_files.close, fd)
                 with open(fd, "rb", closefd=False) as file:
                     unpacker = self._unpack(file, directory, archive)
+                self._variant.finish(os.fsencode(directory))
         finally:  # an archive that is being written also looks corrupt
-            if not is_same(self._asked, self._source) or name != extraction_name(self._source):
+            if not is_same(self._asked, self._source) or name != self._variant.name(self._source):
                 raise SourceChanged("it keeps changing")
         return archive, unpacker
 
@@ -176,7 +179,7 @@ class Extraction:
             members = read_members(file)
             if isinstance(members, list):
                 self._reserve(sum(disk_bytes(each.size_bytes) for each in members), len(members))
-            unpacker.unpack(members)
+            unpacker.unpack(members, links_may_leave=self._variant.links_may_leave)
         except DECODE_ERRORS as error:
             raise ArchiveRefused(f"it is corrupt, truncated or unsupported: {error}") from error
         return unpacker

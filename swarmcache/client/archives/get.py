@@ -9,7 +9,7 @@ import os
 from binascii import b2a_base64
 from itertools import chain
 
-from swarmcache.client.archives.names import extraction_name
+from swarmcache.client.archives.variants import SHARED, Variant
 from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, path_of, reason_of
@@ -50,12 +50,13 @@ def extract_archive(
     timeout_s: float | None,
     on_progress: Callable[[Progress], None] | None,
     limit_bytes: int | None,
+    variant: Variant = SHARED,
 ) -> Answer:
     """``get_extracted`` for a caller that names the archive in its own message."""
     end_s = float("inf") if timeout_s is None else now_s() + timeout_s
 
     def extract(report: Callable[[Progress], None] | None) -> Answer:
-        return _find_or_extract(client, asked, end_s, report, limit_bytes)
+        return _find_or_extract(client, asked, end_s, report, limit_bytes, variant)
 
     try:
         return call(extract, [asked], timeout_s, on_progress)
@@ -69,9 +70,10 @@ def _find_or_extract(
     end_s: float,
     on_progress: Callable[[Progress], None] | None,
     limit_bytes: int | None,
+    variant: Variant,
 ) -> Answer:
     def attempt(source: Source) -> Answer:
-        name = extraction_name(source)
+        name = variant.name(source)
         line = open_extraction_line(name, source.size_bytes, source.real_path)
         connection, _ = client.connections.send(line)
         try:
@@ -83,7 +85,7 @@ def _find_or_extract(
             with IMPORTING:
                 from swarmcache.client.archives.extraction import Extraction
 
-            extraction = Extraction(client, asked, source, end_s, on_progress, limit_bytes)
+            extraction = Extraction(client, asked, source, end_s, on_progress, limit_bytes, variant)
             return extraction.run(connection, name, chain([first], lines))
         finally:
             connection.close()

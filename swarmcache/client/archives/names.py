@@ -11,8 +11,8 @@ from swarmcache.client.source import Source
 NAME_MAX_BYTES = 128
 
 
-def extraction_name(source: Source) -> bytes:
+def extraction_name(source: Source, variant: bytes = b"") -> bytes:
     """Names the archive's version. The extraction is the user's alone, so the client may choose."""
     version = repr((source.version, os.fstat(source.fd).st_ctime_ns)).encode()
     stem = os.path.basename(source.real_path).lstrip(b".")[:NAME_MAX_BYTES]
-    return b"%s-%s" % (stem, blake3(version).hexdigest(16).encode())
+    return b"%s-%s" % (stem, blake3(version + variant).hexdigest(16).encode())

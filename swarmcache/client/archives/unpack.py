@@ -45,13 +45,16 @@ class Unpacker:
         self._links: dict[str, str] = {}
         self._mtimes_s: dict[str, float] = {}  # of directories and symbolic links
 
-    def unpack(self, members: Iterable[Member]) -> None:
+    def unpack(self, members: Iterable[Member], *, links_may_leave: bool = False) -> None:
         """Raises ArchiveRefused, OSError, and the errors of reading the members."""
         for member in members:
             self._add(member)
         for name, target in self._links.items():
-            if not self._stays_inside(name):
-                raise ArchiveRefused(f"its link {name!r} leads outside, to {target!r}")
+            if not (links_may_leave or self._stays_inside(name)):
+                raise ArchiveRefused(
+                    f"its link {name!r} leads outside, to {target!r}",
+                    remedy="for a packed environment, use swarmcache env",
+                )
         for name, target in self._links.items():
             os.symlink(target, self._path(name))
         for name, mtime_s in self._mtimes_s.items():  # last, since each new entry changes one

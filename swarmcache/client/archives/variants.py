@@ -1,0 +1,68 @@
+"""The forms in which one archive is unpacked. Each has its own name, and so its own directory.
+
+Imported on every cache hit: see ``local_socket.py``.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+
+from swarmcache.client.archives.names import extraction_name
+from swarmcache.lazy_imports import IMPORTING
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from swarmcache.client.source import Source
+
+
+class Variant:
+    """The read-only extraction that all jobs of a user share."""
+
+    links_may_leave = False
+
+    def name(self, source: Source) -> bytes:
+        return extraction_name(source)
+
+    def finish(self, directory: bytes) -> None:
+        """Change the unpacked files before any job sees them. Raises OSError."""
+
+
+class Writable(Variant):
+    """An extraction for one call, in which the files that match a glob may be written.
+
+    No other call gets it, so none sees the edits of a job that overlaps with it or was killed.
+    """
+
+    def __init__(self, globs: Sequence[bytes]) -> None:
+        self._globs = globs
+        self._token = os.urandom(16)
+
+    def name(self, source: Source) -> bytes:
+        return extraction_name(source, self._token)
+
+    def finish(self, directory: bytes) -> None:
+        with IMPORTING:
+            from fnmatch import fnmatchcase
+
+        for file in regular_files(directory):
+            names = (file.path[len(directory) + 1 :], file.name)
+            if any(fnmatchcase(name, glob) for glob in self._globs for name in names):
+                os.chmod(file, stat.S_IMODE(file.stat().st_mode) | stat.S_IWUSR)
+
+
+SHARED = Variant()
+
+
+def regular_files(directory: bytes) -> Iterator[os.DirEntry[bytes]]:
+    """Those below a directory. Unlike ``os.walk`` it has no limit of depth. Raises OSError."""
+    pending = [directory]
+    while pending:
+        with os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+                elif entry.is_file(follow_symlinks=False):
+                    yield entry
