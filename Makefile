@@ -16,7 +16,7 @@ BENCH_PACKAGES = aria2 libopenmpi-dev mktorrent openmpi-bin rsync
 # for its fixtures, and tests/conftest.py orders the modules. "make test TEST_PROCESSES=" uses one.
 TEST_PROCESSES ?= --numprocesses $(shell expr $$(nproc) + 1) --maxprocesses 4 --dist loadfile \
     --no-loadscope-reorder
-CLUSTER_MARKERS = box or conda or mypyc
+CLUSTER_MARKERS = box or conda or libraries or mypyc
 # The tests that "make test" selects; empty for all.
 MARKERS = not ($(CLUSTER_MARKERS) or long)
 # Python caches bytecode, including pytest's rewritten test modules, unless this variable is set.
