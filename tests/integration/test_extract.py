@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 import swarmcache
-from swarmcache.client.archives.formats import zstd
+from swarmcache.client.archives.compression import zstd
 from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection
 from swarmcache.client.source import open_source
@@ -337,6 +337,28 @@ def test_after_an_edit_the_next_job_gets_a_new_directory(node, client, tmp_path,
         assert new.name[:-32] == old.name[:-32] and new != old
         assert (old / "keep").read_bytes() == b"k"
     assert Path(client.extract(archive)) == new
+
+
+def test_the_tree_of_an_earlier_unpacker_stays_but_is_not_answered(client, tmp_path, monkeypatch):
+    archive = saved(tmp_path, tar(member("data", b"kept")))
+    with monkeypatch.context() as earlier:
+        earlier.setattr("swarmcache.client.archives.names.UNPACKER_REVISION", 0)
+        old = client.extract(archive)
+
+    new = client.extract(archive)
+
+    assert (new.hit, Path(new) == Path(old)) == (False, False)
+    assert Path(old, "data").read_bytes() == b"kept"
+
+
+def test_the_timeout_ends_an_unpacking_that_writes_nothing(node, client, tmp_path):
+    """It has 1 TiB of zeros after its end."""
+    archive = saved(tmp_path, bz2.compress(TWO_FILES) + bz2.compress(bytes(32 * MIB)) * 32_768)
+
+    with pytest.raises(swarmcache.NotCached, match="in time"):
+        client.extract(archive, timeout_s=0.5, limit_bytes=1 << 50)
+
+    wait_until(lambda: not unpacked(node, archive), 60, "the directory is removed")
 
 
 def test_verify_notices_an_edit(node, client, tmp_path):

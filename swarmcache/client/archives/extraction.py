@@ -12,11 +12,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import IO
 
 from swarmcache.client import open_files
-from swarmcache.client.archives.formats import DECODE_ERRORS, read_members
-from swarmcache.client.archives.unpack import Unpacker, disk_bytes
+from swarmcache.client.archives.streams import ArchiveFile, Limits
+from swarmcache.client.archives.unpack import Unpacker
 from swarmcache.client.archives.variants import Variant
 from swarmcache.client.calls import check_cancelled
 from swarmcache.client.daemon_client import Client
@@ -50,6 +49,7 @@ LIMIT_MIN_BYTES = 1 << 30
 # Space is reserved ahead by this share of the total, to save round trips.
 AHEAD_SHARE = 1 / 8
 AHEAD_MAX_BYTES = 256 << 20
+CHECK_S = 0.01  # for the timeout and a cancellation
 PROGRESS_S = 0.2
 PULSE_S = 0.4
 
@@ -135,8 +135,7 @@ class Extraction:
                 stack.callback(open_files.close, open_files.track(os.open(directory, os.O_RDONLY)))
                 fd = open_files.track(self._open(archive))
                 stack.callback(open_files.close, fd)
-                with open(fd, "rb", closefd=False) as file:
-                    unpacker = self._unpack(file, directory, archive)
+                unpacker = self._unpack(fd, directory, archive)
                 self._variant.finish(os.fsencode(directory))
         finally:  # an archive that is being written also looks corrupt
             if not is_same(self._asked, self._source) or name != self._variant.name(self._source):
@@ -156,41 +155,32 @@ class Extraction:
 
     def _leave_copy(self, fd: int) -> None:
         """Go on reading from the original, so that the copy can be evicted."""
-        os.lseek(self._source.fd, os.lseek(fd, 0, os.SEEK_CUR), os.SEEK_SET)
         os.dup2(self._source.fd, fd, inheritable=False)
         self._copy_fd = None
         self._why_original = "the cache has no room for the archive beside its content"
 
-    def _unpack(self, file: IO[bytes], directory: str, archive: Answer) -> Unpacker:
+    def _unpack(self, fd: int, directory: str, archive: Answer) -> Unpacker:
         progress = UnpackProgress(0, self._asked, dict.fromkeys(Progress.__slots__, 0))
         progress.complete(archive)
-        show_at_s = now_s() + PROGRESS_S
+        check_at_s, show_at_s = 0.0, now_s() + PROGRESS_S
 
-        def on_written(_: int) -> None:
-            nonlocal show_at_s
+        def on_step() -> None:
+            nonlocal check_at_s, show_at_s
+            if (time_s := now_s()) < check_at_s:
+                return
+            check_at_s = time_s + CHECK_S
             self._check_time()
-            if self._on_progress is not None and now_s() >= show_at_s:
-                progress.unpacked_bytes, progress.done_files = file.tell(), unpacker.files
+            if self._on_progress is not None and time_s >= show_at_s:
+                progress.unpacked_bytes, progress.done_files = file.position, unpacker.files
                 self._on_progress(progress)
                 show_at_s = now_s() + PROGRESS_S
 
-        unpacker = Unpacker(directory, self._reserve, on_written)
-        try:
-            members = read_members(file)
-            if isinstance(members, list):
-                self._reserve(sum(disk_bytes(each.size_bytes) for each in members), len(members))
-            unpacker.unpack(members, links_may_leave=self._variant.links_may_leave)
-        except DECODE_ERRORS as error:
-            raise ArchiveRefused(f"it is corrupt, truncated or unsupported: {error}") from error
+        file = ArchiveFile(fd, Limits(self._limit_bytes, on_step))
+        unpacker = Unpacker(file, directory, self._reserve)
+        unpacker.unpack(links_may_leave=self._variant.links_may_leave)
         return unpacker
 
     def _reserve(self, size_bytes: int, inodes: int) -> None:
-        self._check_time()
-        if size_bytes > self._limit_bytes:
-            raise ArchiveRefused(
-                f"it unpacks to more than {self._limit_bytes} bytes",
-                remedy="raise the limit with --extract-limit",
-            )
         if size_bytes <= self._reserved.size_bytes and inodes <= self._reserved.inodes:
             return
         ahead_bytes = min(int(size_bytes * AHEAD_SHARE), AHEAD_MAX_BYTES)
@@ -248,7 +238,7 @@ class Extraction:
 def _pulsing(connection: Connection) -> Iterator[None]:
     """Show the daemon that this process runs; see ``OpenExtraction``.
 
-    A thread does it, because one step may be long: a download, or reading the index of a zip file.
+    A thread does it, because one step may be long: a download, or a write to a busy disk.
     """
     ended = threading.Event()
 

@@ -9,10 +9,13 @@ from blake3 import blake3
 from swarmcache.client.source import Source
 
 NAME_MAX_BYTES = 128
+# Raise it when a correction changes the tree of some archive. Earlier extractions then stay for the
+# jobs that use them, but are not answered again. 0.3.0 had none.
+UNPACKER_REVISION = 1
 
 
 def extraction_name(source: Source, variant: bytes = b"") -> bytes:
     """Names the archive's version. The extraction is the user's alone, so the client may choose."""
-    version = repr((source.version, os.fstat(source.fd).st_ctime_ns)).encode()
+    version = repr((source.version, os.fstat(source.fd).st_ctime_ns, UNPACKER_REVISION)).encode()
     stem = os.path.basename(source.real_path).lstrip(b".")[:NAME_MAX_BYTES]
     return b"%s-%s" % (stem, blake3(version + variant).hexdigest(16).encode())

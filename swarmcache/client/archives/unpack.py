@@ -1,171 +1,253 @@
 """Writes the members of an archive into an empty directory.
 
-``extractall`` is not used: its ``data`` filter is missing before Python 3.11.4, and many later
-versions let symbolic links bypass it (CVE-2025-4517, CVE-2025-4330). Here symbolic links are
-created after everything else, so no write can pass through one.
+No path is used before ``lstat`` has shown all its parents to be directories. A directory is never
+replaced, and no call follows a link in the last component, so no write can pass through a link.
 
-Invariant: nothing outside the directory is created or changed.
+Invariant: nothing outside the directory is created or changed. Memory does not grow with the number
+of members.
 """
 
 from __future__ import annotations
 
+import errno
+import marshal
 import os
-from collections.abc import Callable, Iterable
+import stat
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from typing import IO
 
-from swarmcache.client.archives.formats import READ_BYTES, Kind, Member
+from swarmcache.client.archives.formats import read_members
+from swarmcache.client.archives.members import BLOCK_BYTES, Kind, Member, disk_bytes, shown
+from swarmcache.client.archives.streams import ArchiveFile
 from swarmcache.errors import ArchiveRefused
 
-BLOCK_BYTES = 4096
 LINKS_FOLLOWED_MAX = 40  # as in Linux
-_IMPOSSIBLE_TIME = (OverflowError, ValueError)
-
-
-def disk_bytes(size_bytes: int) -> int:
-    """The space that an entry takes: whole blocks, and at least one."""
-    return max(1, -(-size_bytes // BLOCK_BYTES)) * BLOCK_BYTES
+PATH_MAX_BYTES = 4095  # as in Linux
+KNOWN_DIRECTORIES_MAX = 2048  # each saves a call of lstat
+PENDING_IN_MEMORY_BYTES = 1 << 20
+_NO_LINK = (errno.EINVAL, errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 
 
 class Unpacker:
-    """``reserve(size_bytes, inodes)`` is called with the new totals before anything is created.
+    """``reserve(size_bytes, inodes)`` is called with the new totals before anything is created."""
 
-    ``on_written(size_bytes)`` is called for each piece of a file. Both may raise.
-    """
-
-    def __init__(
-        self, root: str, reserve: Callable[[int, int], None], on_written: Callable[[int], None]
-    ) -> None:
+    def __init__(self, file: ArchiveFile, root: str, reserve: Callable[[int, int], None]) -> None:
         self.files = 0
         self.size_bytes = 0
         self.inodes = 0
-        self._root = root
+        self._file = file
+        self._limits = file.limits
+        self._root = os.fsencode(root) + b"/"
         self._reserve = reserve
-        self._on_written = on_written
-        self._directories = {""}
-        self._links: dict[str, str] = {}
-        self._mtimes_s: dict[str, float] = {}  # of directories and symbolic links
+        self._directories = {b""}  # some of those that were checked
 
-    def unpack(self, members: Iterable[Member], *, links_may_leave: bool = False) -> None:
-        """Raises ArchiveRefused, OSError, and the errors of reading the members."""
-        for member in members:
-            self._add(member)
-        for name, target in self._links.items():
-            if not (links_may_leave or self._stays_inside(name)):
+    def unpack(self, *, links_may_leave: bool = False) -> None:
+        """Raises ArchiveRefused and OSError. After a failure, links may lead anywhere."""
+        # Directories and symbolic links are finished last: each new entry changes the time of a
+        # directory, and may change where a link leads.
+        directory = os.fsdecode(self._root)
+        with tempfile.SpooledTemporaryFile(PENDING_IN_MEMORY_BYTES, dir=directory) as pending:
+            try:
+                for member in read_members(self._file, self._admit):
+                    self._add(member, pending)
+            except MemoryError as error:
                 raise ArchiveRefused(
-                    f"its link {name!r} leads outside, to {target!r}",
-                    remedy="for a packed environment, use swarmcache env",
-                )
-        for name, target in self._links.items():
-            os.symlink(target, self._path(name))
-        for name, mtime_s in self._mtimes_s.items():  # last, since each new entry changes one
-            if name in self._links or name in self._directories:
-                with suppress(PermissionError, *_IMPOSSIBLE_TIME):  # the daemon may own the top
-                    os.utime(self._path(name), (mtime_s, mtime_s), follow_symlinks=False)
+                    "its decompression needs more memory than this process may have",
+                    remedy="raise the job's memory limit",
+                ) from error
+            end = pending.tell()
+            pending.seek(0)
+            while pending.tell() < end:
+                record = pending.read(int.from_bytes(pending.read(2)))
+                name, mtime_ns = marshal.loads(record)  # noqa: S302  # written by ``_add``
+                self._finish(name, mtime_ns, links_may_leave)
 
-    def _add(self, member: Member) -> None:
-        name = _relative(member.name)
-        if member.kind is Kind.SPECIAL or member.size_bytes < 0:
-            raise ArchiveRefused(f"its member {name!r} is a device, FIFO or other special file")
-        if member.kind is not Kind.FILE:
-            self._mtimes_s[name] = member.mtime_s
-        if member.kind is Kind.DIRECTORY:
-            self._make_directories(name)
-            return
-        if name in self._directories:
-            raise ArchiveRefused(f"its member {name!r} is both a directory and a file")
-        self._make_directories(os.path.dirname(name))
-        self._count(member.size_bytes)
-        self.files += 1
-        if member.kind is Kind.FILE:
-            self._write(name, member)
-        elif member.kind is Kind.SYMLINK:
-            self._remove(name)
-            self._links[name] = member.target
-        elif (first := _relative(member.target)) != name:
-            self._remove(name)
-            self._link(first, name)
-
-    def _path(self, name: str) -> str:
-        return f"{self._root}/{name}"
-
-    def _count(self, size_bytes: int) -> None:
-        self.size_bytes += disk_bytes(size_bytes)
-        self.inodes += 1
-        self._reserve(self.size_bytes, self.inodes)
-
-    def _make_directories(self, name: str) -> None:
-        missing = []
-        while name not in self._directories:
-            if name in self._links or os.path.lexists(self._path(name)):
-                raise ArchiveRefused(f"it has members below {name!r}, which is not a directory")
-            missing.append(name)
-            name = os.path.dirname(name)
-        for each in reversed(missing):
-            self._count(0)
-            os.mkdir(self._path(each), 0o755)
-            self._directories.add(each)
-
-    def _remove(self, name: str) -> None:
-        """A later member replaces an earlier one of the same name."""
-        self._links.pop(name, None)
-        with suppress(FileNotFoundError):
-            os.unlink(self._path(name))
-
-    def _link(self, first: str, name: str) -> None:
-        if first in self._links:
-            self._links[name] = self._links[first]
-        elif os.path.isfile(self._path(first)):
-            os.link(self._path(first), self._path(name))
+    def _add(self, member: Member, pending: IO[bytes]) -> None:
+        name, kind = _relative(member.name), member.kind
+        if kind is Kind.SPECIAL:
+            raise ArchiveRefused(
+                f"its member {shown(name)} is a device, FIFO or other special file"
+            )
+        if kind is Kind.DIRECTORY:
+            if not self._make_directories(name) and name:
+                self._count(BLOCK_BYTES, inodes=0)  # so that the limit ends repetitions
+        elif not name or (member.name.endswith(b"/") and kind is Kind.FILE):
+            raise _both_kinds(member.name)
         else:
-            raise ArchiveRefused(f"its hard link {name!r} leads to no earlier file: {first!r}")
+            self._make_directories(name.rpartition(b"/")[0])
+            self.files += 1
+            if kind is Kind.FILE:
+                self._write(name, member)
+                return
+            self._count(BLOCK_BYTES)
+            if kind is Kind.SYMLINK:
+                self._symlink(name, member.target)
+            elif not stat.S_ISLNK(self._link(name, _relative(member.target))):
+                return
+        record = marshal.dumps((name, member.mtime_ns))
+        pending.write(len(record).to_bytes(2) + record)
 
-    def _write(self, name: str, member: Member) -> None:
+    def _finish(self, name: bytes, mtime_ns: int, links_may_leave: bool) -> None:
+        self._limits.on_step()
+        mode = self._mode(name)
+        if stat.S_ISLNK(mode) and not (links_may_leave or self._stays_inside(name)):
+            target = os.readlink(self._root + name)
+            raise ArchiveRefused(
+                f"its link {shown(name)} leads outside, to {shown(target)}",
+                remedy="for a packed environment, use swarmcache env",
+            )
+        if not stat.S_ISREG(mode):  # or else a later member has replaced it
+            with suppress(PermissionError, OverflowError):  # the daemon may own the top
+                os.utime(self._root + name, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
+
+    def _admit(self, size_bytes: int, inodes: int) -> None:
+        self._limits.check_size(size_bytes)
+        self._reserve(size_bytes, inodes)
+
+    def _count(self, size_bytes: int, inodes: int = 1) -> None:
+        self.size_bytes += size_bytes
+        self.inodes += inodes
+        self._admit(self.size_bytes, self.inodes)
+
+    def _mode(self, name: bytes) -> int:
+        """Zero if there is no such entry."""
+        try:
+            return os.lstat(self._root + name).st_mode
+        except FileNotFoundError:
+            return 0
+
+    def _make_directories(self, name: bytes) -> bool:
+        """Return whether one was missing."""
+        unknown, made = [], False
+        while name not in self._directories:
+            unknown.append(name)
+            name = name.rpartition(b"/")[0]
+        for each in reversed(unknown):
+            if made or not (mode := self._mode(each)):
+                self._count(BLOCK_BYTES)
+                os.mkdir(self._root + each, 0o755)
+                made = True
+            elif not stat.S_ISDIR(mode):
+                raise ArchiveRefused(
+                    f"it has members below {shown(each)}, which is not a directory"
+                )
+            if len(self._directories) >= KNOWN_DIRECTORIES_MAX:
+                self._directories = {b""}
+            self._directories.add(each)
+        return made
+
+    def _remove(self, name: bytes) -> None:
+        """A later member replaces an earlier one of the same name."""
+        if stat.S_ISDIR(mode := self._mode(name)):
+            raise _both_kinds(name)
+        if mode:
+            os.unlink(self._root + name)
+
+    def _symlink(self, name: bytes, target: bytes) -> None:
+        if not target or b"\0" in target or len(target) > PATH_MAX_BYTES:
+            raise ArchiveRefused(f"its link {shown(name)} has the invalid target {shown(target)}")
+        self._remove(name)
+        os.symlink(target, self._root + name)
+
+    def _link(self, name: bytes, first: bytes) -> int:
+        """Return the mode of the linked entry."""
+        self._make_directories(first.rpartition(b"/")[0])  # checks the parents
+        if not (mode := self._mode(first)) or stat.S_ISDIR(mode):
+            problem = f"its hard link {shown(name)} leads to no earlier file: {shown(first)}"
+            raise ArchiveRefused(problem)
+        if first != name:
+            self._remove(name)
+            os.link(self._root + first, self._root + name, follow_symlinks=False)
+        return mode
+
+    def _write(self, name: bytes, member: Member) -> None:
         """Like cached files, the result is read-only and never setuid or setgid."""
+        extents = member.extents
+        self._count(disk_bytes(member.size_bytes if extents is None else _data_bytes(extents)))
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         mode = 0o555 if member.mode & 0o111 else 0o444
-        self._links.pop(name, None)
         try:
-            fd = os.open(self._path(name), flags, mode)
+            fd = os.open(self._root + name, flags, mode)
         except FileExistsError:
             self._remove(name)
-            fd = os.open(self._path(name), flags, mode)
+            fd = os.open(self._root + name, flags, mode)
         try:
-            content = member.open()
-            assert content is not None
-            with content:
-                while piece := memoryview(content.read(READ_BYTES)):
-                    self._on_written(len(piece))
-                    while piece:
-                        piece = piece[os.write(fd, piece) :]
-            with suppress(*_IMPOSSIBLE_TIME):
-                os.utime(fd, (member.mtime_s, member.mtime_s))
+            if extents is not None:
+                os.ftruncate(fd, member.size_bytes)
+            places = _pairs((0, member.size_bytes) if extents is None else extents)
+            offset = left_bytes = 0
+            for each in member.content:
+                self._limits.on_step()
+                piece = memoryview(each)
+                while piece:
+                    while not left_bytes:
+                        offset, left_bytes = next(places)
+                    done_bytes = os.pwrite(fd, piece[:left_bytes], offset)
+                    piece = piece[done_bytes:]
+                    offset, left_bytes = offset + done_bytes, left_bytes - done_bytes
+            with suppress(OverflowError):
+                os.utime(fd, ns=(member.mtime_ns, member.mtime_ns))
         finally:
             os.close(fd)
 
-    def _stays_inside(self, name: str) -> bool:
-        """Resolve a link as the kernel would, but by the archive's names."""
-        resolved: list[str] = []
-        rest = name.split("/")[::-1]
-        followed = 0
+    def _stays_inside(self, name: bytes) -> bool:
+        """Resolve a link as the kernel would, but also through names that do not exist yet."""
+        *resolved, base = name.split(b"/")
+        rest, followed = [base], 0
         while rest and followed <= LINKS_FOLLOWED_MAX:  # the kernel gives up on a loop, too
             part = rest.pop()
-            if part == "..":
+            if part == b"..":
                 if not resolved:
                     return False
                 resolved.pop()
-            elif (target := self._links.get("/".join([*resolved, part]))) is not None:
-                if target.startswith("/"):
-                    return False
-                followed += 1
-                rest += target.split("/")[::-1]
-            elif part not in ("", "."):
+            elif part in (b"", b"."):
+                continue
+            elif (target := self._target(b"/".join([*resolved, part]))) is None:
                 resolved.append(part)
+            elif target.startswith(b"/"):
+                return False
+            else:
+                followed += 1
+                rest += target.split(b"/")[::-1]
         return True
 
+    def _target(self, name: bytes) -> bytes | None:
+        """A name that is too long is no link, because each was created by this same path."""
+        self._limits.on_step()
+        try:
+            return os.readlink(self._root + name)
+        except OSError as error:
+            if error.errno in _NO_LINK:
+                return None
+            raise
 
-def _relative(name: str) -> str:
-    """Normalise a member's name; "" is the top directory. Raises ArchiveRefused."""
-    parts = [part for part in name.split("/") if part not in ("", ".")]
-    if name.startswith("/") or ".." in parts:
-        raise ArchiveRefused(f"its member {name!r} leads outside the directory")
-    return "/".join(parts)
+
+def _relative(name: bytes) -> bytes:
+    """Normalise a member's name; b"" is the top directory. Raises ArchiveRefused."""
+    if len(name) > PATH_MAX_BYTES or b"\0" in name:
+        raise ArchiveRefused(f"the name of its member {shown(name)} is too long or has a zero byte")
+    parts = [part for part in name.split(b"/") if part not in (b"", b".")]
+    if (parts and name.startswith(b"/")) or b".." in parts:
+        raise ArchiveRefused(f"its member {shown(name)} leads outside the directory")
+    return b"/".join(parts)
+
+
+def _both_kinds(name: bytes) -> ArchiveRefused:
+    return ArchiveRefused(f"its member {shown(name)} is both a directory and a file")
+
+
+def _pairs(extents: Sequence[int]) -> Iterator[tuple[int, int]]:
+    numbers = iter(extents)
+    return zip(numbers, numbers, strict=True)
+
+
+def _data_bytes(extents: Sequence[int]) -> int:
+    """The size of the blocks that the extents of a sparse file touch."""
+    blocks = end = 0
+    for offset, length in _pairs(extents):
+        if length:
+            first, end = max(end, offset // BLOCK_BYTES), -(-(offset + length) // BLOCK_BYTES)
+            blocks += end - first
+    return blocks * BLOCK_BYTES

@@ -1,0 +1,109 @@
+"""Reads an archive in pieces of bounded size, within the limits of one extraction."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+
+from swarmcache.client.archives.members import truncated
+from swarmcache.errors import ArchiveRefused
+
+PIECE_BYTES = 256 << 10
+# A decoder keeps its latest output in memory: its window. ``zstd`` allows this much by default.
+WINDOW_MIN_BYTES = 128 << 20
+WINDOW_SHARE = 8  # or this fraction of the limit, so that a small archive gets no more
+_RAISE_LIMIT = "raise the limit with --extract-limit"
+
+
+class Limits:
+    """``on_step`` is called after each small amount of work, written or not, and may raise."""
+
+    def __init__(self, size_bytes: int, on_step: Callable[[], None]) -> None:
+        self.size_bytes = size_bytes
+        self.window_bytes = max(WINDOW_MIN_BYTES, size_bytes // WINDOW_SHARE)
+        self.on_step = on_step
+
+    def check_size(self, size_bytes: int) -> None:
+        """A step, after which this much is decompressed or written. Raises ArchiveRefused."""
+        self.on_step()
+        if size_bytes > self.size_bytes:
+            problem = f"it unpacks to more than {self.size_bytes} bytes"
+            raise ArchiveRefused(problem, remedy=_RAISE_LIMIT)
+
+    def check_window(self, window_bytes: int) -> None:
+        """Raises ArchiveRefused."""
+        if window_bytes > self.window_bytes:
+            raise ArchiveRefused(
+                f"its compression window takes {window_bytes} bytes of memory",
+                remedy=f"{_RAISE_LIMIT} to {WINDOW_SHARE} times that",
+            )
+
+
+class ArchiveFile:
+    """Reads by offset, so the descriptor may be replaced by another of the same content."""
+
+    def __init__(self, fd: int, limits: Limits) -> None:
+        self.limits = limits
+        self.size_bytes = os.fstat(fd).st_size
+        self.position = 0  # the end of the latest read, for a progress display
+        self._fd = fd
+
+    def read(self, offset: int, size_bytes: int) -> bytes:
+        """Returns less only at the end of the file."""
+        self.limits.on_step()
+        size_bytes = min(size_bytes, self.size_bytes - offset)
+        data = b""
+        while len(data) < size_bytes:
+            if not (more := os.pread(self._fd, size_bytes - len(data), offset + len(data))):
+                raise truncated("it became shorter while it was read")
+            data += more
+        self.position = offset + len(data)
+        return data
+
+    def pieces(self, start: int, end: int) -> Iterator[bytes]:
+        for offset in range(start, min(end, self.size_bytes), PIECE_BYTES):
+            yield self.read(offset, min(PIECE_BYTES, end - offset))
+
+
+class Stream:
+    """A sequence of pieces, read at other boundaries."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self.position = 0
+        self._pieces = pieces
+        self._rest = memoryview(b"")
+
+    def take(self, size_max_bytes: int = PIECE_BYTES) -> memoryview:
+        """The next bytes, without a copy. Empty only at the end."""
+        rest = self._rest or memoryview(next(filter(None, self._pieces), b""))
+        piece, self._rest = rest[:size_max_bytes], rest[size_max_bytes:]
+        self.position += len(piece)
+        return piece
+
+    def read(self, size_bytes: int) -> bytes:
+        """Returns less only at the end."""
+        first = self.take(size_bytes) if size_bytes else b""
+        if len(first) == size_bytes:
+            return bytes(first)
+        data = bytearray(first)
+        while len(data) < size_bytes and (piece := self.take(size_bytes - len(data))):
+            data += piece
+        return bytes(data)
+
+    def peek(self, size_bytes: int) -> bytes:
+        if len(self._rest) < size_bytes:
+            self.put_back(self.read(size_bytes))
+        return bytes(self._rest[:size_bytes])
+
+    def put_back(self, data: bytes) -> None:
+        self._rest = memoryview(data + self._rest)
+        self.position -= len(data)
+
+    def skip_zeros(self) -> int:
+        """Return how many there were."""
+        start = self.position
+        while self.peek(1) == b"\0":
+            piece = bytes(self.take())
+            if piece != bytes(len(piece)):  # much faster than stripping
+                self.put_back(piece.lstrip(b"\0"))
+        return self.position - start
