@@ -2,6 +2,7 @@
 
 import pickle
 from importlib.metadata import entry_points
+from pathlib import Path
 
 import fsspec
 import pytest
@@ -53,15 +54,25 @@ def test_the_protocol_is_registered():
 def test_a_written_file_is_a_hit_also_after_pickling(node, fs, tmp_path):
     url = f"swarmcache://{tmp_path}/result"
     with fs.open(url, "w") as file:
-        file.write("one\n")
-    with fs.open(url, "a") as file:
-        file.write("two\n")
+        file.write("one\ntwo\n")
     read_bytes = node.status()["node"]["read_bytes"]
 
     with pickle.loads(pickle.dumps(fs)).open(url) as file:
         assert file.name.startswith(str(node.cache_dir))
         assert file.read() == b"one\ntwo\n" == (tmp_path / "result").read_bytes()
     assert node.status()["node"]["read_bytes"] == read_bytes
+
+
+def test_open_local_returns_a_copy_that_has_the_latest_append(node, fs, tmp_path):
+    url = f"swarmcache://{tmp_path}/log"
+    for row in b"one\n", b"two\n":
+        with fs.open(url, "ab") as file:
+            file.write(row)
+        copy = Path(fsspec.open_local(url, socket_path=str(node.socket)))
+    fsspec.filesystem("swarmcache", socket_path=str(node.socket)).client.close()
+
+    assert copy.is_relative_to(node.cache_dir)
+    assert copy.read_bytes() == b"one\ntwo\n"
 
 
 def test_a_failed_write_leaves_the_destination_unchanged(fs, tmp_path):

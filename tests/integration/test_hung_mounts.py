@@ -121,9 +121,12 @@ FSSPEC_CALLS = {
         for name in (
             *("ls", "info", "exists", "isfile", "isdir", "find", "glob", "created", "modified"),
             *("mkdir", "makedirs", "rmdir", "rm", "rm_file", "touch", "cat_file"),
+            *("lexists", "islink"),
         )
     },
     "mv": lambda files, path: files.mv(path, f"{path}2"),
+    "append": lambda files, path: files.open(path, "ab"),
+    "pattern": lambda files, path: files.cat(f"{path}*"),
     "cp_file": lambda files, path: files.cp_file(path, f"{path}2"),
     "get_file": lambda files, path: files.get_file(path, io.BytesIO()),
     "put_file": lambda files, path: files.put_file(__file__, path),

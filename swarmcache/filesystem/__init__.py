@@ -1,0 +1,404 @@
+"""The fsspec file system ``swarmcache://``: reads through ``get`` and writes through ``cp``.
+
+Listings and all other metadata operations go to the file server. This is not a subclass of
+``LocalFileSystem``, because dask and others open the paths of such a subclass directly.
+
+Every access to a file server is a ``call`` (see ``client/calls.py``). Its ``TimedOut`` is no
+``OSError``, which ``walk``, ``glob`` and ``isdir`` would take for a missing path.
+"""
+
+from __future__ import annotations
+
+import errno
+import glob
+import os
+import secrets
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from fsspec import AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.compression import compr
+from fsspec.core import get_compression
+from fsspec.implementations.local import LocalFileSystem, make_path_posix
+from fsspec.transaction import Transaction
+from fsspec.utils import isfilelike, stringify_path
+
+from swarmcache.api import Client
+from swarmcache.client.calls import TimedOut, call
+from swarmcache.client.exchanges import Answer
+from swarmcache.client.source import is_directory
+from swarmcache.client.timeouts import originals
+from swarmcache.errors import CopyFailed
+from swarmcache.filesystem import destinations, patterns, writers
+from swarmcache.filesystem.source_files import STEP_BYTES, Reader, TimedFile, open_raw
+
+_LOCAL = LocalFileSystem()
+_Result = TypeVar("_Result")
+
+
+class _Transaction(Transaction):  # type: ignore[misc]
+    def complete(self, commit: bool = True) -> None:
+        """After a failed commit, older versions of fsspec defer all later writes for ever."""
+        try:
+            super().complete(commit)
+        finally:
+            if self.fs is not None:
+                super().complete(commit=False)
+
+
+class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
+    """The paths of this node, cached. Instances can be pickled.
+
+    ``socket_path``, ``config_file``: see ``Client``. ``strict``: see ``Client.get``.
+    ``auto_mkdir``: create the parent directories of a file that is written. ``timeout_s`` limits
+    each ``get`` and ``cp``, and each other access to a file server, which raises SwarmcacheError.
+    """
+
+    protocol = "swarmcache"
+    root_marker = "/"
+    local_file = True  # for ``fsspec.open_local``: the ``name`` of an open file is a path
+    transaction_type = _Transaction
+
+    def __init__(
+        self,
+        socket_path: str | None = None,
+        config_file: str | None = None,
+        timeout_s: float | None = None,
+        strict: bool = False,
+        auto_mkdir: bool = False,
+        **options: Any,
+    ) -> None:
+        super().__init__(**options)
+        self.client = Client(socket_path, config_file)
+        self.auto_mkdir = auto_mkdir
+        self._timeout_s = timeout_s
+        self._strict = strict
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(each) for each in path]
+        return (
+            make_path_posix(stringify_path(path).removeprefix("swarmcache://")).rstrip("/") or "/"
+        )
+
+    def unstrip_protocol(self, name: str) -> str:
+        return f"swarmcache://{self._strip_protocol(name)}"
+
+    def _in_time(self, function: Callable[..., _Result], path: str, *args: Any) -> _Result:
+        """Return ``function(path, *args)``. Raises TimedOut."""
+        path = self._strip_protocol(path)
+        return call(lambda _: function(path, *args), [os.fsencode(path)], self._timeout_s)
+
+    def _on_both(self, function: Callable[[str, str], object], path1: str, path2: str) -> None:
+        paths = self._strip_protocol([path1, path2])
+        call(lambda _: function(*paths), list(map(os.fsencode, paths)), self._timeout_s)
+
+    def _make_parent(self, path: str) -> None:
+        with suppress(FileExistsError):  # it is a file; the next step names the cause
+            self.makedirs(self._parent(path), exist_ok=True)
+
+    # --- open files -------------------------------------------------------------------------------
+
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: Any = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        """See fsspec. Closing the result closes the file, also through a compressor."""
+        if "r" in mode and ("+" not in mode or compression):
+            mode = mode.replace("+", "")
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+        path = self._strip_protocol(path)
+        compression = get_compression(path, compression)
+        autocommit = options.get("autocommit", not self._intrans)
+        binary_mode = mode if "b" in mode else mode.replace("t", "") + "b"
+        layer = file = self._open(path, binary_mode, autocommit=autocommit)
+        try:
+            if compression is not None:
+                layer = writers.Compressed(file, compr[compression], mode)
+            if "b" not in mode:
+                text = {name: options.get(name) for name in ("encoding", "errors", "newline")}
+                layer = writers.Text(layer, **text)
+        except BaseException:
+            file.discard()
+            raise
+        if not autocommit:
+            self.transaction.files.append(file)
+        return layer
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> Any:
+        path = self._strip_protocol(path)
+        if sorted(mode.replace("+", "", 1)) not in (sorted(f"{kind}b") for kind in "rwxa"):
+            raise ValueError(f"invalid mode: {mode!r}")
+        if "r" in mode and "+" not in mode:
+            return self._read(path)
+        if self.auto_mkdir and "r" not in mode:
+            self.makedirs(self._parent(path), exist_ok=True)
+        if ("a" in mode and autocommit) or not self._in_time(destinations.check, path, mode):
+            return self._open_in_place(path, mode)
+        keep = "r" in mode or ("a" in mode and self.exists(path))
+        spool = writers.make_spool(path, mode, partial(self.get_file, path) if keep else None)
+        if "a" in mode:
+            publish = partial(self._append, path, spool.tell())
+        else:
+            publish = partial(self._replace, path, "x" in mode)
+        return writers.open_upload(spool, self, path, publish, autocommit)
+
+    def _open_in_place(self, path: str, mode: str) -> Any:
+        raw, size_bytes = self._in_time(open_raw, path, mode, self._timeout_s)
+        return writers.open_append(raw, self, path, size_bytes)
+
+    def _read(self, path: str) -> Reader:
+        asked = os.fsencode(path)
+
+        def get(_: object) -> Answer:
+            if is_directory(asked):  # ``get`` would cache all of it
+                raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
+            return self.client.get(path, self._timeout_s)
+
+        def open_original(_: object) -> Reader:
+            raw, size_bytes = open_raw(answer.path, "rb", self._timeout_s)
+            return Reader(raw, self, path, size_bytes)
+
+        try:
+            answer = call(get, [asked], self._timeout_s)
+        except TimedOut as error:
+            (answer,) = originals(self.client.connections, [asked], error)
+        if self._strict and answer.usable:  # otherwise ``open`` raises what fsspec expects
+            answer.check()
+        if answer.cached:
+            raw, size_bytes = open_raw(answer.path, "rb", None)
+            return Reader(raw, self, path, size_bytes)
+        # The ``get`` may have used up the timeout, so the open has only a call's time of grace.
+        return call(open_original, [asked], None if self._timeout_s is None else 0.0)
+
+    def _append(self, path: str, offset: int, local: str) -> None:
+        with open(local, "rb") as source, self._open_in_place(path, "ab") as destination:
+            source.seek(offset)
+            shutil.copyfileobj(source, destination, STEP_BYTES)
+
+    def _replace(self, path: str, exclusive: bool, local: str) -> None:
+        """Like a file that is overwritten in place, ``path`` keeps its mode."""
+        try:
+            with suppress(OSError):  # the file is new, or else ``cp`` reports the cause
+                os.chmod(local, stat.S_IMODE(self._in_time(os.stat, path).st_mode))
+            self._cp(local, path, exclusive)
+        except TimedOut as error:
+            raise writers.WriteFailed(f"cannot write {path!r}: {error}") from error
+
+    def _cp(self, local: str, path: str, exclusive: bool) -> None:
+        """``exclusive``: raise FileExistsError if another writer creates ``path`` first."""
+        self._in_time(destinations.check_name, path, exclusive)
+        target = f"{os.path.dirname(path)}/.{secrets.token_hex(8)}.new" if exclusive else path
+        try:
+            self.client.cp(local, target, register=not exclusive, timeout_s=self._timeout_s)
+        except CopyFailed as error:
+            raise writers.WriteFailed(f"cannot write {path!r}: {error}") from error
+        if exclusive:
+            self._on_both(destinations.rename_to_new, target, path)
+
+    def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
+        with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
+            file.write(value)
+
+    # --- copies of one file -----------------------------------------------------------------------
+
+    def get_file(self, rpath: str, lpath: Any = None, outfile: Any = None, **_: Any) -> None:
+        rpath = self._strip_protocol(rpath)
+        if outfile is not None or isfilelike(lpath):
+            with self._read(rpath) as source:
+                shutil.copyfileobj(source, lpath if outfile is None else outfile)
+            return
+        lpath = _LOCAL._strip_protocol(lpath)
+        if self._in_time(os.path.isdir, rpath):
+            os.makedirs(lpath, exist_ok=True)
+            return
+        with self._read(rpath) as source:
+            os.makedirs(os.path.dirname(lpath), exist_ok=True)
+            if os.path.exists(lpath):
+                self._on_both(destinations.check_distinct, rpath, lpath)
+            if isinstance(source.raw, TimedFile):
+                with open(lpath, "wb") as destination:
+                    shutil.copyfileobj(source, destination)
+            else:
+                shutil.copyfile(source.name, lpath)
+
+    def put_file(self, lpath: str, rpath: str, mode: str = "overwrite", **_: Any) -> None:
+        lpath, rpath = _LOCAL._strip_protocol(lpath), self._strip_protocol(rpath)
+        if stat.S_ISDIR(self._in_time(os.stat, lpath).st_mode):
+            self.makedirs(rpath, exist_ok=True)
+            return
+        self._make_parent(rpath)
+        self._on_both(destinations.check_distinct, lpath, rpath)
+        self._cp(lpath, rpath, mode == "create")
+
+    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
+        path1, path2 = self._strip_protocol([path1, path2])
+        if self._in_time(os.path.isdir, path1):
+            self.makedirs(path2, exist_ok=True)
+            return
+        with self._read(path1) as source:
+            self._make_parent(path2)
+            self._on_both(destinations.check_distinct, path1, path2)
+            with self._open(path2, "wb") as destination:
+                shutil.copyfileobj(source, destination)
+
+    # --- calls that take patterns -----------------------------------------------------------------
+
+    def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
+        """``fsspec.open_files`` passes its names here too, so one that exists is no pattern."""
+        slash = "/" if stringify_path(path).endswith("/") else ""
+        path = self._strip_protocol(path)
+        literal = patterns.literal_part(self, path)
+        pattern = glob.escape(literal) + path.removeprefix(literal) + slash
+        return super().glob(pattern, maxdepth, **options)
+
+    def expand_path(
+        self,
+        path: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        assume_literal: bool = False,
+        **_: Any,
+    ) -> list[str]:
+        return patterns.expand(self, path, recursive, maxdepth, literal=assume_literal)
+
+    # Given two lists, the inherited versions of these three expand nothing.
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        paths = patterns.pair(self, rpath, lpath, recursive, maxdepth)
+        super().get(*paths, callback=callback, **options)
+
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        paths = patterns.pair(self, lpath, rpath, recursive, maxdepth)
+        super().put(*paths, callback=callback, **options)
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **options: Any,
+    ) -> None:
+        paths = patterns.pair(self, path1, path2, recursive, maxdepth)
+        super().copy(*paths, recursive=recursive, on_error=on_error, **options)
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        for each in reversed(patterns.expand(self, path, False, maxdepth, removing=True)):
+            self._in_time(_remove, each, recursive)
+
+    def mv(
+        self, path1: Any, path2: Any, recursive: bool = True, maxdepth: int | None = None, **_: Any
+    ) -> None:
+        """Rename one path. The matches of a pattern, or a list, go where ``copy`` puts them."""
+        if not isinstance(path1, list) and not patterns.is_pattern(self, path1, removing=True):
+            if self.auto_mkdir:
+                self.makedirs(self._parent(path2), exist_ok=True)
+            self._on_both(shutil.move, path1, path2)
+        elif isinstance(path1, list):
+            if not isinstance(path2, list):
+                self.makedirs(path2, exist_ok=True)
+                path2 = [path2] * len(path1)
+            for source, destination in list(zip(path1, path2, strict=True)):
+                self.mv(source, destination, recursive, maxdepth)
+        else:
+            self._move_matches(stringify_path(path1), path2, recursive, maxdepth)
+
+    def _move_matches(self, pattern: str, into: str, recursive: bool, maxdepth: int | None) -> None:
+        pairs = list(zip(*patterns.pair(self, pattern, into, recursive, maxdepth), strict=True))
+        into = self._strip_protocol(into)
+        if any(source == into for source, _ in pairs):  # as in ``mv * old``
+            pairs = [each for each in pairs if not f"{each[0]}/".startswith(f"{into}/")]
+        for source, destination in pairs:
+            self._on_both(destinations.move, source, destination)
+        for source, destination in reversed(pairs):
+            if source != destination:
+                self._in_time(destinations.remove_if_empty, source)
+
+    # --- metadata ---------------------------------------------------------------------------------
+
+    def ls(self, path: str, detail: bool = False, **_: Any) -> Any:
+        return self._in_time(_LOCAL.ls, path, detail)
+
+    def info(self, path: str, **_: Any) -> Any:
+        return self._in_time(_LOCAL.info, path)
+
+    # The inherited versions of these two answer False after any exception.
+    def exists(self, path: str, **_: Any) -> bool:
+        return bool(self._in_time(_LOCAL.exists, path))
+
+    def isfile(self, path: str) -> bool:
+        return self._in_time(os.path.isfile, path)
+
+    def lexists(self, path: str, **_: Any) -> bool:
+        return self._in_time(os.path.lexists, path)
+
+    def islink(self, path: str) -> bool:
+        return self._in_time(os.path.islink, path)
+
+    def created(self, path: str) -> datetime:
+        return self._in_time(_LOCAL.created, path)  # type: ignore[no-any-return]
+
+    def modified(self, path: str) -> datetime:
+        return self._in_time(_LOCAL.modified, path)  # type: ignore[no-any-return]
+
+    def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+        self._in_time(_LOCAL.mkdir, path, create_parents)
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        self._in_time(_LOCAL.makedirs, path, exist_ok)
+
+    def rmdir(self, path: str) -> None:
+        self._in_time(os.rmdir, path)
+
+    def rm_file(self, path: str) -> None:
+        self._in_time(os.remove, path)
+
+    def touch(self, path: str, truncate: bool = True, **_: Any) -> None:
+        if self.auto_mkdir:
+            self.makedirs(self._parent(path), exist_ok=True)
+        self._in_time(_LOCAL.touch, path, truncate)
+
+    def chmod(self, path: str, mode: int) -> None:
+        self._in_time(os.chmod, path, mode)
+
+    def link(self, src: str, dst: str, **options: Any) -> None:
+        self._on_both(partial(os.link, **options), src, dst)
+
+    def symlink(self, src: str, dst: str, **options: Any) -> None:
+        self._on_both(partial(os.symlink, **options), src, dst)
+
+
+def _remove(path: str, recursive: bool) -> None:
+    if os.path.islink(path):  # older versions of fsspec take a link for its directory
+        os.remove(path)
+    else:
+        _LOCAL.rm(path, recursive)

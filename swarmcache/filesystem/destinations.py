@@ -1,0 +1,83 @@
+"""What a write does on the file server, apart from ``cp``. Each function must run in a call."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+from contextlib import suppress
+
+
+def _error(code: int, path: str) -> OSError:
+    return OSError(code, os.strerror(code), path)
+
+
+def check_name(path: str, exclusive: bool) -> None:
+    if exclusive and os.path.lexists(path):
+        raise _error(errno.EEXIST, path)
+    with suppress(FileNotFoundError):
+        if stat.S_ISDIR(os.stat(path).st_mode):  # ``cp`` would copy into it
+            raise _error(errno.EISDIR, path)
+
+
+def check(path: str, mode: str) -> bool:
+    """Raise now what ``open`` would raise, rather than when the file is closed.
+
+    Return whether ``path`` can be replaced, which a device or a FIFO cannot.
+    """
+    check_name(path, "x" in mode)
+    directory = os.path.dirname(os.path.realpath(path) if os.path.islink(path) else path)
+    try:
+        kind = os.stat(path).st_mode
+    except FileNotFoundError:
+        if "r" in mode or not os.path.isdir(directory):
+            raise
+    else:
+        if not stat.S_ISREG(kind):
+            return False
+        _check_rights(path, os.W_OK)
+        if "a" in mode:
+            return True
+    _check_rights(directory, os.W_OK | os.X_OK)
+    return True
+
+
+def _check_rights(path: str, rights: int) -> None:
+    if not os.access(path, rights, effective_ids=True):
+        read_only = os.statvfs(path).f_flag & os.ST_RDONLY
+        raise _error(errno.EROFS if read_only else errno.EACCES, path)
+
+
+def check_distinct(source: str, destination: str) -> None:
+    with suppress(FileNotFoundError, NotADirectoryError):
+        if os.path.samefile(source, destination):
+            raise shutil.SameFileError(f"{source!r} and {destination!r} are the same file")
+
+
+def rename_to_new(temporary: str, path: str) -> None:
+    """Raises FileExistsError. ``temporary`` is gone afterwards in any case."""
+    try:
+        # Unlike ``link``, this is exclusive on every file system.
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        os.rename(temporary, path)
+    except OSError:
+        os.remove(temporary)
+        raise
+
+
+def move(source: str, destination: str) -> None:
+    """Move one entry of a tree. A directory is only created; its entries follow."""
+    if os.path.isdir(source) and not os.path.islink(source):
+        os.makedirs(destination, exist_ok=True)
+        return
+    os.lstat(source)
+    if os.path.isdir(destination):
+        raise _error(errno.EISDIR, destination)
+    os.makedirs(os.path.dirname(destination), exist_ok=True)
+    shutil.move(source, destination)
+
+
+def remove_if_empty(path: str) -> None:
+    if os.path.isdir(path) and not os.listdir(path):
+        os.rmdir(path)

@@ -1,0 +1,88 @@
+"""Expands patterns, and pairs sources with destinations, by fsspec's rules with one exception: a
+name that exists is never a pattern. Nor is a directory that exists at the start of a pattern."""
+
+from __future__ import annotations
+
+import glob
+import os
+from typing import Any
+
+from fsspec.utils import other_paths, stringify_path
+
+
+def literal_part(fs: Any, path: str) -> str:
+    """The longest start of ``path`` that exists although it looks like a pattern, or ""."""
+    while glob.has_magic(path):
+        if fs.lexists(path):
+            return path
+        path = os.path.dirname(path)
+    return ""
+
+
+def is_pattern(fs: Any, path: str, *, removing: bool = False) -> bool:
+    """``removing``: brackets alone make no pattern, or else the removal of a ``run[1]`` that is
+    already gone would remove ``run1``."""
+    path = fs._strip_protocol(path)
+    rest = path.removeprefix(literal_part(fs, path))
+    return "*" in rest or "?" in rest or ("[" in rest and not removing)
+
+
+def expand(
+    fs: Any,
+    paths: Any,
+    recursive: bool,
+    maxdepth: int | None,
+    *,
+    literal: bool = False,
+    removing: bool = False,
+) -> list[str]:
+    """See fsspec's ``expand_path``. Raises FileNotFoundError if nothing is left."""
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError("maxdepth must be at least 1")
+    paths = fs._strip_protocol([paths] if isinstance(paths, str | os.PathLike) else list(paths))
+    found: set[str] = set()
+    for path in paths:
+        if not literal and is_pattern(fs, path, removing=removing):
+            names = fs.glob(path, maxdepth=maxdepth)
+            found.update(names)
+            depth = maxdepth and maxdepth - 1  # the pattern was the first level
+        else:
+            names, depth = [path], maxdepth
+            if not recursive or fs.exists(path):
+                found.add(path)
+        if recursive and depth != 0:
+            for name in names:
+                found.update(fs.find(name, maxdepth=depth, withdirs=True))
+    if not found:
+        raise FileNotFoundError(paths)
+    return sorted(found)
+
+
+def pair(
+    fs: Any,
+    source: Any,
+    destination: Any,
+    recursive: bool,
+    maxdepth: int | None,
+    *,
+    removing: bool = False,
+) -> tuple[list[str], list[str]]:
+    """Return the sources of a copy, and the destination of each."""
+    if isinstance(source, list) and isinstance(destination, list):
+        return source, destination
+    sources = expand(fs, source, recursive, maxdepth, removing=removing)
+    single = isinstance(source, str)
+    if single and (not recursive or maxdepth is not None):
+        sources = [each for each in sources if not fs.isdir(each)]
+    if not sources:
+        return [], []
+    destination = stringify_path(destination)
+    if not single or not isinstance(destination, str):
+        keeps_name = False
+    elif is_pattern(fs, source, removing=removing):
+        keeps_name = len(sources) == 1
+    else:
+        content_only = os.path.basename(source) in ("", "..")
+        keeps_name = not content_only and (destination.endswith("/") or fs.isdir(destination))
+    targets = fs._strip_protocol(destination)
+    return sources, other_paths(sources, targets, exists=keeps_name, flatten=not single)
