@@ -1,13 +1,25 @@
 """The units that ``setup`` writes, under real systemd and with a real NFS 4.2 mount."""
 
+import shlex
+
 import pytest
 
 from tests.support.nfs import MARKS
+from tests.support.nfs_guest import TIMEOUT_S
 
 pytestmark = MARKS
 
 STOP_MAX_S = 45
 STOP_PHASES = 4  # SIGTERM and SIGKILL, before and after ExecStopPost
+# The command, with the guest's time limit for the daemon's first reply. A daemon needs 4 s of the
+# guest's processor to start, and a busy host may give the guest a tenth of one.
+PATIENT = f"""
+from swarmcache.cli import run
+from swarmcache.client import exchanges
+assert exchanges.SILENCE_MAX_S < {TIMEOUT_S / 2}
+exchanges.SILENCE_MAX_S = {TIMEOUT_S / 2}
+run()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -26,15 +38,16 @@ def show(guest, name, unit="swarmcache"):
 
 
 def test_the_units_serve_a_user_and_stop_cleanly(guest):
-    get = "setpriv --reuid ann --regid ann --init-groups swarmcache get --strict /nfs/served"
+    get = "setpriv --reuid ann --regid ann --init-groups {} get --strict /nfs/served".format
     guest.run("echo content >/export/served")
-    copy = guest.run(get)
+    copy = guest.run(get("swarmcache"))
     assert guest.run(f"cat {copy}") == "content"
 
     guest.run("systemctl stop swarmcache.service")
 
     assert (show(guest, "ActiveState"), show(guest, "Result")) == ("inactive", "success")
-    assert guest.run(get) == copy  # the socket starts the daemon again
+    # The socket starts the daemon again.
+    assert guest.run(get(f"python -c {shlex.quote(PATIENT)}")) == copy
 
 
 def test_setup_refuses_a_command_that_the_tracker_cannot_reach(guest):
