@@ -24,7 +24,7 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from swarmcache import aio
     from swarmcache.api import Client, cp, env, extract, get, get_many, hold, iter_files, locate
-    from swarmcache.client.cp.copy import CopyProgress
+    from swarmcache.client.cp.run import CopyProgress
     from swarmcache.client.exchanges import Answer, Progress
     from swarmcache.client.holds import Hold
     from swarmcache.client.locate import FileLocations, Replica
@@ -67,7 +67,7 @@ _MODULES = {
     "client.exchanges": ("Answer", "Progress"),
     "client.holds": ("Hold",),
     "client.locate": ("FileLocations", "Replica"),
-    "client.cp.copy": ("CopyProgress",),
+    "client.cp.run": ("CopyProgress",),
 }
 
 

@@ -47,30 +47,33 @@ class Client(client.Client):
         register: bool = True,
         timeout_s: float | None = None,
     ) -> str:
-        """Copy a file to a file server atomically and under a slot; return its new path.
+        """Copy a file or directory to a file server, as ``cp -r`` does; return its new path.
 
-        ``destination`` is a file, or a directory that receives the file under its own name.
+        ``destination`` is that path, or a directory that receives the source under its own name.
         ``register``: keep a replica on this node. ``timeout_s``: fail if the copy takes longer,
         also if the file server hangs. An exception in ``on_progress`` cancels the copy. Raises
-        CopyFailed, in which case the destination is unchanged, unless the message says that the
-        server hung during the final rename.
+        CopyFailed, in which case no file has been replaced, unless the message names a special file
+        that was left out, or the final rename.
         """
         with IMPORTING:
             from swarmcache.client.cp.copy import copy_files
 
-        sources = [os.fsencode(source)]
-        (outcome,) = copy_files(
+        targets: list[bytes] = []
+        outcomes = copy_files(
             self,
-            sources,
+            [os.fsencode(source)],
             os.fsencode(destination),
             bundle=False,
+            recursive=True,
             register=register,
             timeout_s=timeout_s,
             on_progress=on_progress,
+            on_target=targets.append,
         )
-        if outcome.error:
-            raise CopyFailed(f"{os.fsdecode(source)!r} was not copied: {outcome.error}")
-        return os.fsdecode(outcome.destination)
+        if failed := [outcome for outcome in outcomes if outcome.error]:
+            first = f"{os.fsdecode(failed[0].source)!r} was not copied: {failed[0].error}"
+            raise CopyFailed(first + (f" (and {len(failed) - 1} more)" if failed[1:] else ""))
+        return os.fsdecode(targets[0])
 
     def env(
         self,
@@ -263,7 +266,7 @@ def cp(
     register: bool = True,
     timeout_s: float | None = None,
 ) -> str:
-    """Copy a file to a file server; see ``Client.cp``. Raises CopyFailed."""
+    """Copy a file or directory to a file server; see ``Client.cp``. Raises CopyFailed."""
     return _client.cp(source, destination, register=register, timeout_s=timeout_s)
 
 

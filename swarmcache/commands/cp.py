@@ -63,8 +63,11 @@ def cp(
     node without a second transfer. If the daemon or tracker is unavailable, the file is still
     copied, with a notice.
 
+    With -r, nothing appears until all data is on the server. A new directory then appears whole,
+    and the files in existing directories follow, oldest first.
+
     Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
-    stderr, its DST is unchanged, and the others were copied.
+    stderr and its DST is unchanged. The others were copied, unless -r withheld them.
     """
     if len(paths) < 2:
         raise typer.BadParameter("expected SRC and DST", param_hint="SRC... DST")

@@ -1101,9 +1101,10 @@ def test_a_read_only_directory_keeps_its_mode_across_interrupted_copies(
         (results / "closed").chmod(0o550)
 
         here, client = [bytes(results) + b"/."], without_daemon(root)
+        (target / "closed").mkdir(0o550, parents=True)
         with pytest.raises(KeyboardInterrupt):
             list(copy_files(client, here, bytes(target), recursive=True, on_progress=interrupt))
-        assert names_in(target / "closed") == {"1"}
+        assert names_in(target / "closed") == set()
         assert stat.S_IMODE((target / "closed").stat().st_mode) == 0o550
 
         outcomes = list(copy_files(client, here, bytes(target), recursive=True))
@@ -1144,7 +1145,7 @@ def test_a_directory_created_concurrently_does_not_stop_the_copy(
 
     def be_quicker(_: FrameType, event: str, called: object) -> None:
         if event == "c_call" and called is os.mkdir:
-            target.mkdir()
+            target.mkdir(exist_ok=True)
 
     sys.setprofile(be_quicker)
     try:
@@ -1219,7 +1220,7 @@ def test_a_failed_link_leaves_the_old_entry(tmp_path: Path) -> None:
         subprocess.run(["umount", target], check=True)
 
 
-def test_failed_entries_are_reported_and_the_rest_is_copied(tmp_path: Path) -> None:
+def test_failed_entries_are_reported_and_withhold_the_files_beside_them(tmp_path: Path) -> None:
     results, target = tmp_path / "results", tmp_path / "target"
     (results / "taken").mkdir(parents=True)
     (results / "link").symlink_to("file")
@@ -1234,10 +1235,17 @@ def test_failed_entries_are_reported_and_the_rest_is_copied(tmp_path: Path) -> N
     outcomes = list(copy_files(without_daemon(tmp_path), sources, bytes(target), recursive=True))
     errors = {os.path.basename(each.destination): each.error for each in outcomes if each.error}
     assert errors == {
+        b"file": f"withheld, because '{results}/./link' was not copied",
         b"link": "Is a directory",
         b"pipe": "is neither a file nor a directory",
         b"taken": "File exists",
     }
+    assert names_in(target) == {"link", "taken"}
+
+    (target / "link").rmdir()
+    (target / "taken").unlink()
+    outcomes = list(copy_files(without_daemon(tmp_path), sources, bytes(target), recursive=True))
+    assert [os.path.basename(each.source) for each in outcomes if each.error] == [b"pipe"]
     assert (target / "file").read_bytes() == (results / "file").read_bytes()
 
     into_itself = list(

@@ -1,6 +1,7 @@
 """Creates the temporary files of ``cp``, and removes those that killed writers have abandoned.
 
     .swarmcache-cp-TAG-RANDOM       TAG: 12 hex digits that identify this host and boot
+    .swarmcache-cp-TAG-RANDOM.d/    a staging directory of ``cp -r``; its lock file stands for it
 
 A writer holds an flock on its file, so an unlocked file with this host's tag is abandoned. Not
 every file system shares locks between hosts, so another host's file must also be old. Its age
@@ -19,6 +20,7 @@ import secrets
 import socket
 import stat
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
@@ -27,23 +29,31 @@ from blake3 import blake3
 
 from swarmcache.clock import boot_uuid
 from swarmcache.locations import COPY_PREFIX
-from swarmcache.storage.disk_calls import open_within, status_within, unlink_if_there
+from swarmcache.storage.disk_calls import (
+    OPEN_DIRECTORY,
+    open_within,
+    status_within,
+    unlink_if_there,
+)
 
 # A writer on another host is presumed dead after this long without a write.
 ABANDONED_AFTER_S = 24 * 3600.0
 # Directory entries scanned before a copy; a million would take seconds. ``swarmcache doctor
 # --clean`` scans them all.
 LISTED_MAX = 20_000
-_NAME = re.compile(re.escape(COPY_PREFIX) + "([0-9a-f]{12})-[0-9a-f]{16}")
-_MAKE = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+LOCK_NAME = f"{COPY_PREFIX}lock"
+_STAGING = ".d"
+_NAME = re.compile(re.escape(COPY_PREFIX) + r"[0-9a-f]{12}-[0-9a-f]{16}(\.d)?")
+CREATE = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _LOOK = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 ENOTSUPP = 524  # the kernel's internal "not supported", which Cray DVS returns to programs
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, ENOTSUPP)
+_NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOSYS, errno.EOPNOTSUPP, ENOTSUPP)
 
 
 @dataclass(frozen=True, slots=True)
 class LeftOver:
-    """A temporary file that was removed."""
+    """A temporary file or staging directory that was removed."""
 
     name: str
     size_bytes: int
@@ -65,7 +75,7 @@ def make_beside(directory_fd: int) -> tuple[int, str]:
     while True:
         name = new_name()
         try:
-            fd = os.open(name, _MAKE, 0o600, dir_fd=directory_fd)
+            fd = os.open(name, CREATE, 0o600, dir_fd=directory_fd)
         except OSError:
             raise
         except BaseException:  # a signal handler ran just after the file was created
@@ -80,6 +90,100 @@ def make_beside(directory_fd: int) -> tuple[int, str]:
             os.unlink(name, dir_fd=directory_fd)
             raise
         os.close(fd)  # another process removed it as abandoned before it was locked
+
+
+def make_staging(directory: bytes, *, locked: bool) -> tuple[int, bytes]:
+    """Create a private staging directory; return its lock file and its path. Raises OSError.
+
+    Unless ``locked``, it has the tag of no host, so its age decides and the file may be closed.
+    """
+    while True:
+        name = new_name() if locked else new_name().replace(machine_tag(), "0" * 12)
+        path = os.path.join(directory, os.fsencode(name + _STAGING))
+        lock_path = os.path.join(path, os.fsencode(LOCK_NAME))
+        os.mkdir(path, 0o700)
+        fd = -1
+        try:
+            fd = os.open(lock_path, CREATE, 0o600)
+            _lock(fd)
+            os.lstat(lock_path)
+            return fd, path
+        except BaseException as error:
+            if fd >= 0:
+                os.close(fd)
+            with suppress(OSError):
+                remove_staging(path)
+            # Another process may have removed it as abandoned before it was locked.
+            if (
+                not isinstance(error, FileNotFoundError)
+                and getattr(error, "errno", 0) != errno.ESTALE
+            ):
+                raise
+
+
+def remove_staging(path: bytes, dir_fd: int | None = None) -> int:
+    """Remove a staging directory, and return the size of its files. Raises OSError.
+
+    It follows no link and crosses no mount point. The lock file goes last, so that the next process
+    can finish an interrupted removal.
+    """
+    size_bytes = 0
+    levels: list[tuple[int, bytes, list[bytes]]] = []  # descriptor, name and remaining entries
+    last = os.fsencode(LOCK_NAME)
+
+    def enter(fd: int, name: bytes) -> None:
+        levels.append((fd, name, []))
+        levels[-1][2].extend(sorted(map(os.fsencode, os.listdir(fd)), key=last.__ne__))
+
+    try:
+        enter(os.open(path, OPEN_DIRECTORY, dir_fd=dir_fd), path)
+        while levels:
+            fd, own_name, names = levels[-1]
+            if not names:
+                os.close(levels.pop()[0])
+                os.rmdir(own_name, dir_fd=levels[-1][0] if levels else dir_fd)
+                continue
+            name = names.pop()
+            status = status_within(name, fd)
+            if stat.S_ISDIR(status.st_mode):
+                enter(open_within(name, OPEN_DIRECTORY, fd), name)
+            else:
+                os.unlink(name, dir_fd=fd)
+                size_bytes += status.st_size
+    finally:
+        for fd, _, _ in levels:
+            os.close(fd)
+    return size_bytes
+
+
+def sync_directory(fd: int) -> None:
+    """Make a directory's names durable, where the file system can. Raises OSError."""
+    try:
+        os.fsync(fd)
+    except OSError as error:
+        if error.errno not in _NO_SYNC:
+            raise
+
+
+def remove_own_left_over(directory_fd: int, ours: os.stat_result) -> list[str]:
+    """Remove this user's abandoned temporary files from a directory, and return notes for the user.
+
+    ``ours``: the status of a file that was just created there. Its mtime is the server's time.
+    """
+    notes: list[str] = []
+
+    def note(error: OSError) -> None:
+        if not isinstance(error, PermissionError):  # its writer is just setting its mode
+            notes.append(f"cannot remove {error.filename}: {error.strerror}")
+
+    try:
+        names = first_names(directory_fd)
+    except OSError as error:
+        return [f"cannot scan for abandoned temporary files: {error.strerror}"]
+    removed = remove_left_over(directory_fd, names, ours.st_uid, ours.st_mtime, note)
+    # An empty one may be new and not yet locked; its writer retries.
+    found = [f"removed {each.name}, left by a killed copy" for each in removed if each.size_bytes]
+    return notes + found
 
 
 def first_names(directory_fd: int) -> list[str]:
@@ -106,7 +210,8 @@ def remove_left_over(
     """
     for name in filter(_NAME.fullmatch, names):
         try:
-            removed = _remove_if_left(name, directory_fd, owner_uid, now_s)
+            remove = _remove_staging_if_left if name.endswith(_STAGING) else _remove_if_left
+            removed = remove(name, directory_fd, owner_uid, now_s)
         except FileNotFoundError:
             continue  # gone meanwhile
         except OSError as error:
@@ -126,17 +231,41 @@ def _remove_if_left(
     fd = open_within(os.fsencode(name), _LOOK, directory_fd)
     try:
         status = os.fstat(fd)
-        locked = _is_locked(fd)
-        ours = name.startswith(COPY_PREFIX + machine_tag())
-        changed_s = max(status.st_mtime, status.st_ctime)
-        if locked or ((locked is None or not ours) and now_s < changed_s + ABANDONED_AFTER_S):
-            return None
-        if not _is_entry_for(name, directory_fd, fd):
+        if not _is_abandoned(name, fd, now_s) or not _is_entry_for(name, directory_fd, fd):
             return None
         os.unlink(name, dir_fd=directory_fd)
         return LeftOver(name, status.st_size)
     finally:
         os.close(fd)
+
+
+def _remove_staging_if_left(
+    name: str, directory_fd: int, owner_uid: int | None, now_s: float
+) -> LeftOver | None:
+    status = status_within(os.fsencode(name), directory_fd)
+    if not stat.S_ISDIR(status.st_mode) or owner_uid not in (None, status.st_uid):
+        return None
+    with ExitStack() as stack:
+        try:
+            fd = open_within(os.fsencode(f"{name}/{LOCK_NAME}"), _LOOK, directory_fd)
+        except FileNotFoundError:  # not created by cp, or its writer has only begun or ended
+            with suppress(OSError):
+                os.rmdir(name, dir_fd=directory_fd)
+            return None
+        stack.callback(os.close, fd)
+        if os.fstat(fd).st_uid != status.st_uid or not _is_abandoned(name, fd, now_s):
+            return None
+        # A writer that was only presumed dead must not publish what is left of a directory.
+        doomed = new_name() + _STAGING
+        os.rename(name, doomed, src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
+    return LeftOver(name, remove_staging(os.fsencode(doomed), directory_fd))
+
+
+def _is_abandoned(name: str, fd: int, now_s: float) -> bool:
+    status, locked = os.fstat(fd), _is_locked(fd)
+    if locked is False and name.startswith(COPY_PREFIX + machine_tag()):
+        return True
+    return not locked and now_s >= max(status.st_mtime, status.st_ctime) + ABANDONED_AFTER_S
 
 
 def _lock(fd: int) -> None:

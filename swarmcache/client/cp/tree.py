@@ -1,146 +1,356 @@
-"""The directories and symbolic links of ``swarmcache cp -r``.
+"""``swarmcache cp -r``: stages all sources on the file server, and then publishes them.
+
+A *unit* is what one rename publishes: a new directory with all below it, or a file or link in an
+existing directory. After a failure, only the complete new directories are published, since any file
+or link could be a marker that points to what is missing.
 
 As with ``cp -r``, links in the tree are copied as links, and existing directories are merged. A
 link named on the command line is followed, as source or destination. A link below it is not,
 because another user may have planted it.
+
+Invariant: no file or link is published before all data of the command is on the file server.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
+from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 
 from swarmcache.client.calls import check_cancelled
-from swarmcache.client.cp.temp_files import new_name
+from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.publication import publication_key, publish, sync
+from swarmcache.client.cp.replica import Written, offer_published
+from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
+from swarmcache.client.cp.staging import Staging
+from swarmcache.client.cp.target import LATER_MTIME, TAKEN, real_place
 from swarmcache.client.local_socket import reason_of
-from swarmcache.client.names import Names
-from swarmcache.client.source import is_directory, real_path_of
+from swarmcache.client.source import is_directory, lexists, real_path_of
 from swarmcache.client.transient import is_transient
 
-TAKEN = "another source has the same destination"
+# Links and files up to this size are staged before the source is listed again for the rest. So what
+# they point to is found, also if a program saves a checkpoint during the copy.
+MARKER_MAX_BYTES = 4096
 
 
-def real_place(path: bytes, *, follow: bool) -> bytes:
-    """Return the real path of a directory entry or, with ``follow``, of its target."""
-    if follow:
-        return real_path_of(path)
-    directory, name = os.path.split(path)
-    return os.path.join(real_path_of(directory or b"."), name)
+@dataclass(slots=True)
+class _Unit:
+    """``staged``: empty if nothing is to be renamed. ``lacks``: a source in it that failed."""
+
+    source: bytes
+    target: bytes
+    status: os.stat_result
+    path: bytes = b""  # ``target`` after a link that the user named
+    staged: bytes = b""
+    files: list[Written] = field(default_factory=list)
+    lacks: bytes = b""
+    published: bool = False
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.status.st_mode)
 
 
-def copy_tree(
-    source: bytes, target: bytes, destination: bytes, copied: dict[bytes, bytes]
-) -> Iterator[tuple[bytes, bytes, str]]:
-    """Recreate the directories and links of a tree, and yield its files for copying.
+@dataclass(slots=True)
+class _Directory:
+    """A directory of the destination, at ``path`` for now. ``unit``: the new one that holds it.
 
-    Yields (source, target, error). Each file must be copied before the next is requested.
-    ``destination`` is the path that the user named (``target`` or its parent), and the only one
-    where a link is followed. ``copied`` maps each written ``real_place`` to its source, so that no
-    other source overwrites it; the links are added to it.
+    ``closed``: the owner's permissions that the source lacks, which are removed after the copy.
     """
-    within = os.path.realpath(source)
-    if os.path.commonpath([real_path_of(target), within]) == within:
-        yield source, target, "a directory cannot be copied into itself"
-        return
-    closed: list[tuple[bytes, bytes, int]] = []
-    try:
-        yield from _copy_below(source, target, destination, copied, closed)
-    finally:  # their contents are complete, or abandoned
-        failed = list(_close(closed))
-    yield from failed
+
+    source: bytes
+    target: bytes
+    status: os.stat_result
+    path: bytes
+    unit: _Unit | None
+    closed: int
 
 
-def _copy_below(
-    source: bytes,
-    target: bytes,
-    destination: bytes,
-    copied: dict[bytes, bytes],
-    closed: list[tuple[bytes, bytes, int]],
-) -> Iterator[tuple[bytes, bytes, str]]:
-    """Walk the tree. ``closed`` collects the directories that lack owner permissions, each with the
-    bits to remove after the copy."""
-    waiting = [(source, target)]
-    while waiting:
-        source, target = waiting.pop()
+class TreeCopy:
+    """``pairs``: each source with its target. ``destination``: the path that the user named."""
+
+    def __init__(self, run: Run, pairs: list[tuple[bytes, bytes]], destination: bytes) -> None:
+        self._run = run
+        self._pairs = list(dict.fromkeys(pairs))
+        self._destination = destination
+        self._staging = Staging()
+        self._units: list[_Unit] = []
+        self._directories: dict[bytes, _Directory] = {}  # by real path, parents first
+        self._sources: dict[bytes, bytes] = {}  # of the files and links; both are real paths
+        self._done: set[tuple[bytes, bytes]] = set()  # sources with their targets
+        self._deferred: dict[tuple[bytes, bytes], _Unit | None] = {}  # to the second listing
+        self._files = 0
+        self._failed = b""  # the first source whose data is missing
+        self._publishing = False
+        self._unregistered: deque[Written] | None = None  # once the publication has ended
+
+    def copy(self) -> Iterator[CopyOutcome]:
+        """Yield an outcome for each file and each failure."""
+        run, show = self._run, self._run.on_progress
+
+        def on_progress(progress: CopyProgress) -> None:
+            self._staging.keep_alive()
+            show(progress)
+
+        run.on_progress, run.abandoned = on_progress, self._abandoned
         try:
-            names = sorted(os.listdir(source))
-            mode = stat.S_IMODE(os.stat(source).st_mode)
-            forbidden = ~mode & stat.S_IRWXU
-            made = _make_directory(target, mode | stat.S_IRWXU, follow=target == destination)
-            if forbidden and not made:  # an earlier copy may have removed these bits
-                there = stat.S_IMODE(os.stat(target).st_mode)
-                forbidden &= ~there
-                if forbidden:
-                    os.chmod(target, there | forbidden)
-            if forbidden:
-                closed.append((source, target, forbidden))
-        except OSError as error:
-            yield source, target, reason_of(error)
-            continue
-        directories = []
-        for name in names:
-            check_cancelled()
-            if is_transient(name):
-                continue
-            below, place = os.path.join(source, name), os.path.join(target, name)
-            if os.path.islink(below):
-                link, replaced = real_place(below, follow=False), real_place(place, follow=False)
-                if copied.get(replaced, link) != link:
-                    yield below, place, TAKEN
-                    continue
-                try:
-                    _copy_link(below, place)
-                    copied[replaced] = link
-                except OSError as error:
-                    yield below, place, reason_of(error)
-            elif os.path.isdir(below):
-                directories.append((below, place))
-            else:
-                yield below, place, ""
-        waiting += reversed(directories)
+            for markers_only in (True, False):
+                for source, target in self._pairs:
+                    yield from self._stage_source(source, target, markers_only=markers_only)
+            run.close()
+            for (source, target), unit in self._deferred.items():
+                if (source, target) not in self._done:
+                    yield self._fail(source, target, "it was removed during the copy", unit)
+            failures = self._seal()
+            self._publishing = True
+            check_cancelled()  # for the last time: half a publication is worse than a whole one
+            failures += self._publish()
+        finally:
+            self._staging.close()
+            unclosed = self._close_directories()
+        files = [each for unit in self._units if unit.published for each in unit.files]
+        self._unregistered = deque(files)
+        yield from failures + unclosed
+        if self._staging.notes:
+            yield CopyOutcome(self._pairs[0][0], self._destination, notes=self._staging.notes)
+        while self._unregistered:
+            if run.register:
+                offer_published(run, self._unregistered[0])
+            yield self._unregistered.popleft().outcome
 
+    def _abandoned(self, reason: str) -> list[CopyOutcome]:
+        """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""
+        if self._unregistered is not None:
+            why = reason if self._run.register else ""
+            return [replace(each.outcome, not_registered=why) for each in self._unregistered.copy()]
+        if self._publishing:
+            reason += "; the complete copies may still replace the destination"
+        outcomes = [CopyOutcome(source, target, error=reason) for source, target in self._pairs]
+        if self._staging:
+            outcomes[0].notes.append("temporary files may remain there until the next copy")
+        return outcomes
 
-def _make_directory(path: bytes, mode: int, *, follow: bool) -> bool:
-    """Create a directory. Returns False if it exists. Raises OSError."""
+    # --- staging --------------------------------------------------------------------------------
 
-    def is_there() -> bool:
-        return is_directory(path) and (follow or not os.path.islink(path))
-
-    if is_there():  # checked first: a server may return EACCES instead of EEXIST
-        return False
-    try:
-        os.mkdir(path, mode)
-    except FileExistsError:
-        Names().enter(os.path.dirname(path))  # another node has created it during this call
-        if is_there():
-            return False
-        raise
-    return True
-
-
-def _close(closed: list[tuple[bytes, bytes, int]]) -> Iterator[tuple[bytes, bytes, str]]:
-    """Remove the collected permission bits, and yield the failures."""
-    for source, target, forbidden in reversed(closed):
-        try:
-            os.chmod(target, stat.S_IMODE(os.stat(target).st_mode) & ~forbidden)
-        except OSError as error:
-            yield source, target, reason_of(error)
-
-
-def _copy_link(source: bytes, target: bytes) -> None:
-    """Copy a link, atomically replacing an existing file or link."""
-    text = os.readlink(source)
-    try:
-        os.symlink(text, target)
-        return
-    except FileExistsError:
-        if os.path.islink(target) and os.readlink(target) == text:
+    def _stage_source(
+        self, source: bytes, target: bytes, *, markers_only: bool
+    ) -> Iterator[CopyOutcome]:
+        """Stage what is not yet staged of a source that the user has named."""
+        if (source, target) in self._done:
             return
-    beside = os.path.join(os.path.dirname(target), os.fsencode(new_name()))
-    os.symlink(text, beside)
-    try:
-        os.replace(beside, target)
-    except BaseException:
-        os.unlink(beside)
-        raise
+        if not is_directory(source):
+            real = real_path_of(source), real_path_of(target)
+            yield from self._stage_leaf(source, target, real, None, markers_only=markers_only)
+            return
+        within = real_path_of(source)
+        if os.path.commonpath([real_path_of(target), within]) == within:
+            yield self._fail(source, target, "a directory cannot be copied into itself", None)
+            return
+        follow = target == self._destination
+        real = within, real_place(target.rstrip(b"/") or target, follow=follow)
+        waiting: list[tuple[bytes, bytes, tuple[bytes, bytes], _Directory | None]]
+        waiting = [(source, target, real, None)]
+        while waiting:
+            source, target, real, parent = waiting.pop()
+            try:
+                with os.scandir(source) as listing:
+                    entries = sorted((e.name, e.is_dir(follow_symlinks=False)) for e in listing)
+                directory = self._directory(source, target, real[1], parent)
+            except OSError as error:
+                yield self._fail(
+                    source, target, reason_of(error), parent.unit if parent else None, real[1]
+                )
+                continue
+            below = []
+            for name, is_dir in entries:
+                check_cancelled()
+                pair = os.path.join(source, name), os.path.join(target, name)
+                if is_transient(name) or pair in self._done:
+                    continue
+                reals = os.path.join(real[0], name), os.path.join(real[1], name)
+                if is_dir:
+                    below.append((*pair, reals, directory))
+                else:
+                    yield from self._stage_leaf(*pair, reals, directory, markers_only=markers_only)
+            waiting += reversed(below)
+
+    def _directory(
+        self, source: bytes, target: bytes, real: bytes, parent: _Directory | None
+    ) -> _Directory:
+        """Find a directory of the destination, or stage a new one. Raises OSError."""
+        if real in self._directories:
+            return self._directories[real]
+        if real in self._sources:
+            raise OSError(errno.EEXIST, TAKEN)
+        status = os.stat(source)
+        mode = stat.S_IMODE(status.st_mode)
+        closed = ~mode & stat.S_IRWXU
+        path, unit = target.rstrip(b"/") or target, parent.unit if parent else None
+        if parent is not None and unit is not None:
+            path = os.path.join(parent.path, os.path.basename(target))
+            os.mkdir(path, mode | stat.S_IRWXU)
+        elif not lexists(path):
+            unit = _Unit(source, target, status, path, self._staging.path_for(path))
+            path = unit.staged
+            os.mkdir(path, mode | stat.S_IRWXU)
+            self._units.append(unit)
+        elif not is_directory(path) or (target != self._destination and os.path.islink(path)):
+            raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
+        elif closed:  # an earlier copy may have removed these bits
+            there = stat.S_IMODE(os.stat(path).st_mode)
+            closed &= ~there
+            if closed:
+                os.chmod(path, there | closed)
+        self._directories[real] = _Directory(source, target, status, path, unit, closed)
+        return self._directories[real]
+
+    def _stage_leaf(
+        self,
+        source: bytes,
+        target: bytes,
+        real: tuple[bytes, bytes],
+        parent: _Directory | None,
+        *,
+        markers_only: bool,
+    ) -> Iterator[CopyOutcome]:
+        """Stage a file or link. Without a ``parent``, the user has named it."""
+        unit = parent.unit if parent else None
+        try:
+            status = os.stat(source, follow_symlinks=parent is None)
+        except (OSError, ValueError) as error:
+            if parent is None and isinstance(error, FileNotFoundError | ValueError):
+                yield self._skip(source, target, reason_of(error))  # as for an unmatched pattern
+            elif not markers_only:
+                yield self._fail(source, target, reason_of(error), unit)
+            return
+        is_file = stat.S_ISREG(status.st_mode)
+        if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
+            self._deferred[source, target] = unit
+            return
+        if not is_file and not stat.S_ISLNK(status.st_mode):
+            yield self._skip(source, target, "is neither a file nor a directory")
+        elif real[1] in self._directories or self._sources.get(real[1], real[0]) != real[0]:
+            yield self._skip(source, target, TAKEN)
+        elif real[1] not in self._sources:
+            self._done.add((source, target))
+            self._sources[real[1]] = real[0]
+            path = target
+            if parent is not None and unit is not None:
+                path = os.path.join(parent.path, os.path.basename(target))
+            else:
+                unit = _Unit(source, target, status)
+                self._units.append(unit)
+            if is_file:
+                yield from self._stage_file(source, target, path, unit, follow=parent is None)
+            else:
+                yield from self._stage_link(source, target, path, unit)
+
+    def _stage_file(
+        self, source: bytes, target: bytes, path: bytes, unit: _Unit, *, follow: bool
+    ) -> Iterator[CopyOutcome]:
+        if self._withheld_by(unit):
+            unit.lacks = unit.lacks or self._failed
+            return
+        copy = FileCopy(self._run, self._files, source, target, follow=follow)
+        self._files += 1
+        written = copy.stage(
+            path, (lambda _: path) if unit.is_directory else self._staging.path_for
+        )
+        if written is None:
+            self._fail(source, target, copy.outcome.error, unit)
+            yield copy.outcome
+            return
+        unit.files.append(written)
+        if unit.is_directory:
+            written.path = target
+        else:
+            unit.path, unit.staged = written.path, written.staged
+
+    def _stage_link(
+        self, source: bytes, target: bytes, path: bytes, unit: _Unit
+    ) -> Iterator[CopyOutcome]:
+        try:
+            text = os.readlink(source)
+            if unit.is_directory:
+                os.symlink(text, path)
+            elif not os.path.islink(target) and os.path.isdir(target):
+                raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
+            elif not os.path.islink(target) or os.readlink(target) != text:
+                unit.path, unit.staged = target, self._staging.path_for(target)
+                os.symlink(text, unit.staged)
+        except OSError as error:
+            yield self._fail(source, target, reason_of(error), unit)
+
+    def _skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
+        """Report a source whose absence leaves no data missing."""
+        self._done.add((source, target))
+        return CopyOutcome(source, target, error=error)
+
+    def _fail(
+        self, source: bytes, target: bytes, error: str, unit: _Unit | None, real: bytes = b""
+    ) -> CopyOutcome:
+        """``real``: the real path of a directory's target, which may be staged already."""
+        if real in self._directories:
+            unit = self._directories[real].unit
+        self._failed = self._failed or source
+        if unit is not None:
+            unit.lacks = unit.lacks or source
+        return self._skip(source, target, error)
+
+    def _withheld_by(self, unit: _Unit) -> bytes:
+        """The failed source because of which a unit is not published, if any."""
+        return unit.lacks or (b"" if unit.is_directory else self._failed)
+
+    # --- publication ----------------------------------------------------------------------------
+
+    def _seal(self) -> list[CopyOutcome]:
+        """Give the new directories the mtimes of their sources, and sync them."""
+        failures = []
+        for each in self._directories.values():
+            if each.unit is None or each.unit.lacks:
+                continue
+            check_cancelled()
+            with suppress(OSError):  # the files have a note if times cannot be set
+                os.utime(each.path, ns=(each.status.st_atime_ns, each.status.st_mtime_ns))
+            try:
+                sync(each.path)
+            except OSError as error:
+                failures.append(self._fail(each.source, each.target, reason_of(error), each.unit))
+        return failures
+
+    def _publish(self) -> list[CopyOutcome]:
+        failures = []
+        files = {each.staged: each for unit in self._units for each in unit.files}
+
+        def on_new_mtime(staged: bytes, status: os.stat_result) -> None:
+            files[staged].status = status
+            files[staged].outcome.notes.append(LATER_MTIME)
+
+        for unit in sorted(self._units, key=lambda unit: publication_key(unit.status)):
+            cause = self._withheld_by(unit) if unit.staged else unit.lacks
+            if not cause:
+                try:
+                    if unit.staged:
+                        publish(unit.staged, unit.path, on_new_mtime)
+                    unit.published = True
+                except OSError as error:
+                    reason = f"cannot rename the copy to the destination: {reason_of(error)}"
+                    failures.append(self._fail(unit.source, unit.target, reason, unit))
+            elif cause != unit.source:
+                reason = f"withheld, because {os.fsdecode(cause)!r} was not copied"
+                failures.append(CopyOutcome(unit.source, unit.target, error=reason))
+        return failures
+
+    def _close_directories(self) -> list[CopyOutcome]:
+        failures = []
+        for each in reversed(self._directories.values()):
+            if each.closed and (each.unit is None or each.unit.published):
+                try:
+                    os.chmod(each.target, stat.S_IMODE(os.stat(each.target).st_mode) & ~each.closed)
+                except OSError as error:
+                    failures.append(CopyOutcome(each.source, each.target, error=reason_of(error)))
+        return failures

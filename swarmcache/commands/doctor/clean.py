@@ -67,7 +67,7 @@ def _removed(
 def _below(
     directory: Path, onerror: Callable[[OSError], None]
 ) -> Iterator[tuple[str, list[str], int]]:
-    """Yield each directory, its files, and a descriptor that is valid until the next iteration."""
+    """Yield each directory, its entries, and a descriptor that is valid until the next step."""
     device = None
     # The trailing slash resolves the top directory if it is a symlink.
     for path, directories, names, fd in walk(os.path.join(directory, ""), onerror):
@@ -76,7 +76,7 @@ def _below(
         if found != device:
             directories.clear()
             continue
-        yield path, names, fd
+        yield path, names + directories, fd
 
 
 def _owner_filter() -> int | None:

@@ -1,0 +1,418 @@
+"""Copies one file to a file server atomically and under a slot, and caches it on this node.
+
+The client writes with the user's rights. The daemon grants the time in which it may write
+(``slot.py``), and afterwards builds a replica from the local source. If the daemon can do neither,
+the file is still copied.
+
+Each file is written under a temporary name, synced, verified and then renamed over the destination.
+Verification compares the size and reads the first and last block back from the server, which
+detects truncation and lost final writes (quota, full disk). Reading all of it back would double the
+transfer, and would only test the server's memory. ``writeback.py`` keeps the transfer within the
+slot.
+
+A file server that hangs keeps the temporary file: the copy removes it when the server answers or,
+if this process has ended by then, the next copy into that directory does.
+
+Invariant: a destination is either unchanged or a complete copy. A copy never gets the size and
+mtime of an earlier file with other content, which a node may have cached.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+from blake3 import blake3
+
+from swarmcache.chunks import FileVersion
+from swarmcache.client import open_files
+from swarmcache.client.calls import POLL_S, check_cancelled
+from swarmcache.client.cp.acl import read_acl
+from swarmcache.client.cp.replica import Written, offer
+from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
+from swarmcache.client.cp.target import LATER_MTIME, Target
+from swarmcache.client.cp.temp_files import (
+    CREATE,
+    make_beside,
+    remove_own_left_over,
+    sync_directory,
+)
+from swarmcache.client.daemon_client import Source, open_source
+from swarmcache.client.slot import Slot
+from swarmcache.clock import now_s
+from swarmcache.errors import (
+    CopyFailed,
+    SourceUnreadable,
+)
+from swarmcache.storage.disk_calls import unlink_if_there
+
+PIECE_BYTES = 512 * 1024
+_ZEROS = bytes(PIECE_BYTES)
+
+
+class FileCopy:
+    """The copy of one file."""
+
+    def __init__(
+        self,
+        run: Run,
+        index: int,
+        source: bytes,
+        target: bytes,
+        *,
+        follow: bool,
+    ) -> None:
+        self.outcome = CopyOutcome(source, target)
+        self._run = run
+        self._progress = CopyProgress(index, source, 0, 0)
+        self._digest = blake3()
+        self._ends: dict[int, bytes] = {}  # the first and last block, by offset
+        self._follow = follow  # replace the target of a link, not the link
+        self._temporary = ""  # the name of the temporary file, while it exists
+        self._renaming = False
+        self._in_place = False
+
+    def abandoned(self, reason: str) -> CopyOutcome:
+        """The outcome if the copy is stuck now. Called in the caller's thread."""
+        outcome = replace(self.outcome, notes=list(self.outcome.notes))
+        if self._in_place:
+            outcome.not_registered = reason if self._run.register else ""
+        elif self._renaming:
+            outcome.error = f"{reason}; the complete copy may still replace the destination"
+        else:
+            outcome.error = outcome.error or reason
+        if self._temporary:
+            outcome.notes.append(f"{self._temporary} may remain beside it until the next copy")
+        return outcome
+
+    def copy(self) -> None:
+        """Copy the file and record the result in ``outcome``."""
+        with ExitStack() as stack:
+            try:
+                source, place = self._open(stack, self.outcome.destination)
+                fd = self._transfer(stack, source, place, self._write_and_rename)
+            except (SourceUnreadable, CopyFailed) as error:
+                self.outcome.error = str(error)
+                return
+            if self._run.register:
+                offer(self._run, self.outcome, self._digest.digest(), fd, source.fd)
+
+    def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
+        """Copy the file without publishing it. Returns None after an error, see ``outcome``.
+
+        ``target``: the entry that it will replace. ``staged_path`` is called with that entry's path
+        unless it is identical, and says where to write. It may raise OSError.
+        """
+        staged = b""
+
+        def write(stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
+            nonlocal staged
+            with copy_errors("create a temporary file in the destination directory"):
+                staged = staged_path(place.path)
+                fd = os.open(staged, CREATE, 0o600)
+            stack.callback(open_files.close, open_files.track(fd))
+            place.is_staged = staged == place.path
+            try:
+                self._write(slot, source, place, fd)
+            except CopyFailed:
+                with suppress(OSError):  # others may need the space
+                    os.unlink(staged)
+                raise
+            return fd
+
+        try:
+            with ExitStack() as stack:
+                source, place = self._open(stack, target)
+                fd = self._transfer(stack, source, place, write)
+                with copy_errors("examine the copy"):
+                    status = os.fstat(fd)
+        except (SourceUnreadable, CopyFailed) as error:
+            self.outcome.error = str(error)
+            return None
+        return Written(self.outcome, place.path, staged, status, self._digest.digest())
+
+    def _open(self, stack: ExitStack, target: bytes) -> tuple[Source, Target]:
+        """Raises SourceUnreadable, CopyFailed."""
+        source = open_source(self.outcome.source)
+        stack.callback(source.close)
+        self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
+        place = Target(target, source, follow=self._follow)
+        stack.callback(place.close)
+        return source, place
+
+    def _transfer(
+        self,
+        stack: ExitStack,
+        source: Source,
+        place: Target,
+        write: Callable[[ExitStack, Slot, Source, Target], int],
+    ) -> int:
+        """Write the destination if it differs, and return its descriptor. Raises CopyFailed."""
+        place.check_rights()
+        slot = self._run.slot(place.directory_fd)
+        self._wait(slot)  # can take hours, in which source and destination may change
+        source.size_bytes = os.fstat(source.fd).st_size
+        self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
+        place.recheck(source)
+        same_fd = self._same(stack, slot, source, place)
+        if same_fd is not None:
+            self.outcome.notes.append("the destination was already identical")
+            self._in_place = True
+            self._keep_permissions(source, place, same_fd)
+            return same_fd
+        fd = write(stack, slot, source, place)
+        self.outcome.unsupervised = slot.reason
+        return fd
+
+    def _wait(self, slot: Slot) -> None:
+        def show() -> None:
+            self._progress.waiting_for = slot.file_server or "the file server"
+            self._run.on_progress(self._progress)
+
+        check_cancelled()
+        while not slot.wait(show, min(self._run.end_s, now_s() + POLL_S)):
+            check_cancelled()
+            if now_s() < self._run.end_s:
+                continue
+            server = self._progress.waiting_for
+            others = f": all slots of {server} are taken" if server else ""
+            raise CopyFailed(f"not done within {self._run.timeout_s:g} s{others}")
+        if slot.silent:
+            self._run.fault = slot.reason
+        self._progress.waiting_for = ""
+
+    def _show(self, done_bytes: int) -> None:
+        self._progress.done_bytes = done_bytes
+        self._run.on_progress(self._progress)
+
+    # --- writing --------------------------------------------------------------------------------
+
+    def _write_and_rename(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
+        with copy_errors("create a temporary file in the destination directory"):
+            fd, name = make_beside(place.directory_fd)
+        stack.callback(open_files.close, open_files.track(fd))
+        self._temporary = name
+        try:
+            if place.listable:
+                self._remove_abandoned(place, fd)
+            self._write(slot, source, place, fd)
+            self._renaming = True
+            check_cancelled()
+            with copy_errors("rename the copy to the destination"):
+                os.rename(
+                    name, place.name, src_dir_fd=place.directory_fd, dst_dir_fd=place.directory_fd
+                )
+        except BaseException:
+            self._renaming = False
+            self._remove(name, place)
+            raise
+        self._in_place, self._temporary = True, ""
+        try:
+            sync_directory(place.directory_fd)
+        except OSError as error:
+            self.outcome.notes.append(f"the directory could not be synced: {error.strerror}")
+        return fd
+
+    def _write(self, slot: Slot, source: Source, place: Target, fd: int) -> None:
+        self._copy_bytes(slot, source, fd)
+        self._finish(slot, source, place, fd)
+        self._settle(source, place, fd, wait=self._run.register and not slot.reason)
+
+    def _settle(self, source: Source, place: Target, fd: int, *, wait: bool) -> None:
+        """Ensure an mtime that no earlier or later file at the destination shares.
+
+        With ``wait`` this sleeps up to 2 s, but only for a freshly written source on a file system
+        with whole-second timestamps, such as Lustre. Finer ticks have passed by the end of the
+        copy.
+        """
+        while True:
+            mtime_ns = os.fstat(fd).st_mtime_ns
+            wait_s = FileVersion(b"", 0, mtime_ns).settled_in_s(time.time_ns())
+            if wait and wait_s > 0 and mtime_ns % 10**9 == 0:
+                self._run.close()  # release the slot before sleeping
+                time.sleep(wait_s)
+            place.recheck(source)  # another writer may have waited for the same tick
+            if not place.predecessors.may_share(mtime_ns):
+                return
+            self._set_time(source, place, fd)
+            if os.fstat(fd).st_mtime_ns == mtime_ns:
+                return  # the file system does not let us set times
+
+    def _set_time(self, source: Source, place: Target, fd: int) -> None:
+        """Set the source's mtime or, if that clashes, one that no earlier destination had."""
+        status = os.fstat(source.fd)
+        mtime_ns = status.st_mtime_ns
+        if place.predecessors.clash:
+            self._note(LATER_MTIME)
+            mtime_ns = place.predecessors.later_than_all(mtime_ns)
+        try:
+            os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
+        except OSError as error:
+            self._note(f"the mtime could not be kept: {error.strerror}")
+
+    def _note(self, note: str) -> None:
+        if note not in self.outcome.notes:
+            self.outcome.notes.append(note)
+
+    def _remove(self, name: str, place: Target) -> None:
+        try:
+            unlink_if_there(name, place.directory_fd)
+            self._temporary = ""
+        except OSError as error:
+            self.outcome.notes.append(f"cannot remove {name}: {error.strerror}")
+
+    def _copy_bytes(self, slot: Slot, source: Source, fd: int) -> None:
+        """Copy and hash the source block by block, preserving holes. Raises CopyFailed."""
+        found = os.fstat(source.fd)
+        sparse = found.st_blocks * 512 < found.st_size
+        buffer = memoryview(bytearray(PIECE_BYTES))
+        offset = last_bytes = 0
+        writeback = self._run.writeback_for(os.fstat(fd).st_dev)
+        writeback.begin_file()
+        while True:
+            with copy_errors("read the source"):
+                piece = buffer[: os.preadv(source.fd, [buffer], offset)]
+            self._wait(slot)  # after the read, which may have outlasted the slot
+            writeback.before_write()
+            if not piece:
+                break
+            self._digest.update(piece)
+            with copy_errors("write the copy"):
+                if sparse and bytes(piece) == _ZEROS[: len(piece)]:
+                    os.ftruncate(fd, offset + len(piece))
+                else:
+                    writeback.write(fd, piece, offset)
+                flushed = writeback.after_write(fd, len(piece))
+            if offset == 0:
+                self._ends[0] = bytes(piece)
+            offset += len(piece)
+            last_bytes = len(piece)
+            if flushed:
+                self._show(offset)
+        with copy_errors("write the copy"):
+            writeback.flush(fd)
+        self._show(offset)
+        self._ends[offset - last_bytes] = bytes(buffer[:last_bytes])
+        if offset != source.size_bytes or self._is_changed(slot, source, found):
+            raise CopyFailed("the source was changed while it was copied")
+
+    def _is_changed(self, slot: Slot, source: Source, found: os.stat_result) -> bool:
+        """Whether the source may have changed since it had the status ``found``. Raises CopyFailed.
+
+        An unlink, rename or new link changes only the ctime, but so does a write followed by a
+        reset of the mtime. In that case the source is hashed again: equal digests prove a
+        consistent copy.
+        """
+        status = os.fstat(source.fd)
+        if (status.st_size, status.st_mtime_ns) != (found.st_size, found.st_mtime_ns):
+            return True
+        if status.st_ctime_ns == found.st_ctime_ns:
+            return False
+        digest = blake3()
+        for offset in range(0, source.size_bytes, PIECE_BYTES):
+            with copy_errors("read the source"):
+                digest.update(os.pread(source.fd, PIECE_BYTES, offset))
+            self._wait(slot)  # raises at the deadline
+        return digest.digest() != self._digest.digest()
+
+    def _finish(self, slot: Slot, source: Source, place: Target, fd: int) -> None:
+        """Set the permissions and mtime, fsync the copy, and verify it."""
+        place.recheck(source)
+        self._keep_group(place, fd)
+        self._keep_permissions(source, place, fd)
+        self._set_time(source, place, fd)
+        self._wait(slot)
+        with copy_errors("write the copy"):
+            os.fsync(fd)
+            size_bytes = os.fstat(fd).st_size
+        if size_bytes != source.size_bytes:
+            raise CopyFailed(f"the copy has {size_bytes} bytes instead of {source.size_bytes}")
+        for offset, written in self._ends.items():
+            self._wait(slot)
+            with copy_errors("read the copy back"):
+                os.posix_fadvise(fd, offset, len(written), os.POSIX_FADV_DONTNEED)
+                if os.pread(fd, len(written), offset) != written:
+                    raise CopyFailed(
+                        "the data read back from the file server differs from the source"
+                    )
+
+    def _keep_group(self, place: Target, fd: int) -> None:
+        """Keep the group of a replaced file that the user owns, so that its readers keep access."""
+        former, status = place.former, os.fstat(fd)
+        if former is None or former.st_uid != status.st_uid:
+            return
+        if former.st_gid != status.st_gid:
+            try:
+                os.fchown(fd, -1, former.st_gid)
+            except OSError as error:
+                self.outcome.notes.append(f"the group could not be kept: {error.strerror}")
+
+    def _keep_permissions(self, source: Source, place: Target, fd: int) -> None:
+        """Apply the source's mode and then the ACL of the replaced file, if the user owns that.
+
+        Another user could have created the destination to give themselves access to the copy.
+        """
+        acl = None
+        try:
+            acl = read_acl(place.path) if place.former else None
+        except OSError as error:
+            self._note(f"the ACL of the replaced file could not be read: {error.strerror}")
+        self._keep_mode(source, fd)
+        if acl is None or place.former is None:
+            return
+        if place.former.st_uid != os.fstat(fd).st_uid:
+            self._note("the ACL was not kept: the replaced file belonged to another user")
+            return
+        try:
+            acl.apply(fd, os.fstat(source.fd).st_mode)
+        except OSError as error:
+            self._note(f"the ACL could not be kept: {error.strerror}")
+
+    def _keep_mode(self, source: Source, fd: int) -> None:
+        mode, there = (stat.S_IMODE(os.fstat(each).st_mode) & 0o777 for each in (source.fd, fd))
+        if mode != there:
+            try:
+                os.fchmod(fd, mode)
+            except OSError as error:
+                self.outcome.notes.append(f"the mode could not be kept: {error.strerror}")
+
+    def _remove_abandoned(self, place: Target, fd: int) -> None:
+        """Remove this user's abandoned temporary files from the directory, once per run."""
+        directory = os.fstat(place.directory_fd)
+        if (directory.st_dev, directory.st_ino) not in self._run.cleaned:
+            self._run.cleaned.add((directory.st_dev, directory.st_ino))
+            self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd))
+
+    def _same(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int | None:
+        """Return a descriptor of the destination if it already has the source's content.
+
+        Compared only if size and mtime clash, because caches would then mistake the copy for the
+        earlier file.
+        """
+        if not place.predecessors.clash:
+            return None
+        with copy_errors("open the destination"):
+            try:
+                fd = place.open()
+            except FileNotFoundError:  # removed meanwhile
+                return None
+        stack.callback(open_files.close, open_files.track(fd))
+        offset = 0
+        while True:
+            with copy_errors("read the source"):
+                piece = os.pread(source.fd, PIECE_BYTES, offset)
+            self._wait(slot)
+            with copy_errors("compare with the destination"):
+                if os.pread(fd, PIECE_BYTES, offset) != piece:
+                    break
+            self._digest.update(piece)
+            offset += len(piece)
+            self._show(offset)
+            if not piece:
+                return fd
+        self._digest.reset()
+        return None

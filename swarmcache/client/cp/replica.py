@@ -1,0 +1,104 @@
+"""Has the daemon make a replica of a file that ``cp`` has written, from the local source."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from swarmcache.client import open_files, reply_stream
+from swarmcache.client.cp.run import CopyOutcome, Run
+from swarmcache.client.daemon_client import open_source
+from swarmcache.client.exchanges import SMALL_MAX_BYTES
+from swarmcache.client.local_socket import REPLY_MAX_BYTES, reason_of
+from swarmcache.clock import now_s
+from swarmcache.errors import (
+    BadMessage,
+    CopyFailed,
+    DaemonRefused,
+    DaemonUnavailable,
+    SourceUnreadable,
+)
+from swarmcache.protocol.local import OfferReplica, decode_cache_answer, encode_request
+
+_OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
+
+
+@dataclass(slots=True)
+class Written:
+    """A complete and closed copy, whose status was ``status``.
+
+    ``path``: where it belongs. ``staged``: where it waits; empty if ``path`` was already identical.
+    """
+
+    outcome: CopyOutcome
+    path: bytes
+    staged: bytes
+    status: os.stat_result
+    digest: bytes
+
+
+def offer(run: Run, outcome: CopyOutcome, digest: bytes, file_fd: int, source_fd: int) -> None:
+    """Offer an open copy, and record a failure in ``outcome``."""
+    if outcome.size_bytes > SMALL_MAX_BYTES:
+        run.close()  # building a replica is slow and needs no slot
+    if run.fault:
+        outcome.not_registered = run.fault
+        return
+    try:
+        answers = reply_stream.ask(
+            run.client.connections,
+            encode_request(OfferReplica(digest)),
+            decode_cache_answer,
+            REPLY_MAX_BYTES,
+            (file_fd, source_fd),
+            timeout_s=max(0.0, run.end_s - now_s()),
+        )
+        for _ in answers:
+            pass
+    except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
+        outcome.not_registered = str(error)
+
+
+def offer_published(run: Run, written: Written) -> None:
+    """Open a published copy and its source again, and offer it.
+
+    The daemon notices a changed source by the digest.
+    """
+    outcome = written.outcome
+    try:
+        with ExitStack() as stack:
+            source = open_source(outcome.source)
+            stack.callback(source.close)
+            offer(run, outcome, written.digest, _reopen(stack, written), source.fd)
+    except (SourceUnreadable, CopyFailed) as error:
+        outcome.not_registered = str(error)
+    except OSError as error:
+        outcome.not_registered = f"cannot open the copy again: {reason_of(error)}"
+
+
+def _reopen(stack: ExitStack, written: Written) -> int:
+    """Open the copy for writing, which the daemon demands as proof. Raises OSError, CopyFailed."""
+
+    def checked(flags: int) -> int:
+        fd = os.open(written.path, flags | _OPEN)
+        stack.callback(open_files.close, open_files.track(fd))
+        found, status = os.fstat(fd), written.status
+        if (found.st_size, found.st_mtime_ns) != (status.st_size, status.st_mtime_ns):
+            raise CopyFailed("another process has changed the copy")
+        os.set_blocking(fd, True)
+        return fd
+
+    try:
+        return checked(os.O_RDWR)
+    except PermissionError:
+        if not written.staged:  # the mode of an earlier file is not ours to change
+            raise
+    read_only, mode = checked(os.O_RDONLY), stat.S_IMODE(written.status.st_mode)
+    try:
+        os.fchmod(read_only, mode | _OWNER_RIGHTS)
+        return checked(os.O_RDWR)
+    finally:
+        os.fchmod(read_only, mode)

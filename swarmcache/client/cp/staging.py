@@ -1,0 +1,81 @@
+"""The hidden directories in which ``cp -r`` keeps its entries until it publishes them.
+
+Each existing directory that receives entries gets one. So an entry inherits the same group, default
+ACL, striping and project quota as at its final place, and its rename stays within one file system.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+from swarmcache.client import open_files
+from swarmcache.client.cp.temp_files import (
+    ABANDONED_AFTER_S,
+    LOCK_NAME,
+    make_staging,
+    remove_own_left_over,
+    remove_staging,
+)
+from swarmcache.clock import now_s
+
+# Each lock takes a descriptor. After a kill, further staging directories stay until they are old.
+LOCKED_MAX = 64
+TOUCH_EVERY_S = ABANDONED_AFTER_S / 24
+
+
+class Staging:
+    """The staging directories of one command. ``notes``: remarks for the user."""
+
+    def __init__(self) -> None:
+        self.notes: list[str] = []
+        self._paths: dict[bytes, bytes] = {}  # by the directory that contains them
+        self._lock_fds: list[int] = []
+        self._touched_s = now_s()
+
+    def __bool__(self) -> bool:
+        return bool(self._paths)
+
+    def path_for(self, target: bytes) -> bytes:
+        """Where the entry waits that will be renamed to ``target``. Raises OSError."""
+        directory, name = os.path.split(target)
+        directory = directory or b"."
+        if directory not in self._paths:
+            self._make(directory)
+        return os.path.join(self._paths[directory], name)
+
+    def _make(self, directory: bytes) -> None:
+        locked = len(self._lock_fds) < LOCKED_MAX
+        fd, self._paths[directory] = make_staging(directory, locked=locked)
+        self._lock_fds.append(open_files.track(fd))
+        status = os.fstat(fd)
+        if not locked:
+            open_files.close(self._lock_fds.pop())
+        with suppress(PermissionError):  # the directory may be writable but not listable
+            directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                self.notes += remove_own_left_over(directory_fd, status)
+            finally:
+                os.close(directory_fd)
+
+    def keep_alive(self) -> None:
+        """Show other hosts, which may not see the locks, that the writer is alive."""
+        if now_s() < self._touched_s + TOUCH_EVERY_S:
+            return
+        self._touched_s = now_s()
+        for path in self._paths.values():
+            with suppress(OSError):  # the publication reports a lost directory
+                os.utime(os.path.join(path, os.fsencode(LOCK_NAME)))
+
+    def close(self) -> None:
+        """Remove the staging directories with all that was not published."""
+        while self._lock_fds:  # first, because NFS keeps a removed file that is open
+            open_files.close(self._lock_fds.pop())
+        for directory, path in list(self._paths.items()):
+            try:
+                remove_staging(path)
+            except FileNotFoundError:
+                pass  # it is unlocked, so another copy may remove it
+            except OSError as error:
+                self.notes.append(f"cannot remove {os.fsdecode(path)!r}: {error.strerror}")
+            del self._paths[directory]

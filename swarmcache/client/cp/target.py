@@ -1,0 +1,132 @@
+"""The place that a copied file takes, and the files that were seen there before it."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from swarmcache.chunks import TIME_STEP_NS_MAX
+from swarmcache.client.calls import current_names
+from swarmcache.client.cp.run import copy_errors
+from swarmcache.client.daemon_client import Source
+from swarmcache.client.source import link_target_of, real_path_of
+from swarmcache.errors import (
+    CopyFailed,
+)
+
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+LATER_MTIME = "the source's mtime was not kept, so that caches notice the change"
+TAKEN = "another source has the same destination"
+
+
+def real_place(path: bytes, *, follow: bool) -> bytes:
+    """Return the real path of a directory entry or, with ``follow``, of its target."""
+    if follow:
+        return real_path_of(path)
+    directory, name = os.path.split(path)
+    return os.path.join(real_path_of(directory or b"."), name)
+
+
+@dataclass(slots=True)
+class Predecessors:
+    """The files that were seen at a target. A node may have cached any of them.
+
+    ``latest_ns``: their latest mtime. ``clash``: one had the copy's size and its mtime or a later
+    one, which an earlier clash may have caused.
+    """
+
+    clash: bool = False
+    latest_ns: int = 0
+
+    def add(self, there: os.stat_result, copy: os.stat_result) -> None:
+        kept_ns = copy.st_mtime_ns // TIME_STEP_NS_MAX * TIME_STEP_NS_MAX
+        self.clash |= there.st_size == copy.st_size and there.st_mtime_ns >= kept_ns
+        self.latest_ns = max(self.latest_ns, there.st_mtime_ns)
+
+    def may_share(self, mtime_ns: int) -> bool:
+        """Whether a cache could take a copy with this mtime for one of them."""
+        return self.clash and mtime_ns <= self.latest_ns
+
+    def later_than_all(self, mtime_ns: int) -> int:
+        """An mtime that is later than theirs and the given one on every file system."""
+        return max(time.time_ns(), TIME_STEP_NS_MAX + max(mtime_ns, self.latest_ns))
+
+
+class Target:
+    """The target of a copy: a name in an open directory.
+
+    With ``follow``, a symbolic link stays and its target is replaced, as with /bin/cp. Otherwise
+    the link itself is replaced.
+
+    ``former``: the status of the last file seen there. ``is_staged``: the name is in a staged
+    directory, where the copy itself has it.
+    """
+
+    def __init__(self, destination: bytes, source: Source, *, follow: bool) -> None:
+        """Raises CopyFailed if no file can be created there."""
+        self.predecessors = Predecessors()
+        self.is_staged = False
+        self.former: os.stat_result | None = None
+        current_names().revalidate(destination)
+        with copy_errors("use the destination"):
+            try:
+                there = os.stat(destination, follow_symlinks=follow)
+            except FileNotFoundError:
+                if os.path.basename(destination) in (b"", b".", b".."):
+                    raise CopyFailed("the destination directory does not exist") from None
+            else:
+                self._look_at(there, os.fstat(source.fd))
+            self.path = link_target_of(destination) if follow else destination
+            directory, name = os.path.split(self.path)
+            directory, self.name = directory or b".", os.fsdecode(name)
+            self.listable = True
+            try:
+                self.directory_fd = os.open(directory, _DIRECTORY)
+            except PermissionError:  # the directory may be writable but not listable
+                self.listable = False
+                self.directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+
+    def _look_at(self, there: os.stat_result, source: os.stat_result) -> None:
+        if os.path.samestat(there, source):
+            raise CopyFailed("source and destination are the same file")
+        if not (stat.S_ISREG(there.st_mode) or stat.S_ISLNK(there.st_mode)):
+            kind = "a directory" if stat.S_ISDIR(there.st_mode) else "a special file"
+            raise CopyFailed(f"the destination is {kind}")
+        self._compare(there, source)
+
+    def _compare(self, there: os.stat_result, source: os.stat_result) -> None:
+        if stat.S_ISLNK(there.st_mode):  # the link's target is cached under another path
+            return
+        self.former = there
+        self.predecessors.add(there, source)
+
+    def check_rights(self) -> None:
+        """Raise CopyFailed now, before the wait for a slot, if the directory is not writable."""
+        if self.predecessors.clash:  # the content may be identical, which needs no write
+            return
+        rights = os.W_OK | os.X_OK
+        if not os.access(b".", rights, dir_fd=self.directory_fd, effective_ids=True):
+            raise CopyFailed("the destination directory is not writable")
+
+    def recheck(self, source: Source) -> None:
+        """Check the destination again, since other writers may have changed it. Raises
+        CopyFailed."""
+        if self.is_staged:
+            return
+        with copy_errors("use the destination"), suppress(FileNotFoundError):
+            there = os.stat(self.name, dir_fd=self.directory_fd, follow_symlinks=False)
+            self._compare(there, os.fstat(source.fd))
+
+    def open(self) -> int:
+        """Open the existing destination, for writing if its mode allows. Raises OSError."""
+        flags = os.O_NOFOLLOW | os.O_CLOEXEC
+        try:
+            return os.open(self.name, os.O_RDWR | flags, dir_fd=self.directory_fd)
+        except PermissionError:
+            return os.open(self.name, os.O_RDONLY | flags, dir_fd=self.directory_fd)
+
+    def close(self) -> None:
+        os.close(self.directory_fd)
