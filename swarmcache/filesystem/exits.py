@@ -1,4 +1,4 @@
-"""Tells how a block or the process ends, and finishes the files that are still open at exit."""
+"""Detects what ends a file other than ``close``: an exception, garbage collection or the exit."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ import gc
 import io
 import os
 import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
 from opcode import opmap
 from types import FrameType
 from typing import Any, Protocol
@@ -18,12 +22,14 @@ _CALL_EXIT_WITH_EXCEPTION = opmap["WITH_EXCEPT_START"]
 
 
 class Unfinished(Protocol):
-    def finish_at_exit(self, error: BaseException | None) -> None:
-        """``error``: the exception that ends the process. Raises nothing."""
+    def finish_at_exit(self) -> None:
+        """Raises nothing."""
 
 
 _files: WeakValueDictionary[int, Unfinished] = WeakValueDictionary()
-_hooked: set[int] = set()  # the workers of multiprocessing that will call ``_finish_all``
+_collected: list[Callable[[], None]] = []  # see ``after_wrappers``
+# The ``_bootstrap`` frames of a worker of multiprocessing, innermost first; by process id.
+_workers: dict[int, list[FrameType]] = {}
 os.register_at_fork(after_in_child=_files.clear)  # the parent finishes its own
 
 
@@ -42,15 +48,27 @@ def failing_block() -> tuple[int, int] | None:
     return None
 
 
-def close_wrappers(file: object) -> None:
+def close_wrappers(file: Any) -> None:
     """Close the objects that write to ``file``, outermost first, since they hold data back.
 
     Only those with a finalizer are closed, which Python would do later and in any order. This
     searches the whole heap.
     """
-    for wrapper in _wrappers(file, {id(file)}):
+    for wrapper in [*_parquet_writers(file), *_wrappers(file, {id(file)})]:
         if hasattr(type(wrapper), "__del__"):
             wrapper.close()
+
+
+def _parquet_writers(file: Any) -> list[Any]:
+    """These refer to their file from C++, where the garbage collector does not look."""
+    kind = getattr(sys.modules.get("pyarrow.parquet"), "ParquetWriter", None)
+    return [
+        writer
+        for writer in (gc.get_referrers(kind) if kind else [])
+        if type(writer) is kind
+        and isinstance(where := getattr(writer, "where", None), str)
+        and file.fs._strip_protocol(where.removeprefix("fsspec+")) == file.path
+    ]
 
 
 def _wrappers(file: object, seen: set[int]) -> list[Any]:
@@ -73,25 +91,50 @@ def finish_at_exit(file: Unfinished) -> None:
     _files[id(file)] = file
     # A forked worker of multiprocessing ends with ``os._exit``, after its own finalizers.
     util = sys.modules.get("multiprocessing.util")
-    if util and util.process.parent_process() and os.getpid() not in _hooked:
-        _hooked.add(os.getpid())
+    if util and util.process.parent_process() and os.getpid() not in _workers:
+        stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident or 0])
+        _workers[os.getpid()] = [each for each, _ in stack if each.f_code.co_name == "_bootstrap"]
         util.Finalize(None, _finish_all, exitpriority=-sys.maxsize)
 
 
-def _fatal_error() -> BaseException | None:
-    error = sys.exception()  # of a worker
-    traceback = getattr(sys, "last_traceback", None)
-    # A prompt or a test runner also sets ``last_value``, and goes on.
-    if traceback and traceback.tb_frame.f_back is None and not hasattr(sys, "ps1"):
-        error = sys.last_value
-    return None if isinstance(error, SystemExit) else error
+def after_wrappers(file: object, finish: Callable[[], None]) -> None:
+    """For the finalizer of ``file``: call ``finish`` once no wrapper can write to it any more.
+
+    The garbage collector finalizes a file in a reference cycle before its wrappers. It has cleared
+    the weak references by then, which it has not when the last reference is dropped.
+    """
+    if id(file) in _files or sys.is_finalizing():
+        finish()
+        return
+    _collected.append(finish)
+    if _finish_collected not in gc.callbacks:
+        gc.callbacks.append(_finish_collected)
+
+
+def _finish_collected(*_: object) -> None:
+    with suppress(ValueError):
+        gc.callbacks.remove(_finish_collected)
+    while _collected:
+        _collected.pop()()
+
+
+def process_failed() -> bool:
+    """Whether an exception has ended the program, or the work of this worker."""
+    if frames := _workers.get(os.getpid()):
+        # Depending on the version of Python, finalizers run before or after it is handled.
+        error, frame = sys.exception(), frames[0]
+        if error and error.__traceback__ and error.__traceback__.tb_frame is frame:
+            return not isinstance(error, SystemExit) or error.code == 1
+        return frame.f_locals.get("exitcode") == 1
+    last = getattr(sys, "last_traceback", None)
+    # A prompt or a test runner also sets it, and goes on.
+    return last is not None and last.tb_frame.f_back is None and not hasattr(sys, "ps1")
 
 
 def _finish_all() -> None:
     if files := list(_files.values()):
-        error = _fatal_error()
         for file in files:
-            file.finish_at_exit(error)
+            file.finish_at_exit()
         close_before_exit()
 
 

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 else:
     _Buffered = object  # the classes at the end add the one that fits the mode
 
-_BUFFER_BYTES = 128 * 1024  # makes up for the Python code in ``_Spool.write``
+_SPOOL_BUFFER_BYTES = 128 * 1024  # makes up for the Python code in ``_Spool.write``
+# Referred to from here, so that the garbage collector does not close them before their buffers.
+_raw_files: set[object] = set()
 _log = logging.getLogger("swarmcache.filesystem")
 
 
@@ -36,10 +38,25 @@ class WriteFailed(CopyFailed, OSError):
 class _Writer(_Buffered):
     """What uploads and appends share. ``compressor``: the one that ``fs.open`` put on top."""
 
-    path: str
     raw: Any
     compressor: Any = None
     _dropped = False  # it is closed by a finalizer, which cannot raise
+
+    def __init__(self, raw: io.RawIOBase, fs: Any, path: str, buffer_bytes: int) -> None:
+        super().__init__(raw, buffer_bytes)
+        self.fs = fs
+        self.path = path
+        _raw_files.add(raw)
+        exits.finish_at_exit(self)
+
+    def finish_at_exit(self) -> None:
+        self._dropped = True
+        if not self.closed:
+            try:
+                exits.close_wrappers(self)
+            except Exception as cause:
+                self._report(cause)
+            self.close()
 
     def __reduce_ex__(self, _: object) -> NoReturn:
         raise ValueError(f"{self.path!r} is open for writing, and cannot be pickled")
@@ -70,23 +87,24 @@ class _Writer(_Buffered):
             if compressor is not None:
                 compressor.close()
         finally:
+            _raw_files.discard(self.raw)
             super().close()
 
     def __del__(self) -> None:
         if hasattr(self, "path"):  # or else it failed to open
             self._dropped = True
-            self.close()
+            exits.after_wrappers(self, self._finish_dropped)
+
+    def _finish_dropped(self) -> None:
+        self.close()
 
 
 class _Append(_Writer):
     """A file that is written in place on the file server."""
 
     def __init__(self, raw: io.RawIOBase, fs: Any, path: str, size: int) -> None:
-        super().__init__(raw)
-        self.fs = fs
-        self.path = path
         self.size = size
-        exits.finish_at_exit(self)
+        super().__init__(raw, fs, path, io.DEFAULT_BUFFER_SIZE)
 
     def commit(self) -> None:
         self.close()
@@ -94,15 +112,6 @@ class _Append(_Writer):
     def discard(self) -> None:
         """What was written in place cannot be taken back."""
         self.close()
-
-    def finish_at_exit(self, error: BaseException | None) -> None:
-        self._dropped = True
-        if not self.closed:
-            try:
-                exits.close_wrappers(self)
-            except Exception as cause:
-                self._report(cause)
-            self.close()
 
 
 class _Spool(io.FileIO):
@@ -117,9 +126,8 @@ class _Spool(io.FileIO):
         try:
             return super().write(data)
         except OSError as error:
-            self.failure = OSError(
-                error.errno, str(error.strerror or error), self.name
-            )  # without the traceback
+            # A new one, since the traceback would keep the caller's objects alive.
+            self.failure = OSError(error.errno, error.strerror or str(error), self.name)
             raise
         except BaseException:  # of a signal handler; the buffer will send the same data again
             self.seek(offset)
@@ -135,16 +143,13 @@ class _Upload(_Writer):
     def __init__(
         self, raw: _Spool, fs: Any, path: str, publish: Callable[[str], None], autocommit: bool
     ) -> None:
-        super().__init__(raw, _BUFFER_BYTES)
-        self.fs = fs
-        self.path = path
         self.autocommit = autocommit
         self._publish = publish
         self._pending = True  # neither published nor discarded
         self._pid = os.getpid()
         self._thread = threading.current_thread()
         self._opened_in = exits.failing_block()  # an ``__exit__`` may save a checkpoint
-        exits.finish_at_exit(self)
+        super().__init__(raw, fs, path, _SPOOL_BUFFER_BYTES)
 
     @property
     def size(self) -> int:
@@ -160,6 +165,9 @@ class _Upload(_Writer):
     def _finish(self) -> None:
         if exits.failing_block() not in (None, self._opened_in):
             self._give_up(f"its block ended with {type(sys.exception()).__name__}")
+            return
+        if self._dropped and exits.process_failed():
+            self._give_up("it was open when the process failed")
             return
         self._close_spool()
         if self.autocommit and self._pid == os.getpid():
@@ -213,12 +221,12 @@ class _Upload(_Writer):
             _log.warning("swarmcache: %r was not written: %s", self.path, reason)
         self.discard()
 
-    def finish_at_exit(self, error: BaseException | None) -> None:
+    def finish_at_exit(self) -> None:
         self._dropped = True
         if self.closed or not self.autocommit:
             self._give_up("it was never committed")
-        elif error is not None:
-            self._give_up(f"the program ended with {type(error).__name__}")
+        elif exits.process_failed():
+            self._give_up("it was open when the process failed")
         elif self._thread.is_alive() and self._thread.daemon:
             self._give_up("the program ended before the thread that opened it")
         else:
@@ -229,10 +237,9 @@ class _Upload(_Writer):
                 self._report(cause)
                 self.discard()
 
-    def __del__(self) -> None:
-        super().__del__()
-        if hasattr(self, "path"):
-            self._give_up("it was never committed")
+    def _finish_dropped(self) -> None:
+        self.close()
+        self._give_up("it was never committed")
 
 
 class Append(_Append, io.BufferedWriter):  # type: ignore[misc]

@@ -73,6 +73,20 @@ def test_pyarrow_takes_both_spellings_of_the_manual(url, tmp_path):
     assert pq.read_table(str(tmp_path), filesystem=fsspec.filesystem("swarmcache")) == table
 
 
+def test_a_parquet_writer_that_is_left_open_gets_its_footer(url):
+    import fsspec
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    table, fs = pa.table({"n": [1, 2, 3]}), fsspec.filesystem("swarmcache")
+
+    with fs.transaction:  # ends like the program
+        writer = pq.ParquetWriter(f"{url}/x.parquet", table.schema, filesystem=fs)
+        writer.write_table(table)
+
+    assert pq.read_table(f"fsspec+{url}/x.parquet") == table
+
+
 def test_a_failure_in_pandas_publishes_no_partial_file(url, tmp_path):
     import pandas as pd
     import pyarrow as pa

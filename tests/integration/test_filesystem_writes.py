@@ -2,6 +2,7 @@
 
 import bz2
 import errno
+import gc
 import gzip
 import io
 import os
@@ -207,6 +208,22 @@ def test_a_dropped_file_is_published_or_its_failure_logged(fs, path, way, caplog
     assert "which was left open" in caplog.text
 
 
+@pytest.mark.parametrize("way", ["binary", "bz2 text", "URL, opened", "own wrapper"])
+def test_a_dropped_file_in_a_reference_cycle_is_complete(fs, path, way):
+    opener, decode = WAYS[way]
+    gc.freeze()  # so that the collection is quick
+    try:
+        cycle = [opener(fs, path)]
+        cycle.append(cycle)
+        write(cycle[0])
+        del cycle
+        gc.collect()
+    finally:
+        gc.unfreeze()
+
+    assert decode(path.read_bytes()) == b"new"
+
+
 def test_a_dropped_file_that_is_empty_replaces_nothing(fs, path, caplog):
     fs.open(path, "wb")
 
@@ -276,7 +293,7 @@ def test_a_forked_child_neither_publishes_nor_removes_its_parents_file(fs, path)
 
 
 LEFT_OPEN = """
-import atexit, gzip, multiprocessing, sys, threading, zipfile
+import atexit, gzip, multiprocessing, sys, threading
 atexit.register(lambda: files[0].write(b" and last"))
 import fsspec
 from swarmcache.filesystem import SwarmcacheFileSystem
@@ -302,10 +319,16 @@ def never_done():
         begun.set()
         threading.Event().wait()
 
+def fail():
+    file = fs.open("failed", "wb")
+    file.write(b"half")
+    raise KeyError
+
 leave_open("main")
-worker = multiprocessing.get_context("fork").Process(target=leave_open, args=["worker"])
-worker.start()
-worker.join()
+for work in fail, lambda: leave_open("worker"):
+    worker = multiprocessing.get_context("fork").Process(target=work)
+    worker.start()
+    worker.join()
 begun = threading.Event()
 threading.Thread(target=never_done, daemon=True).start()
 begun.wait()
