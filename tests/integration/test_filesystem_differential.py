@@ -326,7 +326,7 @@ def random_call(rng):
     )
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("FSSPEC_SEEDS", "2"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("CALL_SEEDS", "2"))))
 def test_random_calls_do_what_they_do_on_local_files(fs, tmp_path, seed):
     rng = random.Random(seed)
     make_tree(theirs := tmp_path / "file")
