@@ -30,9 +30,11 @@ Decoder = Callable[[Stream, Limits], Iterator[bytes]]
 MAGIC_BYTES = 6
 STRAY_MAX_BYTES = 32  # too few for a compressed tar header
 XZ_STATE_BYTES = 1 << 20  # what liblzma needs beside the window
+ZSTD_USUAL_BYTES = 8 << 20  # the window of levels up to 19
 ZSTD_WINDOW_LOG_MAX = 31  # of libzstd
 DEFLATE64_STEP_BYTES = 512  # 18 bits can stand for 64 KiB, so this gives at most 15 MiB
 _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
+_ZSTD_ONE_SEGMENT = 0x20  # a flag: the window is the whole content
 _TEXT = b"\0\t\n\r\x1a" + bytes(range(0x20, 0x7F))
 
 
@@ -90,15 +92,20 @@ def decode_bzip2(source: Stream, _: Limits) -> Iterator[bytes]:
 
 
 def decode_xz(source: Stream, limits: Limits) -> Iterator[bytes]:
-    """The first block's header names the window. liblzma enforces the limit for the others."""
+    """The first block's header names the window. liblzma refuses a later, larger one."""
+    window_bytes = 0
     block = source.peek(12 + 1024)[12:]
     size_bytes = 4 * block[0] if block else 0
     header, crc = block[:size_bytes], block[size_bytes : size_bytes + 4]
     _, lzma2, properties = header.rpartition(b"\x21\x01")  # the last filter
     if lzma2 and properties and zlib.crc32(header) == int.from_bytes(crc, "little"):
-        limits.check_window((2 | properties[0] & 1) << (properties[0] // 2 + 11))
-    memory_bytes = min(limits.window_bytes + XZ_STATE_BYTES, sys.maxsize)
-    return _run("xz", lzma.LZMADecompressor(lzma.FORMAT_XZ, memory_bytes), source)
+        window_bytes = (2 | properties[0] & 1) << (properties[0] // 2 + 11)
+    memory_bytes = min(max(window_bytes, limits.window_bytes) + XZ_STATE_BYTES, sys.maxsize)
+    output_bytes = 0
+    for piece in _run("xz", lzma.LZMADecompressor(lzma.FORMAT_XZ, memory_bytes), source):
+        output_bytes += len(piece)
+        limits.check_window(window_bytes, output_bytes)
+        yield piece
 
 
 def decode_zip_lzma(source: Stream, limits: Limits, size_bytes: int) -> Iterator[bytes]:
@@ -107,7 +114,7 @@ def decode_zip_lzma(source: Stream, limits: Limits, size_bytes: int) -> Iterator
         raise truncated("its LZMA data has no header")
     properties, window_bytes = struct.unpack("<4xBI", header)
     window_bytes = min(window_bytes, size_bytes)
-    limits.check_window(window_bytes)
+    limits.check_window(window_bytes, size_bytes)
     options = {"lc": properties % 9, "lp": properties // 9 % 5, "pb": properties // 45}
     options |= {"id": lzma.FILTER_LZMA1, "dict_size": window_bytes}
     try:
@@ -118,34 +125,37 @@ def decode_zip_lzma(source: Stream, limits: Limits, size_bytes: int) -> Iterator
 
 
 def decode_zstd(source: Stream, limits: Limits) -> Iterator[bytes]:
-    """A frame may declare a window beyond the limit, as long as its content does not fill it."""
+    """libzstd allocates the window that the header declares, so the header gets a usable one.
+
+    Until that window is full, the output is the same. No checksum covers the header.
+    """
     window_bytes = _zstd_window_bytes(source.peek(18))
     if window_bytes > 1 << ZSTD_WINDOW_LOG_MAX:
         raise ArchiveRefused(f"its Zstandard window of {window_bytes} bytes is unsupported")
-    allocated_bytes = window_bytes
-    if window_bytes > limits.window_bytes:
+    usable_bytes = min(window_bytes, 1 << (limits.window_bytes - 1).bit_length())
+    while usable_bytes > ZSTD_USUAL_BYTES and not _can_allocate(usable_bytes + ZSTD_USUAL_BYTES):
+        usable_bytes = 1 << (usable_bytes - 1).bit_length() - 1
+
+    def check_output(size_bytes: int) -> None:
+        limits.check_window(window_bytes, size_bytes)
+        if min(window_bytes, size_bytes) > usable_bytes:
+            raise MemoryError
+
+    if usable_bytes < window_bytes:
         header = source.read(6)
-        if header[4] & 0x20:  # the window is the content
-            limits.check_window(window_bytes)
-        # libzstd allocates what the header declares. No checksum covers the header.
-        window_log = (limits.window_bytes - 1).bit_length()
-        source.put_back(header[:5] + bytes([window_log - 10 << 3]))
-        allocated_bytes = 1 << window_log
+        if header[4] & _ZSTD_ONE_SEGMENT:
+            check_output(window_bytes)
+        source.put_back(header[:5] + bytes([(usable_bytes.bit_length() - 11) << 3]))
     options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
     size_bytes = 0
     try:
         for piece in _run("Zstandard", zstd.ZstdDecompressor(options=options), source):
             size_bytes += len(piece)
-            if size_bytes > limits.window_bytes:
-                limits.check_window(window_bytes)
+            check_output(size_bytes)
             yield piece
     except ArchiveRefused as refusal:
-        # The library has one exception for corrupt data and for a failed allocation.
-        if isinstance(refusal.__cause__, zstd.ZstdError):
-            if size_bytes + PIECE_BYTES > limits.window_bytes:
-                limits.check_window(window_bytes)
-            if not size_bytes:
-                _check_allocation(allocated_bytes + 2 * PIECE_BYTES)
+        if isinstance(refusal.__cause__, zstd.ZstdError):  # as for a match beyond that window
+            check_output(size_bytes + 2 * PIECE_BYTES)
         raise
 
 
@@ -153,17 +163,19 @@ def _zstd_window_bytes(header: bytes) -> int:
     """See RFC 8878, 3.1.1.1. Zero for a skippable frame."""
     if len(header) < 6 or not header.startswith(_ZSTD_MAGIC):
         return 0
-    if not header[4] & 0x20:
+    if not header[4] & _ZSTD_ONE_SEGMENT:
         return (8 + (header[5] & 7)) << (7 + (header[5] >> 3))
     start = 5 + (0, 1, 2, 4)[header[4] & 3]
     return int.from_bytes(header[start : start + (1 << (header[4] >> 6))], "little")
 
 
-def _check_allocation(size_bytes: int) -> None:
+def _can_allocate(size_bytes: int) -> bool:
+    """Jobs often have a limit of their address space."""
     try:
         mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE).close()
-    except OSError as error:
-        raise MemoryError from error
+    except OSError:
+        return False
+    return True
 
 
 class Deflate64:

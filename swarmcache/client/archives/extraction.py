@@ -171,7 +171,8 @@ class Extraction:
             check_at_s = time_s + CHECK_S
             self._check_time()
             if self._on_progress is not None and time_s >= show_at_s:
-                progress.unpacked_bytes, progress.done_files = file.position, unpacker.files
+                progress.unpacked_bytes = min(file.read_bytes, file.size_bytes)
+                progress.done_files = unpacker.files
                 self._on_progress(progress)
                 show_at_s = now_s() + PROGRESS_S
 

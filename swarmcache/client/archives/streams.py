@@ -30,9 +30,9 @@ class Limits:
             problem = f"it unpacks to more than {self.size_bytes} bytes"
             raise ArchiveRefused(problem, remedy=_RAISE_LIMIT)
 
-    def check_window(self, window_bytes: int) -> None:
-        """Raises ArchiveRefused."""
-        if window_bytes > self.window_bytes:
+    def check_window(self, window_bytes: int, output_bytes: int) -> None:
+        """A window takes memory only as the output fills it. Raises ArchiveRefused."""
+        if min(window_bytes, output_bytes) > self.window_bytes:
             raise ArchiveRefused(
                 f"its compression window takes {window_bytes} bytes of memory",
                 remedy=f"{_RAISE_LIMIT} to {WINDOW_SHARE} times that",
@@ -45,19 +45,19 @@ class ArchiveFile:
     def __init__(self, fd: int, limits: Limits) -> None:
         self.limits = limits
         self.size_bytes = os.fstat(fd).st_size
-        self.position = 0  # the end of the latest read, for a progress display
+        self.read_bytes = 0  # for a progress display; some parts are read twice
         self._fd = fd
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         """Returns less only at the end of the file."""
         self.limits.on_step()
         size_bytes = min(size_bytes, self.size_bytes - offset)
-        data = b""
+        data = os.pread(self._fd, size_bytes, offset) if size_bytes > 0 else b""
         while len(data) < size_bytes:
             if not (more := os.pread(self._fd, size_bytes - len(data), offset + len(data))):
                 raise truncated("it became shorter while it was read")
             data += more
-        self.position = offset + len(data)
+        self.read_bytes += len(data)
         return data
 
     def pieces(self, start: int, end: int) -> Iterator[bytes]:
@@ -82,10 +82,11 @@ class Stream:
 
     def read(self, size_bytes: int) -> bytes:
         """Returns less only at the end."""
-        first = self.take(size_bytes) if size_bytes else b""
-        if len(first) == size_bytes:
-            return bytes(first)
-        data = bytearray(first)
+        if size_bytes <= len(rest := self._rest):
+            self._rest = rest[size_bytes:]
+            self.position += size_bytes
+            return rest[:size_bytes].tobytes()
+        data = bytearray()
         while len(data) < size_bytes and (piece := self.take(size_bytes - len(data))):
             data += piece
         return bytes(data)
@@ -96,8 +97,9 @@ class Stream:
         return bytes(self._rest[:size_bytes])
 
     def put_back(self, data: bytes) -> None:
-        self._rest = memoryview(data + self._rest)
-        self.position -= len(data)
+        if data:
+            self._rest = memoryview(data + self._rest)
+            self.position -= len(data)
 
     def skip_zeros(self) -> int:
         """Return how many there were."""

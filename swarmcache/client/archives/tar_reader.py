@@ -18,6 +18,7 @@ from swarmcache.errors import ArchiveRefused
 
 HEADER_BYTES = 512
 EXTENDED_MAX_BYTES = 8 << 20  # of a pax header or long name; extended attributes can be large
+VALUE_MAX_BYTES = 8192  # what is kept of a value in it; this is already too long for a name
 EXTENTS_MAX = 1 << 20  # of a sparse file; they take 16 bytes each
 SIZE_MAX_BYTES = (1 << 63) - 1
 
@@ -190,7 +191,7 @@ def _read_extensions(stream: Stream, header: bytes, extensions: _Extensions) -> 
         raise ArchiveRefused(problem)
     data = _read_whole(stream, size_bytes)
     if key := _LONG_NAMES.get(header[156:157]):
-        extensions.values[key] = _text(data)
+        extensions.values[key] = _text(data[:VALUE_MAX_BYTES])
         return
     start = 0
     while start < len(data) and data[start]:
@@ -201,7 +202,7 @@ def _read_extensions(stream: Stream, header: bytes, extensions: _Extensions) -> 
         if start <= record.end() or data[start - 1 : start] != b"\n":
             raise ValueError("a pax record has a wrong length")
         if key in _KEPT_KEYS:
-            extensions.values[key] = data[record.end() : start - 1]
+            extensions.values[key] = data[record.end() : start - 1][:VALUE_MAX_BYTES]
         elif key in _MAP_KEYS:  # the sparse formats 0.0 and 0.1
             extensions.extents = extensions.extents or array("q")
             items = _LIST_ITEM.finditer(data, record.end(), start - 1)

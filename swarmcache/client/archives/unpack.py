@@ -228,7 +228,9 @@ def _relative(name: bytes) -> bytes:
     """Normalise a member's name; b"" is the top directory. Raises ArchiveRefused."""
     if len(name) > PATH_MAX_BYTES or b"\0" in name:
         raise ArchiveRefused(f"the name of its member {shown(name)} is too long or has a zero byte")
-    parts = [part for part in name.split(b"/") if part not in (b"", b".")]
+    parts = name.split(b"/")
+    if b"" in parts or b"." in parts:
+        parts = [part for part in parts if part not in (b"", b".")]
     if (parts and name.startswith(b"/")) or b".." in parts:
         raise ArchiveRefused(f"its member {shown(name)} leads outside the directory")
     return b"/".join(parts)

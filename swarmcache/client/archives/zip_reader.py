@@ -36,6 +36,7 @@ _LOCATOR_BYTES = 20
 # extra fields and the comment, attributes, offset
 _ENTRY = struct.Struct("<4sxB2xHHHHIIIHHH4xII")
 _LOCAL = struct.Struct("<4s22xHH")  # magic, lengths of the name and the extra fields
+_FIELD = struct.Struct("<HH")  # tag, length
 
 _UNIX_SYSTEMS = (3, 19)  # the latter is macOS
 _ENCRYPTED, _UTF8 = 0x1, 0x800  # flags
@@ -119,7 +120,7 @@ class ZipReader:
     def measure(self) -> tuple[int, int]:
         """Check the index, and return the space and the number of the members."""
         size_bytes = count = stored_bytes = 0
-        for entry in self._entries():
+        for entry in self._entries(with_fields=False):
             if entry.flags & _ENCRYPTED:
                 raise ArchiveRefused(f"its member {shown(_name(entry))} is encrypted")
             if entry.method not in self._decoders and entry.method not in (_STORED, _LZMA):
@@ -137,9 +138,9 @@ class ZipReader:
         return size_bytes, count
 
     def members(self) -> Iterator[Member]:
-        return map(self._member, self._entries())
+        return map(self._member, self._entries(with_fields=True))
 
-    def _entries(self) -> Iterator[_Entry]:
+    def _entries(self, *, with_fields: bool) -> Iterator[_Entry]:
         stream = Stream(self._file.pieces(self._index.start, self._index.end))
         while fixed := stream.read(_ENTRY.size):
             if len(fixed) < _ENTRY.size or not fixed.startswith(b"PK\1\2"):
@@ -149,8 +150,9 @@ class ZipReader:
             texts = stream.read(texts_bytes := name_bytes + extra_bytes + comment_bytes)
             if len(texts) < texts_bytes:
                 raise corrupt("its zip index ends within an entry")
-            name, fields = texts[:name_bytes], _fields(texts[name_bytes : name_bytes + extra_bytes])
-            numbers = [size, compressed, offset]
+            name, fields, numbers = texts[:name_bytes], {}, [size, compressed, offset]
+            if with_fields or _IN_ZIP64 in numbers:
+                fields = _fields(texts[name_bytes : name_bytes + extra_bytes])
             if wide := fields.get(_ZIP64):
                 for position, number in enumerate(numbers):
                     if number == _IN_ZIP64:
@@ -218,7 +220,7 @@ def _fields(extra: bytes) -> dict[int, bytes]:
     """Ignores an incomplete field at the end, which some programs write for alignment."""
     fields, start = {}, 0
     while start + 4 <= len(extra):
-        tag, size_bytes = struct.unpack_from("<HH", extra, start)
+        tag, size_bytes = _FIELD.unpack_from(extra, start)
         start += 4 + size_bytes
         if start <= len(extra):
             fields[tag] = extra[start - size_bytes : start]

@@ -115,6 +115,14 @@ def test_a_sound_archive_is_unpacked(tmp_path, case):
     assert found == files
 
 
+def test_sizes_and_offsets_are_taken_from_zip64_fields(tmp_path, monkeypatch):
+    monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 1)
+    data = zipped({b"a": b"one", b"b": TEXT})
+    assert data.count(b"\xff" * 4) >= 5
+
+    assert (unpack_bytes(tmp_path, data) / "b").read_bytes() == TEXT
+
+
 NTFS_TIME = struct.pack("<4xHHQ16x", 1, 24, (MTIME_S + 11_644_473_600) * 10**7 + 5)
 TIMES = {
     "extended": (zipped({b"a": b""}, extra=zip_field(0x5455, struct.pack("<Bi", 1, MTIME_S))), 0),

@@ -3,6 +3,7 @@
 import bz2
 import gzip
 import lzma
+import random
 import subprocess
 import sys
 import tarfile
@@ -43,9 +44,9 @@ def xz_with_window(data, log):
     return stream[:12] + block + zlib.crc32(block).to_bytes(4, "little") + stream[24:]
 
 
-def zstd_with_long_window(*pieces):
+def zstd_with_long_window(data):
     compressor = zstd.ZstdCompressor(1)
-    return long_window(b"".join(map(compressor.compress, pieces)) + compressor.flush())
+    return long_window(compressor.compress(data) + compressor.flush())
 
 
 def deflate64(data):
@@ -63,7 +64,6 @@ BOMBS = {
     "bzip2 in a zip": (lambda: raw_zip(12, bz2.compress(bytes(8 * MIB)), 1), "not have the size"),
     "Deflate in a zip": (lambda: raw_zip(8, gzip.compress(bytes(8 * MIB))[10:], 1), "the size"),
     "declared size": (lambda: raw_zip(8, b"", 3 * MIB), "more than 2097152 bytes"),
-    "xz window": (lambda: xz_with_window(member("f") + END, 30), "window takes 1073741824 bytes"),
 }
 
 
@@ -88,6 +88,20 @@ def test_a_bomb_is_refused_in_little_memory(tmp_path, case):
     assert peak_bytes(refuse) < 4 * MIB
 
 
+def test_a_match_beyond_the_allowed_window_is_not_called_corrupt(tmp_path, monkeypatch):
+    monkeypatch.setattr(streams, "WINDOW_MIN_BYTES", MIB)
+    content = random.Random(0).randbytes(MIB + 1000) * 2
+    options = {zstd.CompressionParameter.window_log: 22}
+    options |= {zstd.CompressionParameter.enable_long_distance_matching: 1}
+    compressor = zstd.ZstdCompressor(options=options)
+    data = long_window(compressor.compress(member("f", content)) + compressor.flush())
+    assert len(data) < 1.1 * MIB
+
+    assert (unpack_bytes(tmp_path, data, limit_bytes=32 * MIB) / "f").read_bytes() == content
+    with pytest.raises(ArchiveRefused, match="window takes"):
+        unpack_bytes(tmp_path / "top", data, limit_bytes=8 * MIB)
+
+
 def test_a_sparse_map_has_a_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(tar_reader, "EXTENTS_MAX", 100)
 
@@ -95,9 +109,12 @@ def test_a_sparse_map_has_a_limit(tmp_path, monkeypatch):
         unpack_bytes(tmp_path, sparse("s", 0, [0, 0] * 101, b"") + END)
 
 
-def test_a_long_window_is_refused_once_it_is_filled_beyond_its_share(tmp_path, monkeypatch):
+@pytest.mark.parametrize("compress", [zstd_with_long_window, lambda data: xz_with_window(data, 31)])
+def test_a_long_window_is_refused_once_it_is_filled_beyond_its_share(
+    tmp_path, monkeypatch, compress
+):
     monkeypatch.setattr(streams, "WINDOW_MIN_BYTES", MIB)
-    data = zstd_with_long_window(member("f", bytes(3 * MIB)), END)
+    data = compress(member("f", bytes(3 * MIB)) + END)
 
     top = unpack_bytes(tmp_path, data, limit_bytes=32 * MIB)
 
@@ -107,29 +124,30 @@ def test_a_long_window_is_refused_once_it_is_filled_beyond_its_share(tmp_path, m
 
 
 CAPPED = """
-import pathlib, resource, sys
+import resource, sys
 from swarmcache.errors import ArchiveRefused
 from tests.unit.client.archives.trees import unpack
-resource.setrlimit(resource.RLIMIT_AS, (300 << 20, 300 << 20))
-for number, archive in enumerate(sys.argv[1:]):
-    for limit_bytes in (1 << 30, 1 << 40):
-        try:
-            print(unpack(archive, f"{archive}-{limit_bytes}", limit_bytes).files)
-        except ArchiveRefused as refusal:
-            print(refusal.remedy)
+used_bytes = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
+resource.setrlimit(resource.RLIMIT_AS, (used_bytes + (50 << 20),) * 2)
+for archive in sys.argv[1:]:
+    try:
+        print(unpack(archive, f"{archive}.d", 1 << 40).files)
+    except ArchiveRefused as refusal:
+        print(refusal.remedy)
 """
 
 
 @pytest.mark.slow
 def test_a_window_that_the_process_may_not_have_is_named_as_the_cause(tmp_path, pytestconfig):
-    (tmp_path / "zst").write_bytes(zstd_with_long_window(member("f"), END))
+    (tmp_path / "zst").write_bytes(zstd_with_long_window(member("f") + END))
+    (tmp_path / "full").write_bytes(zstd_with_long_window(member("f") + bytes(33 * MIB)))
     (tmp_path / "xz").write_bytes(xz_with_window(member("f") + END, 30))
 
-    command = [sys.executable, "-c", CAPPED, tmp_path / "zst", tmp_path / "xz"]
+    command = [sys.executable, "-c", CAPPED, *(tmp_path / name for name in ("zst", "full", "xz"))]
     lines = subprocess.check_output(command, cwd=pytestconfig.rootpath, text=True).splitlines()
 
     memory = "raise the job's memory limit"
-    assert lines == ["1", memory, "raise the limit with --extract-limit to 8 times that", memory]
+    assert lines == ["1", memory, memory]
 
 
 def many_members(count):
