@@ -21,8 +21,9 @@ from swarmcache.client.daemon_client import Answer, AnyPath, Progress
 from swarmcache.client.exchanges import time_left_s
 from swarmcache.client.holds import Hold
 from swarmcache.client.open_files import close_before_exit
+from swarmcache.client.source import real_path_of
 from swarmcache.client.timeouts import originals
-from swarmcache.errors import CopyFailed
+from swarmcache.errors import CopyFailed, NotCached
 from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -86,29 +87,36 @@ class Client(client.Client):
     ) -> Answer:
         """Cache a venv, uv or conda environment, and return a path from which it runs locally.
 
-        The arguments and the fallback to the original path are those of ``get``.
+        The arguments and the fallback to the original path are those of ``get``. ``path`` may be an
+        archive of an environment. That has no fallback, so a failure raises as in ``extract``.
         """
-        asked = os.fsencode(path)
+        asked, is_archive = os.fsencode(path), False
 
         def get(report: Callable[[Progress], None] | None) -> Answer:
-            return self._env(asked, timeout_s, report, max_stale_s)
+            nonlocal is_archive
+            end_s = None if timeout_s is None else time.monotonic() + timeout_s
+            real_path_of(asked)  # revalidates the name
+            is_archive = os.path.isfile(asked)
+            return self._env(asked, is_archive, end_s, report, max_stale_s)
 
         try:
             answer = call(get, [asked], timeout_s, on_progress)
         except TimedOut as error:
+            if is_archive:
+                raise NotCached(f"{os.fsdecode(asked)!r}: cannot extract it: {error}") from error
             (answer,) = originals(self.connections, [asked], error)
         return answer.check() if strict else answer
 
     def _env(
         self,
         asked: bytes,
-        timeout_s: float | None,
+        is_archive: bool,
+        end_s: float | None,
         on_progress: Callable[[Progress], None] | None,
         max_stale_s: float | None,
     ) -> Answer:
-        end_s = None if timeout_s is None else time.monotonic() + timeout_s
         with IMPORTING:
-            from swarmcache.client.environments.get import get_environment
+            from swarmcache.client.environments.get import get_environment, get_packed_environment
             from swarmcache.client.environments.parts import get_part
 
         parts: list[Answer] = []
@@ -121,6 +129,9 @@ class Client(client.Client):
             parts.append(get_part(part, unneeded, max_stale_s, once))
             return parts[-1]
 
+        if is_archive:
+            left_s = time_left_s(end_s, time.monotonic())
+            return get_packed_environment(self, asked, get, left_s, on_progress)
         answer = get_environment(asked, get)
         if answer.reason_code and all(part.cached for part in parts):  # or else ``get`` counted it
             self.connections.report_fallbacks([answer.reason_code])

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated
 
 import typer
 
 from swarmcache.api import Client
+from swarmcache.client.exchanges import Answer, Progress
+from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.get import directory_options, print_answers
 from swarmcache.commands.options import (
     ConfigOption,
@@ -16,6 +19,7 @@ from swarmcache.commands.options import (
     timeout_option,
     usage_errors,
 )
+from swarmcache.errors import NotCached, SourceUnreadable
 
 app = typer.Typer()
 
@@ -41,19 +45,22 @@ def env(
     conda activate "$(swarmcache env DIR)". If DIR cannot be cached or relocated, its real path is
     printed instead and the reason goes to stderr.
 
-    Exit code 0: the printed path is usable. 1: DIR is missing or unreadable. 2: usage error. 3:
-    with --strict, DIR was not cached.
+    DIR may also be an archive from conda-pack, venv-pack or tar. It is unpacked and relocated, so
+    it needs no conda-unpack. If that fails, nothing is printed.
+
+    Exit code 0: the printed path is usable. 1: DIR is missing or unreadable, or is an archive that
+    failed. 2: usage error. 3: with --strict, DIR was not cached.
     """
     with usage_errors():
         options = directory_options(max_stale, None)
     max_stale_s = options.max_stale_s if options else None
     client = Client(socket, config_file)
-    raise typer.Exit(
-        print_answers(
-            lambda on_progress: [
-                client.env(directory, timeout, on_progress, max_stale_s=max_stale_s)
-            ],
-            strict=strict,
-            progress=progress,
-        )
-    )
+
+    def answers(on_progress: Callable[[Progress], None] | None) -> list[Answer]:
+        return [client.env(directory, timeout, on_progress, max_stale_s=max_stale_s)]
+
+    try:
+        raise typer.Exit(print_answers(answers, strict=strict, progress=progress))
+    except (NotCached, SourceUnreadable) as error:  # of an archive
+        report(str(error))
+        raise typer.Exit(EXIT_FAILED) from error

@@ -1,10 +1,12 @@
 """What keeps a cached directory from being evicted. ``forget`` evicts whatever it may."""
 
 import os
+import shutil
 import subprocess
 import sys
 import time
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -99,16 +101,20 @@ def pinned(node, path):
     assert node.run("unpin", path).returncode == 0
 
 
-@pytest.mark.parametrize("how", ["pin", "hold", "use"])
-@pytest.mark.parametrize("conda", [False, True])
-def test_an_environment_keeps_its_base_python(node, client, tmp_path, how, conda):
+@pytest.mark.parametrize(
+    ("how", "kind"),
+    [*product(["pin", "hold", "use"], ["plain", "conda"]), ("pin", "packed"), ("use", "packed")],
+)
+def test_an_environment_keeps_its_base_python(node, client, tmp_path, how, kind):
     python = put(tmp_path / "base/bin/python3.11")
     put(tmp_path / "base/lib/python3.11/os.py")
-    if conda:
+    if kind == "conda":
         (tmp_path / "base/conda-meta").mkdir()
     venv = put(tmp_path / "venv/pyvenv.cfg", f"home = {python.parent}\n").parent
     (venv / "bin").mkdir()
     (venv / "bin/python").symlink_to(python)
+    if kind == "packed":
+        venv = Path(shutil.make_archive(venv, "tar", venv))
     layer = client.env(venv, strict=True)
     library = (Path(layer, "bin/python").resolve().parents[1] / "lib/python3.11/os.py").resolve()
     assert library.is_relative_to(node.cache_dir)

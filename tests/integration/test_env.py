@@ -3,13 +3,16 @@
 import importlib.util
 import json
 import os
+import py_compile
 import shutil
 import subprocess
 import sys
 import sysconfig
+import tarfile
 import time
 import venv
 import zipfile
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -182,6 +185,81 @@ def test_a_conda_environment_is_relocated_by_its_package_records(client, tmp_pat
         assert shell('. "$1"/etc/conda/activate.d/*; echo "$DATA"', layer) == [f"{layer}/share"]
     padded = f"{layer}/ssl".ljust(259, "\0")
     assert Path(layer, "lib/plugins/../libssl.so").read_text() == f"\x7fELF\0{padded}\0next\0"
+
+
+@pytest.mark.parametrize("settings", ["include-system-site-packages = false", "home = {}/bin"])
+def test_a_conda_environment_may_have_the_settings_of_a_venv(client, tmp_path, settings):
+    prefix = tmp_path / "server/conda"
+    install_python(prefix)
+    install_tool(prefix)
+    (prefix / "conda-meta").mkdir()
+    write(prefix / "pyvenv.cfg", settings.format(prefix) + "\n")
+
+    layer = client.env(prefix, strict=True)
+
+    with moved_away(prefix.parent):
+        assert shell('"$1/bin/tool"', layer)[:2] == [layer, f"{layer}/lib/{PYTHON}/os.py"]
+
+
+def test_relative_path_entries_lead_where_they_do_at_the_source(client, source, tmp_path):
+    write(source.parent / "src/beside.py", "")
+    write(source / "inner/inside.py", "")
+    write(source / "other/returning.py", "")
+    entries = ["# ../../../../x", "../../../../src", "../../../inner", "../../../../venv/other"]
+    write(source / SITE / "relative.pth", "\n".join(entries))
+    load = "import beside as a, inside as b, returning as c\nfor m in a, b, c: print(m.__file__)"
+
+    layer = client.env(source, strict=True)
+
+    assert shell('"$1/bin/python" -B -c "$2"', layer, load) == [
+        f"{tmp_path}/linked/src/beside.py",
+        f"{layer}/inner/inside.py",
+        f"{layer}/other/returning.py",
+    ]
+
+
+def test_relative_paths_lead_out_of_the_library_of_a_base_python(client, source):
+    base = source.parent / "base"
+    write(base / "share/table", "shared")
+    write(base / "bin/helper", "program")
+    read = """import os
+for name in "share/table", "bin/helper":
+    for resolve in str, os.path.normpath, os.path.realpath:
+        print(open(resolve(os.path.dirname(os.__file__) + "/../../" + name)).read())"""
+
+    layer = client.env(source, strict=True)
+
+    assert shell('"$1/bin/python" -B -c "$2"', layer, read) == ["shared"] * 3 + ["program"] * 3
+
+
+def test_of_a_prefix_with_other_content_only_the_python_is_cached(client, source):
+    write(source.parent / "base/data/unrelated", "")
+
+    layer = client.env(source, strict=True)
+
+    with moved_away(source.parent):
+        assert shell('"$1/bin/tool"', layer)[1] == f"{layer}/.base/lib/{PYTHON}/os.py"
+    assert sorted(os.listdir(Path(layer).parents[1] / "base")) == ["bin", "lib"]
+
+
+def test_a_shebang_that_an_earlier_release_stored_is_corrected(client, source):
+    write(source / "bin/report", f"#!{source}/bin/perl\n", 0o755)
+    stored = Path(client.env(source, strict=True), "bin/report")
+    original = (stored.parents[2] / "bin/report").stat()
+    boot = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    mark = zlib.crc32(b"%d %d %s" % (original.st_ino, original.st_size, boot))
+    stored.write_text("#!/usr/bin/env perl\n")
+    os.utime(stored, ns=(0, original.st_mtime_ns + 2_000_000_000 + mark))
+
+    client.env(source, strict=True)
+
+    assert f"{stored.parent}/perl" in stored.read_text()
+
+
+def test_a_script_that_depends_on_activation_is_named(client, source):
+    write(source / "bin/odd", f"#!{source}/bin/lua -{'x' * 200}\n", 0o755)
+
+    assert "'bin/odd' needs activation" in client.env(source, strict=True).reason
 
 
 def test_a_venv_runs_from_the_layer_of_its_conda_base(client, source):
@@ -363,3 +441,115 @@ def test_what_a_job_has_installed_with_pip_is_gone_for_the_next(client, tmp_path
     assert packages(printed) == packages(prefix)
     assert not any(Path(printed, each).exists() for each in ("bin/new", f"{SITE}/new"))
     assert client.env(prefix).reason == ""
+
+
+PLACEHOLDER = ("/build/_h_env" + "_placehold" * 30)[:255]
+
+
+def pack(prefix, top=".", name="my env.tar"):
+    with tarfile.open(archive := prefix.parents[1] / name, "w") as tar:
+        tar.add(prefix, top)
+    shutil.rmtree(prefix)
+    return archive
+
+
+def conda_packed(tmp_path):
+    """An environment in the form that conda-pack gives it."""
+    prefix = tmp_path / "server/conda"
+    install_python(prefix)
+    install_tool(prefix)
+    (prefix / "conda-meta").mkdir()
+    write(prefix / "bin/tool", f"#!/usr/bin/env python\n{TOOL}", 0o755)
+    write(prefix / SITE / "package.py", f"DATA = '{PLACEHOLDER}/share'")
+    write(prefix / "lib/libssl.so", f"\0{PLACEHOLDER}/ssl\0next")
+    os.link(prefix / "lib/libssl.so", prefix / "lib/libssl.so.3")
+    records = [
+        (f"{SITE}/extra.pth", str(prefix), "text"),
+        (f"{SITE}/package.py", PLACEHOLDER, "text"),
+        ("lib/libssl.so", PLACEHOLDER, "binary"),
+        ("lib/libssl.so.3", PLACEHOLDER, "binary"),
+        ("../../outside", PLACEHOLDER, "text"),
+    ]
+    listed = ",\n".join(map(repr, records))
+    script = f"#!/usr/bin/env python\n_prefix_records = [\n{listed}\n]\nraise SystemExit(1)\n"
+    write(prefix / "bin/conda-unpack", script, 0o755)
+    return prefix
+
+
+@pytest.mark.parametrize("mode", ["TIMESTAMP", "CHECKED_HASH"])
+def test_a_packed_conda_environment_is_finished_once_for_all_jobs(client, tmp_path, mode):
+    prefix = conda_packed(tmp_path)
+    bytecode = prefix / SITE / f"__pycache__/package.{sys.implementation.cache_tag}.pyc"
+    mode = py_compile.PycInvalidationMode[mode]
+    py_compile.compile(prefix / SITE / "package.py", bytecode, invalidation_mode=mode)
+    archive = pack(prefix)
+    plain = Path(client.extract(archive))
+
+    with ThreadPoolExecutor(3) as threads:
+        (layer,) = set(threads.map(client.env, [archive] * 3))
+
+    job = """cd "$1/bin"; ./conda-unpack; ./python -c 'import package; print(package.DATA)'"""
+    assert shell(job, layer) == [f"{layer}/share"]
+    assert [each[: len(layer)] for each in shell('"$1/bin/tool"', layer)[:4]] == [layer] * 4
+    library = Path(layer, "lib/libssl.so.3").resolve()
+    assert library.read_text() == f"\0{layer}/ssl".ljust(260, "\0") + "\0next"
+    assert not library.stat().st_mode & 0o222
+    assert client.env(archive) == layer
+    assert PLACEHOLDER in (plain / "lib/libssl.so").read_text()
+
+
+def test_a_packed_venv_runs_from_a_cached_base_python(node, client, source):
+    archive = pack(source, "envs/train")
+    assert b"use swarmcache env" in node.run("get", "--extract", archive).stderr
+
+    layer = client.env(archive)
+
+    with moved_away(source.parent):
+        paths = shell('source "$1/bin/activate"; tool', layer)[:4]
+    assert [each[: len(layer)] for each in paths] == [layer] * 4
+
+
+def test_the_next_job_does_not_get_the_changes_of_a_packed_environment(client, source):
+    write(source / ".swarmcache-env/bin/python", "of a copy that was packed")
+    write(source / SITE / "own-1.dist-info/RECORD", "package.py,,\n")
+    archive = pack(source)
+    layer = client.env(archive)
+    write(Path(layer, SITE, "new/__init__.py"), "")
+    write(Path(layer, SITE, "new-1.dist-info/RECORD"), "new/__init__.py,,\npackage.py,,\n")
+
+    repaired = client.env(archive)
+
+    assert repaired == layer and repaired.reason.startswith("removed new-1, which")
+    assert sorted(packages(layer)) == ["own-1.dist-info/RECORD", "package.py"]
+    Path(layer, SITE, "package.py").unlink()
+    assert Path(client.env(archive), SITE, "package.py").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        (
+            "bin/conda-unpack",
+            "_prefix_records = [\n('lib/a.so', '/short', 'binary')\n]",
+            b"'lib/a.so' has room for a prefix of 6 bytes",
+        ),
+        ("bin/conda-unpack", "", b"unknown format"),
+        (
+            "conda-meta/a.json",
+            '{"paths_data": {"paths": [{"_path": "a", "prefix_placeholder": "/p"}]}}',
+            b"pack it with conda-pack",
+        ),
+        ("data", "", b"use get --extract"),
+    ],
+)
+def test_an_archive_that_cannot_be_finished_leaves_nothing(node, tmp_path, name, content, cause):
+    write(tmp_path / "server/env" / name, content)
+    if name != "data":
+        (tmp_path / "server/env/conda-meta").mkdir(exist_ok=True)
+    archive = pack(tmp_path / "server/env", name="refused.tar")
+
+    done = node.run("env", archive)
+
+    assert (done.returncode, done.stdout) == (1, b"")
+    assert cause in done.stderr and done.stderr.count(b"\n") == 1
+    assert not list(node.cache_dir.glob("*/.swarmcache-private/refused.tar-*"))

@@ -36,10 +36,11 @@ def get_extracted(
     timeout_s: float | None = None,
     on_progress: Callable[[Progress], None] | None = None,
     limit_bytes: int | None = None,
+    variant: Variant = SHARED,
 ) -> Answer:
     """Return the directory with an archive's content. Raises SourceUnreadable, NotCached."""
     try:
-        return extract_archive(client, asked, timeout_s, on_progress, limit_bytes)
+        return extract_archive(client, asked, timeout_s, on_progress, limit_bytes, variant)
     except (SourceUnreadable, NotCached) as error:
         raise type(error)(f"{os.fsdecode(asked)!r}: {error}") from error
 

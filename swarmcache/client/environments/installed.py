@@ -23,17 +23,20 @@ _SUFFIX = b".dist-info"
 _PACKAGES = b"lib/python*/site-packages/*" + _SUFFIX
 
 
-def remove_added_packages(layer: Layer, source: bytes) -> list[str]:
-    """Returns their names and versions. The next ``Layer.write`` does the rest. Raises OSError."""
+def is_missing(source: bytes, name: bytes) -> bool:
+    try:
+        os.lstat(os.path.join(source, name))
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    return False
 
-    @cache
-    def is_added(name: bytes) -> bool:
-        try:
-            os.lstat(os.path.join(source, name))
-        except (FileNotFoundError, NotADirectoryError):
-            return True
-        return False
 
+def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> list[str]:
+    """Returns their names and versions. The next ``Layer.write`` does the rest. Raises OSError.
+
+    ``is_added``: whether the source lacks a name.
+    """
+    is_added = cache(is_added)
     packages = [
         (top, name)
         for top in (layer.copy, layer.path)  # site-packages may be a real directory of the layer

@@ -23,7 +23,6 @@ from swarmcache.protocol.layers import BASE_NAME, LAYER_NAME
 
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
 MTIME_OFFSET_NS = 2_000_000_000
-
 _AT_FDCWD = -100  # of fcntl.h; the paths are absolute
 _BYTECODE = b"__pycache__"
 _LOCK = b".swarmcache-lock"
@@ -42,22 +41,36 @@ class Text:
 
 @dataclass(frozen=True)
 class Derived:
-    """A file computed from the one at ``path``. It is computed again when that file changes."""
+    """A file computed from the one at ``path``. It is computed again when that file changes.
+
+    ``revision``: a new one makes a stored file outdated, after a change to ``convert``.
+    """
 
     path: bytes
     convert: Callable[[bytes], bytes] = bytes
+    revision: bytes = b""
 
 
 Override = Link | Text | Derived
 
 
 class Layer:
-    """The planned content of the layer of ``copy``. Names are relative to the layer's ``path``."""
+    """The planned content of the layer of ``copy``. Names are relative to the layer's ``path``.
 
-    def __init__(self, copy: bytes) -> None:
-        self.copy = copy
-        self.path = os.path.join(copy, LAYER_NAME)
+    The layer is in the directory ``top``, and the environment is ``within`` that.
+    """
+
+    def __init__(self, top: bytes, within: bytes = b"") -> None:
+        self.copy = os.path.join(top, within) if within else top
+        self.path = os.path.join(top, LAYER_NAME)
+        self._within = within
         self._directories: dict[bytes, dict[bytes, Override | None]] = {b"": {}}
+
+    def programs(self) -> set[bytes]:
+        """The names in the copy's ``bin``. Raises OSError."""
+        with suppress(FileNotFoundError):
+            return set(os.listdir(os.path.join(self.copy, b"bin")))
+        return set()
 
     def override(self, name: bytes, entry: Override | None) -> None:
         """Replace or add an entry. None stands for a real directory."""
@@ -115,12 +128,12 @@ class Layer:
         # A running job may use a base Python that this call could not cache.
         for base in present - wanted.keys() - {_BYTECODE, _LOCK, BASE_NAME}:
             lock.advance()
-            _remove(os.path.join(directory, base))
+            remove(os.path.join(directory, base))
 
     def _mirror(self, name: bytes) -> dict[bytes, Link]:
         """The links that stand for the entries of one directory of the copy."""
         # Relative, because most file systems store a short target in the inode.
-        way = os.path.join(b"../" * (name.count(b"/") + 2 if name else 1), name)
+        way = os.path.join(b"../" * (name.count(b"/") + 2 if name else 1), self._within, name)
         links = {}
         with suppress(FileNotFoundError), os.scandir(os.path.join(self.copy, name)) as entries:
             for entry in entries:
@@ -148,7 +161,7 @@ def _is_current(path: bytes, entry: Override | None) -> bool:
             return _is_file(found, 0) and read(path) == entry.content
         case Derived():
             original = os.stat(entry.path)
-            mtime_ns = _derived_mtime_ns(original)
+            mtime_ns = _derived_mtime_ns(entry, original)
             return _is_file(found, original.st_mode) and found.st_mtime_ns == mtime_ns
 
 
@@ -165,13 +178,15 @@ def _make_accessible(directory: bytes) -> None:
         os.chmod(directory, stat.S_IMODE(mode) | stat.S_IRWXU)
 
 
-def _derived_mtime_ns(original: os.stat_result) -> int:
+def _derived_mtime_ns(entry: Derived, original: os.stat_result) -> int:
     """The mtime that marks a derived file as current.
 
     It depends on the inode and size, because an installer may give all versions one mtime, and on
     the boot, because a power failure may have lost the content.
     """
-    mark = zlib.crc32(b"%d %d %s" % (original.st_ino, original.st_size, _boot_id()))
+    mark = zlib.crc32(
+        b"%d %d %s" % (original.st_ino, original.st_size, _boot_id()) + entry.revision
+    )
     return original.st_mtime_ns + MTIME_OFFSET_NS + mark
 
 
@@ -191,7 +206,7 @@ def _make(temporary: bytes, entry: Override | None) -> None:
         case Derived():
             original = os.stat(entry.path)
             _create(temporary, entry.convert(read(entry.path)), 0o644 | original.st_mode & 0o111)
-            os.utime(temporary, ns=(original.st_atime_ns, _derived_mtime_ns(original)))
+            os.utime(temporary, ns=(original.st_atime_ns, _derived_mtime_ns(entry, original)))
 
 
 def _replace(path: bytes, temporary: bytes) -> None:
@@ -203,7 +218,7 @@ def _replace(path: bytes, temporary: bytes) -> None:
             from swarmcache.storage.disk_calls import exchange
 
         exchange((temporary, _AT_FDCWD), (path, _AT_FDCWD))
-        _remove(temporary)
+        remove(temporary)
 
 
 def _create(path: bytes, content: bytes, mode: int) -> None:
@@ -211,7 +226,7 @@ def _create(path: bytes, content: bytes, mode: int) -> None:
         file.write(content)
 
 
-def _remove(path: bytes) -> None:
+def remove(path: bytes) -> None:
     try:
         os.unlink(path)
     except FileNotFoundError:

@@ -4,35 +4,39 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from swarmcache.client.environments import shebangs
 
 # conda-build compiles with a prefix of this length, and installers pad the real one with NULs.
 CONDA_PLACEHOLDER_BYTES = 255
-# The limit of Linux 5.1 and later is 255, but compute nodes run older kernels too.
-SHEBANG_MAX_BYTES = 127
+# A layer is valid on one node, and is derived again after a reboot.
+SHEBANG_MAX_BYTES = shebangs.line_max_bytes(os.uname().release)
 
 _NAME_BYTE = rb"[\w.+@~\x80-\xff-]"
 _NEEDS_QUOTES = re.compile(rb"[^\w@%+=:,./~\x80-\xff-]")
+_ENV_SHEBANG = re.compile(rb"#! ?/usr/bin/env +(\S+)")
 _NULS = re.compile(rb"\0*")
 
 
 class Relocation:
     """Replaces each of the ``old`` prefixes with ``new``.
 
+    A shebang ``/usr/bin/env NAME`` gets the path in ``new`` if NAME is among the ``programs``.
     Raises ValueError if ``new`` needs shell quotes that the files do not have.
     """
 
-    def __init__(self, old: Iterable[bytes], new: bytes) -> None:
+    def __init__(self, old: Iterable[bytes], new: bytes, programs: Collection[bytes] = ()) -> None:
         self._old = sorted(set(old), key=len, reverse=True)
         self._new = new
+        self._programs = programs
         special = set(_NEEDS_QUOTES.findall(new)) - {b" "} | ({b":"} if b":" in new else set())
-        if b" " in new and not all(b" " in each for each in self._old):
+        if b" " in new and (programs or not all(b" " in each for each in self._old)):
             special.add(b" ")
         if special:
             shown = os.fsdecode(min(special))
             raise ValueError(f"scripts cannot be relocated to a path that contains {shown!r}")
-        choices = b"|".join(map(re.escape, self._old))
+        choices = b"|".join(map(re.escape, self._old)) or b"(?!)"
         self._prefix = re.compile(b"(?:%s)(?!%s)" % (choices, _NAME_BYTE))
 
     def applies_to(self, content: bytes) -> bool:
@@ -40,11 +44,24 @@ class Relocation:
 
     def text(self, content: bytes) -> bytes:
         """Relocate a text file, and keep its shebang within the kernel's limit."""
-        relocated = self._replace(content)
-        line, newline, rest = relocated.partition(b"\n")
-        if line.startswith(b"#!") and len(line) > SHEBANG_MAX_BYTES and self._new in line:
-            return _short_shebang(line, rest) + newline + rest
-        return relocated
+        line, newline, rest = content.partition(b"\n")
+        line, rest = self._first_line(line), self._replace(rest)
+        if self._is_too_long(line):
+            line = shebangs.shortened(line, rest)
+        return line + newline + rest
+
+    def loses_interpreter(self, content: bytes) -> bool:
+        """Whether ``text`` leaves it to ``PATH`` to find the interpreter of a script."""
+        line = self._first_line(content.partition(b"\n")[0])
+        return self._is_too_long(line) and not shebangs.can_start(line)
+
+    def _first_line(self, line: bytes) -> bytes:
+        if (found := _ENV_SHEBANG.match(line)) and found[1] in self._programs:
+            return b"#!%s/bin/%s%s" % (self._new, found[1], self._replace(line[found.end() :]))
+        return self._replace(line)
+
+    def _is_too_long(self, line: bytes) -> bool:
+        return line.startswith(b"#!") and len(line) > SHEBANG_MAX_BYTES and self._new in line
 
     def binary(self, content: bytes) -> bytes:
         """Relocate the C strings of a file that conda installed, within their NUL padding.
@@ -60,7 +77,8 @@ class Relocation:
             padding = _NULS.match(content, end)
             assert padding is not None
             string = self._replace(content[start:end]).ljust(end - start, b"\0")
-            if start + len(string) < padding.end() and len(self._new) <= CONDA_PLACEHOLDER_BYTES:
+            room_bytes = max(CONDA_PLACEHOLDER_BYTES, len(found[0]))
+            if start + len(string) < padding.end() and len(self._new) <= room_bytes:
                 result[start : start + len(string)] = string
         return bytes(result)
 
@@ -73,16 +91,21 @@ class Relocation:
         return self._prefix.sub(replacement, content)
 
 
-def _short_shebang(line: bytes, rest: bytes) -> bytes:
-    """Return the lines that start a script whose interpreter has a long path."""
-    interpreter, *arguments = line[2:].strip().split(None, 1)
-    name = os.path.basename(interpreter)
-    if not name.startswith((b"python", b"pypy")):
-        return b" ".join([b"#!/usr/bin/env" + (b" -S" if arguments else b""), name, *arguments])
-    command = os.fsencode(shlex.join(map(os.fsdecode, [interpreter, *arguments])))
-    # The shell runs the second line. To Python, which skips a form feed, it is a comment, so a
-    # docstring and ``from __future__`` stay valid. The shell takes the form feed for the start of a
-    # command name, whose failure is silenced.
-    coding = re.match(rb"[ \t]*#.*?(coding[:=][ \t]*[-\w.]+)", rest)
-    comment = b" # " + coding[1] if coding else b""
-    return b'#!/bin/sh\n\f#/ 2>/dev/null || exec %s "$0" "$@"%s' % (command, comment)
+def anchored(
+    content: bytes, directory: bytes, prefixes: Sequence[bytes], exists: Callable[[bytes], bool]
+) -> bytes:
+    """Make the lines of a ``.pth`` file absolute that lead from ``directory`` out of its prefix.
+
+    Like Python, it resolves ".." without following links. So each of the ``prefixes`` of one
+    environment may give another path. It takes the first that exists, or else the last.
+    """
+    lines = []
+    for line in content.splitlines(keepends=True):
+        entry = line.rstrip()
+        name = os.path.normpath(os.path.join(directory, entry))
+        if name.split(b"/")[0] == b".." and not line.startswith((b"#", b"import ", b"import\t")):
+            paths = [os.path.normpath(os.path.join(each, name)) for each in prefixes]
+            lines.append(next(filter(exists, paths[:-1]), paths[-1]) + line[len(entry) :])
+        else:
+            lines.append(line)
+    return b"".join(lines)

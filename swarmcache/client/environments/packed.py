@@ -1,0 +1,176 @@
+"""An environment in an archive, as conda-pack, venv-pack and tar make them.
+
+The files are relocated in place before the extraction is committed, to the path of its layer. So
+jobs share a finished, read-only environment, and one that is killed leaves nothing. A layer alone
+would not do: programs would reach libraries that still have the placeholder. Nothing in the archive
+is executed.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import stat
+import struct
+from collections import Counter
+from contextlib import suppress
+
+import msgspec
+
+from swarmcache.client.archives.names import extraction_name
+from swarmcache.client.archives.variants import Variant, regular_files
+from swarmcache.client.calls import check_cancelled
+from swarmcache.client.environments import plan
+from swarmcache.client.environments.layer import Derived, Layer, read, remove
+from swarmcache.client.environments.prefixes import Relocation
+from swarmcache.client.environments.venvs import (
+    CONFIG,
+    Getters,
+    interpreters,
+    is_environment,
+    is_venv,
+    plan_venv,
+)
+from swarmcache.client.source import Source, real_path_of
+from swarmcache.errors import ArchiveRefused
+from swarmcache.protocol.layers import LAYER_NAME
+
+UNPACK_SCRIPT = b"bin/conda-unpack"
+STEM_MAX_BYTES = 24  # the layer's path has to fit into shebangs and conda's placeholders
+
+_FINISHED = b"#!/bin/sh\n# swarmcache env has replaced the prefixes.\n"
+_RECORDS = re.compile(rb"^_prefix_records = (\[.*?^\])", re.MULTILINE | re.DOTALL)
+_SHEBANG = re.compile(rb"""#!(?:/bin/sh\n'''exec' ["']?)? ?(/\S+)/bin/([\w.+-]+)""")
+_CREATED_AT = re.compile(rb"^command = .* -m venv (?:-\S+ )*(/.*)$", re.MULTILINE)
+_BYTECODE = re.compile(rb"(.*)/__pycache__/([^/.]+)\.[^/]+\.pyc", re.DOTALL)
+_BYTECODE_HEADER = struct.Struct("<4xIII")  # PEP 552: flags, and the source's mtime and size
+
+
+class PackedEnvironment(Variant):
+    """An extraction apart from that of ``get --extract``, since jobs may install into it."""
+
+    links_may_leave = True  # to the base Python
+
+    def name(self, source: Source) -> bytes:
+        stem, _, version = extraction_name(source, b"environment").rpartition(b"-")
+        return b"%s-%s" % (re.sub(rb"[^\w.-]", b"_", stem[:STEM_MAX_BYTES]), version)
+
+    def finish(self, directory: bytes) -> None:
+        remove(os.path.join(directory, LAYER_NAME))  # in an archive of a cached copy
+        try:
+            _relocate(layer_of(directory))
+        except ValueError as error:
+            raise ArchiveRefused(str(error)) from error
+        # Python would replace these, which counts as a job's edit of the extraction.
+        for path in [each.path for each in regular_files(directory) if _is_outdated(each.path)]:
+            os.unlink(path)
+
+
+def plan_archive(layer: Layer, get: Getters) -> list[str]:
+    """Add the overrides for a finished extraction; return warnings. Raises OSError, ValueError."""
+    if is_venv(layer.copy, real_path_of(os.path.dirname(layer.path))):
+        return [plan_venv(layer, layer.copy, Relocation((), layer.path), get)]
+    layer.override(b"bin", None)  # ``activate`` finds the environment from there
+    for name in plan.files(layer, interpreters(layer)):
+        layer.override(name, Derived(os.path.join(layer.copy, name)))
+    return []
+
+
+def _relocate(layer: Layer) -> None:
+    """Raises OSError, ValueError."""
+    scripts, placeholders = plan.read_scripts(layer), _placeholders(layer)
+    recorded = [os.fsencode(each.path) for each in plan.conda_paths(layer) if each.has_prefix]
+    old = {*placeholders.values(), *plan.activated(scripts), *_former_prefixes(layer, scripts)}
+    if recorded and not old and UNPACK_SCRIPT not in scripts:
+        raise ValueError("nothing in it tells its former path; pack it with conda-pack")
+    # The packers replace the environment's interpreters in shebangs by ``/usr/bin/env NAME``.
+    relocation = Relocation(old, layer.path, layer.programs())
+    conversions = plan.conversions(layer, relocation, scripts, [*recorded, *placeholders])
+    if UNPACK_SCRIPT in scripts:  # job scripts may still call it
+        conversions[UNPACK_SCRIPT] = lambda _: _FINISHED
+    done: set[int] = set()  # inodes, because of hard links
+    for name, convert in conversions.items():
+        check_cancelled()
+        status = os.lstat(path := os.path.join(layer.copy, name))
+        if status.st_ino not in done and (new := convert(content := read(path))) != content:
+            os.chmod(path, stat.S_IRUSR | stat.S_IWUSR)
+            with open(path, "wb") as file:
+                file.write(new)
+            os.chmod(path, stat.S_IMODE(status.st_mode))
+        done.add(status.st_ino)
+
+
+def _is_outdated(path: bytes) -> bool:
+    """Whether a file is bytecode of another version of its source."""
+    if path.endswith(b".pyc") and (found := _BYTECODE.fullmatch(path)):
+        with suppress(OSError, struct.error):
+            flags, *recorded = _BYTECODE_HEADER.unpack(read(path, _BYTECODE_HEADER.size))
+            source = os.stat(b"%s/%s.py" % found.groups())
+            if flags:  # it has a hash instead, whose algorithm depends on the version of Python
+                return source.st_mtime > os.stat(path).st_mtime
+            actual = [int(source.st_mtime) & 0xFFFFFFFF, source.st_size & 0xFFFFFFFF]
+            return recorded != actual
+    return False
+
+
+def layer_of(extraction: bytes) -> Layer:
+    """The environment is at the top, or below a chain of single directories. Raises ValueError."""
+    within = b""
+    while not is_environment(directory := os.path.join(extraction, within)):
+        with os.scandir(directory) as entries:
+            below = [e.name for e in entries if e.is_dir(follow_symlinks=False)]
+        if len(below := [each for each in below if each != LAYER_NAME]) != 1:
+            raise ValueError(
+                "it has neither pyvenv.cfg nor conda-meta; for other archives use get --extract"
+            )
+        within = os.path.join(within, below[0])
+    return Layer(extraction, within)
+
+
+def is_added(copy: bytes, name: bytes) -> bool:
+    """Whether a name is not from the archive. Its files are read-only, unlike an installer's."""
+    path = os.path.join(copy, name)
+    try:
+        mode = os.lstat(path).st_mode
+        if stat.S_ISDIR(mode):
+            return all(each.stat().st_mode & stat.S_IWUSR for each in regular_files(path))
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    return stat.S_ISREG(mode) and bool(mode & stat.S_IWUSR)
+
+
+def _placeholders(layer: Layer) -> dict[bytes, bytes]:
+    """By file, the prefix that ``conda-unpack`` would replace. Raises OSError, ValueError."""
+    try:
+        script = read(os.path.join(layer.copy, UNPACK_SCRIPT))
+    except FileNotFoundError:
+        return {}
+    found = _RECORDS.search(script)
+    try:
+        listed = ast.literal_eval(found[1].decode()) if found else None
+        records = msgspec.convert(listed, list[tuple[str, str, str]])
+    except (ValueError, SyntaxError, TypeError, RecursionError, msgspec.ValidationError) as error:
+        raise ValueError("its bin/conda-unpack has an unknown format") from error
+    for name, placeholder, mode in records:
+        if mode == "binary" and (room := len(os.fsencode(placeholder))) < len(layer.path):
+            raise ValueError(
+                f"{name!r} has room for a prefix of {room} bytes, and {os.fsdecode(layer.path)!r}"
+                f" has {len(layer.path)}; use a shorter cache.dir"
+            )
+    return {os.fsencode(name): os.fsencode(prefix) for name, prefix, _ in records if prefix}
+
+
+def _former_prefixes(layer: Layer, scripts: dict[bytes, bytes]) -> set[bytes]:
+    """Where the environment was, by its settings and by most of its shebangs."""
+    programs = layer.programs()
+    named = Counter(
+        found[1]
+        for head in scripts.values()
+        if (found := _SHEBANG.match(head)) and found[2] in programs
+        if found[1] not in (b"/usr", b"/usr/local")
+    )
+    with suppress(FileNotFoundError):
+        if created_at := _CREATED_AT.findall(read(os.path.join(layer.copy, CONFIG))):
+            return set(created_at)
+    return {prefix for prefix, _ in named.most_common(1)}

@@ -1,0 +1,152 @@
+"""Decides which files of an environment its layer overrides: those that name its path."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shlex
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
+
+from swarmcache.client.environments.layer import Derived, Layer, Text, read
+from swarmcache.client.environments.prefixes import Relocation, anchored
+from swarmcache.client.environments.venvs import CONFIG, Getters, interpreters, is_venv, plan_venv
+from swarmcache.client.source import real_path_of
+
+HEAD_BYTES = 4096  # a file is binary if these contain a NUL
+
+# Files with one entry of ``sys.path`` per line.
+_PATH_FILES = (b"lib/*/site-packages/*.pth", b"lib/*/site-packages/*.egg-link")
+# Other files outside ``bin`` in which pip, uv and conda record the path of an environment.
+_RECORDING_FILES = (
+    b"lib/*/site-packages/__editable__*.py",
+    b"share/jupyter/kernels/*/kernel.json",
+    b"conda-meta/state",
+    CONFIG,
+)
+_SHARED_LIBRARY = re.compile(r"\.so(\.[\d.]+)?$")
+_SHEBANG_PREFIX = re.compile(rb"""#!(?:/bin/sh\n'''exec' ["']?)? ?(/[^\n]*?)/bin/python""")
+_OTHER_SHEBANG = re.compile(rb"#!(?! ?\S*/python[\d.]*\s)")
+_ACTIVATE_PREFIX = re.compile(rb"""^\s*(?:export )?VIRTUAL_ENV=(["']?/.*)$""", re.MULTILINE)
+
+Convert = Callable[[bytes], bytes]
+
+
+class CondaPath(msgspec.Struct):
+    path: str = msgspec.field(name="_path")
+    prefix_placeholder: str | None = None
+    sha256: str | None = None
+    sha256_in_prefix: str | None = None
+
+    @property
+    def has_prefix(self) -> bool:
+        """mamba records no placeholder, but the checksums before and after its replacement."""
+        changed = self.sha256 and self.sha256_in_prefix and self.sha256 != self.sha256_in_prefix
+        return bool(self.prefix_placeholder or changed)
+
+
+class _CondaPaths(msgspec.Struct):
+    paths: list[CondaPath] = []
+
+
+class _CondaPackage(msgspec.Struct):
+    """A file in ``conda-meta``."""
+
+    paths_data: _CondaPaths = msgspec.field(default_factory=_CondaPaths)
+
+
+def plan_directory(layer: Layer, source: bytes, get: Getters) -> list[str]:
+    """Add the overrides for the copy of ``source``; return warnings. Raises OSError, ValueError."""
+    scripts, paths = read_scripts(layer), conda_paths(layer)
+    in_shebangs = {found[1] for head in scripts.values() if (found := _SHEBANG_PREFIX.match(head))}
+    # The paths under which the environment was installed may lead through links.
+    old = {each for each in in_shebangs if real_path_of(each) == source} | activated(scripts)
+    relocation = Relocation(old | {source}, layer.path)
+    # A library finds others through "$ORIGIN/..", which must stay in the layer.
+    libraries = {os.path.dirname(each.path): each.path for each in paths if _is_library(each.path)}
+    for name in files(layer, map(os.fsencode, libraries.values())):
+        if directory := os.path.dirname(name):
+            layer.override(directory, None)
+    recorded = [os.fsencode(each.path) for each in paths if each.has_prefix]
+    for name, convert in conversions(layer, relocation, scripts, recorded).items():
+        # 0.3.0 may have stored it with ``/usr/bin/env`` in place of a long shebang.
+        revised = name not in scripts or _OTHER_SHEBANG.match(scripts[name])
+        path = os.path.join(layer.copy, name)
+        layer.override(name, Derived(path, convert, b"1" if revised else b""))
+    for name in files(layer, _matches(layer, *_PATH_FILES)):
+        content = read(os.path.join(layer.copy, name))
+        absolute = anchored(content, os.path.dirname(name), [*sorted(old), source], os.path.exists)
+        if absolute != content:
+            layer.override(name, Text(relocation.text(absolute)))
+    warnings = [
+        f"{os.fsdecode(name)!r} needs activation, since the path of its interpreter is too long"
+        for name, head in sorted(scripts.items())
+        if relocation.loses_interpreter(head)
+    ]
+    if is_venv(layer.copy, source):
+        warnings.append(plan_venv(layer, source, relocation, get))
+    return warnings
+
+
+def conversions(
+    layer: Layer, relocation: Relocation, scripts: Iterable[bytes], recorded: Iterable[bytes]
+) -> dict[bytes, Convert]:
+    """How to relocate each file. ``recorded``: those into which conda has written the prefix."""
+
+    def convert(content: bytes) -> bytes:
+        return relocation.binary(content) if b"\0" in content else relocation.text(content)
+
+    # All scripts, because some find the environment through their own real path.
+    texts = list(scripts)
+    for name in files(layer, _matches(layer, *_PATH_FILES, *_RECORDING_FILES)):
+        if relocation.applies_to(read(os.path.join(layer.copy, name))):
+            texts.append(name)
+    # The interpreter derives its prefix from its real path, so it cannot be a link.
+    others = files(layer, [*recorded, *interpreters(layer)])
+    result: dict[bytes, Convert] = dict.fromkeys(texts, relocation.text)
+    return result | dict.fromkeys(others, convert)
+
+
+def read_scripts(layer: Layer) -> dict[bytes, bytes]:
+    """The text files in ``bin``, with their beginnings."""
+    return {
+        name: head
+        for name in files(layer, _matches(layer, b"bin/*"))
+        if b"\0" not in (head := read(os.path.join(layer.copy, name), HEAD_BYTES))
+    }
+
+
+def _matches(layer: Layer, *patterns: bytes) -> list[bytes]:
+    return [name for each in patterns for name in glob.glob(each, root_dir=layer.copy)]
+
+
+def files(layer: Layer, names: Iterable[bytes]) -> Iterator[bytes]:
+    """Those of the names that are regular files of the copy, reached without a symbolic link."""
+    root = os.path.realpath(layer.copy)
+    for name in names:
+        path = os.path.join(root, name)
+        if not os.path.isabs(name) and os.path.realpath(path) == path and os.path.isfile(path):
+            yield name
+
+
+def activated(scripts: dict[bytes, bytes]) -> set[bytes]:
+    """The path at which a venv was made, even if it was moved since."""
+    found = _ACTIVATE_PREFIX.findall(scripts.get(b"bin/activate", b""))
+    return {os.fsencode(shlex.split(os.fsdecode(quoted))[0]) for quoted in found}
+
+
+def conda_paths(layer: Layer) -> list[CondaPath]:
+    paths: list[CondaPath] = []
+    for name in _matches(layer, b"conda-meta/*.json"):
+        try:
+            package = msgspec.json.decode(read(os.path.join(layer.copy, name)), type=_CondaPackage)
+        except msgspec.DecodeError as error:
+            raise ValueError(f"{os.fsdecode(name)}: {error}") from error
+        paths += package.paths_data.paths
+    return paths
+
+
+def _is_library(path: str) -> bool:
+    return ".so" in path and _SHARED_LIBRARY.search(path) is not None

@@ -1,0 +1,174 @@
+"""Plans the part of a layer that only a venv has: its settings and its base Python."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from swarmcache.client.directories.scan import SYSTEM_PREFIXES
+from swarmcache.client.environments.layer import Derived, Layer, Link, Text, read
+from swarmcache.client.environments.prefixes import Relocation
+from swarmcache.client.exchanges import Answer
+from swarmcache.client.source import lexists, real_path_of
+from swarmcache.core.directories.recency import is_within
+from swarmcache.errors import NotCached, SourceUnreadable
+from swarmcache.protocol.directories import UNNEEDED_MAX
+from swarmcache.protocol.layers import BASE_NAME
+
+CONFIG = b"pyvenv.cfg"
+CONDA_META = b"conda-meta"
+
+_INTERPRETER = re.compile(rb"(python|pypy)[\d.]*t?")
+_LIBRARIES = (b"lib", b"lib64")
+# What else pyenv, uv, Spack and EasyBuild put into the prefix of a Python.
+_SIBLINGS = (b".spack", b"easybuild", b"etc", b"include", b"libexec", b"man", b"share", b"ssl")
+_NOTE_MAX_BYTES = 1 << 20  # of a file in that prefix, such as a licence
+
+Get = Callable[[bytes, list[bytes]], Answer]
+
+
+@dataclass(frozen=True)
+class Getters:
+    """Each caches a path except for the subdirectories in its second argument."""
+
+    path: Get
+    environment: Get
+
+
+def is_environment(prefix: bytes) -> bool:
+    return any(lexists(os.path.join(prefix, each)) for each in (CONFIG, CONDA_META))
+
+
+def is_venv(prefix: bytes, source: bytes) -> bool:
+    """A conda environment may have settings too, but they name no other Python. Raises OSError.
+
+    ``prefix`` is the environment at ``source``, or its copy.
+    """
+    if not os.path.exists(config := os.path.join(prefix, CONFIG)):
+        return False
+    if not lexists(os.path.join(prefix, CONDA_META)):
+        return True
+    home = _settings(read(config)).get(b"home")
+    return bool(home and not is_within(real_path_of(home), source))
+
+
+def interpreters(layer: Layer) -> list[bytes]:
+    return [b"bin/" + name for name in layer.programs() if _INTERPRETER.fullmatch(name)]
+
+
+def plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Getters) -> str:
+    """Return a warning or "". Raises OSError, ValueError."""
+    config = read(os.path.join(layer.copy, CONFIG))
+    settings = _settings(config)
+    executable = _base_executable(source, settings)
+    # As in the module ``site``.
+    isolated = settings.get(b"include-system-site-packages", b"true").lower() != b"true"
+    config, note = relocation.text(config), ""
+    # The scan keeps a link to the node's own system, and caches the target of any other.
+    scanned = source != layer.copy
+    kept = scanned and os.path.realpath(layer.copy + b"/bin/python") == executable
+    if not kept and not executable.startswith(SYSTEM_PREFIXES):
+        try:
+            executable = _plan_base(layer, executable, get, isolated)
+            config = _with_base(config, executable)
+        except (NotCached, SourceUnreadable) as error:
+            note = f"its base Python runs from the original path: {error}"
+    layer.override(CONFIG, Text(config))
+    for name in interpreters(layer):
+        layer.override(name, Link(executable))
+    return note
+
+
+def _settings(config: bytes) -> dict[bytes, bytes]:
+    lines = (line.partition(b"=") for line in config.splitlines())
+    return {key.strip().lower(): value.strip() for key, _, value in lines}
+
+
+def _base_executable(source: bytes, settings: dict[bytes, bytes]) -> bytes:
+    """The real path of the interpreter that a venv was made from. Raises ValueError."""
+    version = (settings.get(b"version") or settings.get(b"version_info", b"")).split(b".")
+    home, own = settings.get(b"home", b""), real_path_of(source) + b"/bin/"
+    # With ``venv --copies`` only the settings tell.
+    for path in (source + b"/bin/python", home + b"/python" + b".".join(version[:2])):
+        real = real_path_of(path)
+        if os.path.isfile(real) and not real.startswith(own):
+            return real
+    raise ValueError(f"its base Python in {os.fsdecode(home)!r} does not exist on this node")
+
+
+def _plan_base(layer: Layer, executable: bytes, get: Getters, isolated: bool) -> bytes:
+    """Cache the base Python, and return its interpreter in the layer.
+
+    A conda environment is relocated like any other. An ``isolated`` venv needs none of its
+    packages. Raises NotCached, SourceUnreadable, OSError.
+    """
+    prefix = os.path.dirname(os.path.dirname(executable))
+    standard = {
+        each: sorted(glob.glob(b"py*/os.py", root_dir=os.path.join(prefix, each)))[:UNNEEDED_MAX]
+        for each in _LIBRARIES
+    }
+    unneeded = {
+        each: [os.path.dirname(name) + b"/site-packages" for name in found if isolated]
+        for each, found in standard.items()
+        if found
+    }
+    packages = [os.path.join(top, each) for top in unneeded for each in unneeded[top]]
+    marks = [each for each in (CONDA_META, b"envs", b"pkgs") if lexists(os.path.join(prefix, each))]
+    if marks == [CONDA_META] and not is_venv(prefix, prefix):
+        base = get.environment(prefix, packages[:UNNEEDED_MAX])
+        return os.fsencode(base.check()) + executable[len(prefix) :]
+    if not unneeded:
+        raise NotCached(f"{os.fsdecode(prefix)!r} has no standard library")
+    names: list[bytes] = []
+    with suppress(PermissionError):
+        names = os.listdir(prefix)
+    if names and _has_only_python(prefix, names):
+        # The copy of the prefix links to the siblings of ``lib``, so ".." out of that finds them.
+        skipped = [each for each in _SIBLINGS if each in names] + packages
+        copy = os.fsencode(get.path(prefix, skipped[:UNNEEDED_MAX]).check())
+        copies = {name: os.path.join(copy, name) for name in unneeded}
+        interpreter = copy + executable[len(prefix) :]
+    else:
+        copies = {
+            name: os.fsencode(get.path(os.path.join(prefix, name), skipped).check())
+            for name, skipped in unneeded.items()
+        }
+        interpreter = os.fsencode(get.path(executable, []).check())
+    _link_base(layer, prefix, names, copies)
+    name = os.path.join(BASE_NAME, b"bin", os.path.basename(executable))
+    layer.override(name, Derived(interpreter))
+    return os.path.join(layer.path, name)
+
+
+def _has_only_python(prefix: bytes, names: list[bytes]) -> bool:
+    """Any other prefix may hold much else, such as all environments of a conda installation."""
+    others = (os.path.join(prefix, each) for each in {*names} - {b"bin", *_LIBRARIES, *_SIBLINGS})
+    return os.path.basename(prefix) != b".local" and all(
+        os.path.isfile(each) and os.path.getsize(each) <= _NOTE_MAX_BYTES for each in others
+    )
+
+
+def _link_base(layer: Layer, prefix: bytes, names: list[bytes], copies: dict[bytes, bytes]) -> None:
+    """Link the ``names`` in a prefix, and its programs, to their copies or else the originals."""
+    programs = glob.glob(b"bin/*", root_dir=prefix)
+    # Under any name, the interpreter must not be the original, which would load its own library.
+    others = [each for each in programs if not _INTERPRETER.fullmatch(os.path.basename(each))]
+    for name in {*names, *copies, *others} - {b"bin"}:
+        target = copies.get(name, os.path.join(prefix, name))
+        layer.override(os.path.join(BASE_NAME, name), Link(target))
+
+
+def _with_base(config: bytes, executable: bytes) -> bytes:
+    """Point the settings of a venv to another base Python."""
+    home = os.path.dirname(executable)
+    values = {b"home": home, b"executable": executable, b"base-executable": executable}
+    values |= dict.fromkeys((b"base-prefix", b"base-exec-prefix"), os.path.dirname(home))
+    lines = []
+    for line in config.splitlines(keepends=True):
+        key = line.partition(b"=")[0].strip()
+        lines.append(b"%s = %s\n" % (key, values[key]) if key in values else line)
+    return b"".join(lines)
