@@ -172,7 +172,20 @@ def test_a_checkpoint_that_is_removed_during_the_copy_does_not_appear(local, rem
     assert found["0"] == "it was removed during the copy"
     assert found["step2"] == found["latest"]
     assert found["latest"] == f"withheld, because '{local}/step2/shards/0' was not copied"
-    assert {path.name for path in remote.glob("step*")} == {"step1", "step3"}
+    assert {path.name for path in remote.glob("step*")} == {"step1"}
+    assert_resumable(remote)
+
+
+def test_after_a_failure_only_older_new_directories_appear(local, remote):
+    (local / "meta").mkdir()
+    (local / "meta" / "newest").write_text("step3")
+    os.utime(local / "meta", (1, 1))
+    damage = once_at(b"step3/shards/0", (local / "step3/shards/1").unlink)
+
+    found = errors(cp(local, remote.parent, on_progress=damage))
+
+    assert set(found) == {"1", "step3", "meta", "latest", "best"}
+    assert {path.name for path in remote.iterdir()} == {"step1", "step2", "latest", "best"}
     assert_resumable(remote)
 
 
@@ -204,11 +217,12 @@ def test_ranks_that_create_the_same_directory_are_merged(tmp_path):
     assert hidden(server) == []
 
 
-def test_a_missing_source_withholds_nothing(local, remote):
-    outcomes = cp(local / "*.log", local / "latest", local / "step3", remote)
+def test_a_missing_source_withholds_only_what_could_be_its_marker(local, remote):
+    sources = [local / name for name in ("latest", "step2", "step2/shards/0", "step9")]
 
-    assert list(errors(outcomes)) == ["*.log"]
-    assert (remote / "latest").read_text() == "step3"
+    assert set(errors(cp(*sources, remote))) == {"step9", "latest"}
+    assert {path.name for path in remote.iterdir()} == {"step1", "step2", "0", "latest", "best"}
+    assert (remote / "latest").read_text() == "step1"
 
 
 def test_more_directories_than_locks_are_staged(tmp_path, monkeypatch):

@@ -12,14 +12,15 @@ from swarmcache.client.cp.temp_files import sync_directory
 from swarmcache.client.names import Names
 
 
-def publication_key(status: os.stat_result) -> tuple[int, int, int]:
+def publication_key(status: os.stat_result, newest_ns: int = 0) -> tuple[int, int, int]:
     """Sorts entries so that a marker follows the data that it points to.
 
     Directories come first and links last. Files go oldest first, which is the order in which their
     writer finished them. Of two with the same mtime, the smaller is more likely the marker.
+    ``newest_ns``: the latest mtime below a directory.
     """
     rank = {stat.S_IFDIR: 0, stat.S_IFLNK: 2}.get(stat.S_IFMT(status.st_mode), 1)
-    return rank, status.st_mtime_ns, -status.st_size
+    return rank, max(status.st_mtime_ns, newest_ns), -status.st_size
 
 
 def publish(

@@ -93,9 +93,9 @@ def _reopen(stack: ExitStack, written: Written) -> int:
 
     try:
         return checked(os.O_RDWR)
-    except PermissionError:
+    except PermissionError as error:
         if not written.staged:  # the mode of an earlier file is not ours to change
-            raise
+            raise CopyFailed("the identical destination is read-only; get can cache it") from error
     read_only, mode = checked(os.O_RDONLY), stat.S_IMODE(written.status.st_mode)
     try:
         os.fchmod(read_only, mode | _OWNER_RIGHTS)

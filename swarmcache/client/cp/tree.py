@@ -1,8 +1,8 @@
 """``swarmcache cp -r``: stages all sources on the file server, and then publishes them.
 
 A *unit* is what one rename publishes: a new directory with all below it, or a file or link in an
-existing directory. After a failure, only the complete new directories are published, since any file
-or link could be a marker that points to what is missing.
+existing directory. Any file or link could be a marker that points to what is missing. So after a
+failure, only those complete new directories are published in which all is older than that.
 
 As with ``cp -r``, links in the tree are copied as links, and existing directories are merged. A
 link named on the command line is followed, as source or destination. A link below it is not,
@@ -14,6 +14,7 @@ Invariant: no file or link is published before all data of the command is on the
 from __future__ import annotations
 
 import errno
+import math
 import os
 import stat
 from collections import deque
@@ -39,7 +40,10 @@ MARKER_MAX_BYTES = 4096
 
 @dataclass(slots=True)
 class _Unit:
-    """``staged``: empty if nothing is to be renamed. ``lacks``: a source in it that failed."""
+    """``staged``: empty if nothing is to be renamed. ``lacks``: a source in it that failed.
+
+    ``newest_ns``: the latest mtime of its files and links.
+    """
 
     source: bytes
     target: bytes
@@ -48,6 +52,8 @@ class _Unit:
     staged: bytes = b""
     files: list[Written] = field(default_factory=list)
     lacks: bytes = b""
+    newest_ns: int = 0
+    is_named: bool = False  # by the user
     published: bool = False
 
     @property
@@ -83,8 +89,11 @@ class TreeCopy:
         self._sources: dict[bytes, bytes] = {}  # of the files and links; both are real paths
         self._done: set[tuple[bytes, bytes]] = set()  # sources with their targets
         self._deferred: dict[tuple[bytes, bytes], _Unit | None] = {}  # to the second listing
+        self._mtimes_ns: dict[bytes, int] = {}  # of the files and links, by source
         self._files = 0
         self._failed = b""  # the first source whose data is missing
+        self._failed_ns = math.inf  # the earliest mtime of such a source
+        self._missing = b""  # a named source that does not exist
         self._publishing = False
         self._unregistered: deque[Written] | None = None  # once the publication has ended
 
@@ -223,11 +232,13 @@ class TreeCopy:
             status = os.stat(source, follow_symlinks=parent is None)
         except (OSError, ValueError) as error:
             if parent is None and isinstance(error, FileNotFoundError | ValueError):
-                yield self._skip(source, target, reason_of(error))  # as for an unmatched pattern
+                self._missing = self._missing or source
+                yield self._skip(source, target, reason_of(error))
             elif not markers_only:
                 yield self._fail(source, target, reason_of(error), unit)
             return
         is_file = stat.S_ISREG(status.st_mode)
+        self._mtimes_ns[source] = status.st_mtime_ns
         if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
             self._deferred[source, target] = unit
             return
@@ -242,8 +253,9 @@ class TreeCopy:
             if parent is not None and unit is not None:
                 path = os.path.join(parent.path, os.path.basename(target))
             else:
-                unit = _Unit(source, target, status)
+                unit = _Unit(source, target, status, is_named=parent is None)
                 self._units.append(unit)
+            unit.newest_ns = max(unit.newest_ns, status.st_mtime_ns)
             if is_file:
                 yield from self._stage_file(source, target, path, unit, follow=parent is None)
             else:
@@ -252,8 +264,8 @@ class TreeCopy:
     def _stage_file(
         self, source: bytes, target: bytes, path: bytes, unit: _Unit, *, follow: bool
     ) -> Iterator[CopyOutcome]:
-        if self._withheld_by(unit):
-            unit.lacks = unit.lacks or self._failed
+        if cause := self._withheld_by(unit):
+            unit.lacks = cause
             return
         copy = FileCopy(self._run, self._files, source, target, follow=follow)
         self._files += 1
@@ -286,7 +298,7 @@ class TreeCopy:
             yield self._fail(source, target, reason_of(error), unit)
 
     def _skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
-        """Report a source whose absence leaves no data missing."""
+        """Report a source, and do not try it again."""
         self._done.add((source, target))
         return CopyOutcome(source, target, error=error)
 
@@ -297,13 +309,18 @@ class TreeCopy:
         if real in self._directories:
             unit = self._directories[real].unit
         self._failed = self._failed or source
+        self._failed_ns = min(self._failed_ns, self._mtimes_ns.get(source, -math.inf))
         if unit is not None:
             unit.lacks = unit.lacks or source
         return self._skip(source, target, error)
 
     def _withheld_by(self, unit: _Unit) -> bytes:
         """The failed source because of which a unit is not published, if any."""
-        return unit.lacks or (b"" if unit.is_directory else self._failed)
+        if unit.is_directory:
+            return unit.lacks or (self._failed if unit.newest_ns >= self._failed_ns else b"")
+        # A job that is cut short often lacks one of its results, which must not cost it the others.
+        is_named_marker = unit.is_named and unit.status.st_size <= MARKER_MAX_BYTES
+        return unit.lacks or self._failed or (self._missing if is_named_marker else b"")
 
     # --- publication ----------------------------------------------------------------------------
 
@@ -330,7 +347,9 @@ class TreeCopy:
             files[staged].status = status
             files[staged].outcome.notes.append(LATER_MTIME)
 
-        for unit in sorted(self._units, key=lambda unit: publication_key(unit.status)):
+        for unit in sorted(
+            self._units, key=lambda unit: publication_key(unit.status, unit.newest_ns)
+        ):
             cause = self._withheld_by(unit) if unit.staged else unit.lacks
             if not cause:
                 try:
