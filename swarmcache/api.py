@@ -54,7 +54,8 @@ class Client(client.Client):
         ``register``: keep a replica on this node. ``timeout_s``: fail if the copy takes longer,
         also if the file server hangs. An exception in ``on_progress`` cancels the copy. Raises
         CopyFailed, in which case no file has been replaced, unless the message names a special file
-        that was left out, or the final rename.
+        that was left out, or the final rename. If a system call has failed, ``__cause__`` has its
+        ``errno``.
         """
         with IMPORTING:
             from swarmcache.client.cp.copy import copy_files
@@ -73,7 +74,9 @@ class Client(client.Client):
         )
         if failed := [outcome for outcome in outcomes if outcome.error]:
             first = f"{os.fsdecode(failed[0].source)!r} was not copied: {failed[0].error}"
-            raise CopyFailed(first + (f" (and {len(failed) - 1} more)" if failed[1:] else ""))
+            more = f" (and {len(failed) - 1} more)" if failed[1:] else ""
+            code = failed[0].errno
+            raise CopyFailed(first + more) from OSError(code, os.strerror(code)) if code else None
         return os.fsdecode(targets[0])
 
     def env(

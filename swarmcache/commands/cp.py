@@ -114,22 +114,23 @@ def run_cp(copies: Callable[..., Iterator[CopyOutcome]], *, progress: bool) -> i
 
 
 def _report_outcome(outcome: CopyOutcome, notices: Counter[str]) -> None:
-    """Report one outcome. Each notice is printed once and counted in ``notices``, so that repeats
-    do not bury the errors."""
+    """Report one outcome. Each note and notice is printed once and counted in ``notices``, so that
+    repeats do not bury the errors."""
     source, destination = os.fsdecode(outcome.source), os.fsdecode(outcome.destination)
+
+    def report_once(path: str, notice: str) -> None:
+        if notice not in notices:
+            report(f"{path!r}: {notice}")
+        notices[notice] += 1
+
     for note in outcome.notes:
-        report(f"{destination!r}: {note}")
+        report_once(destination, note)
     if outcome.error:
         report(f"{source!r}: not copied to {destination!r}: {outcome.error}")
-    found = []
     if outcome.unsupervised:
-        found.append(f"copied without a slot: {outcome.unsupervised}")
+        report_once(source, f"copied without a slot: {outcome.unsupervised}")
     if outcome.not_registered:
-        found.append(f"copied, but not cached: {outcome.not_registered}")
-    for notice in found:
-        if notice not in notices:
-            report(f"{source!r}: {notice}")
-        notices[notice] += 1
+        report_once(source, f"copied, but not cached: {outcome.not_registered}")
 
 
 class _Bar:

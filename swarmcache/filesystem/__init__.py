@@ -204,7 +204,11 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         try:
             self.client.cp(local, target, register=not exclusive, timeout_s=self._timeout_s)
         except CopyFailed as error:
-            raise writers.WriteFailed(f"cannot write {path!r}: {error}") from error
+            cause = error.__cause__
+            reason = cause.strerror if isinstance(cause, OSError) else error
+            failure = writers.WriteFailed(f"cannot write {path!r}: {reason}")
+            failure.errno = getattr(cause, "errno", None)
+            raise failure from error
         if exclusive:
             self._on_both(destinations.rename_to_new, target, path)
 

@@ -1,5 +1,6 @@
 """``cp -r`` publishes no marker that points to an incomplete checkpoint."""
 
+import errno
 import os
 import random
 import shutil
@@ -9,13 +10,15 @@ import sys
 import time
 from pathlib import Path
 
+import fsspec
 import pytest
 
 import swarmcache
 from swarmcache.client.cp import staging, temp_files
 from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.tree import MARKER_MAX_BYTES
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.daemon_client import Client
+from swarmcache.commands.cp import run_cp
 from swarmcache.commands.doctor.clean import clean
 from swarmcache.locations import COPY_PREFIX
 from tests.support.disk_helpers import as_stranger, needs_root
@@ -114,7 +117,7 @@ def test_a_failure_of_any_call_leaves_a_resumable_destination(local, remote, mon
     def failing(*arguments, **options):
         left[0] -= 1
         if left[0] == -1:
-            raise OSError(28, "No space left on device")
+            raise OSError(errno.ENOSPC, "No space left on device")
         return call(*arguments, **options)
 
     with monkeypatch.context() as patch:
@@ -199,6 +202,53 @@ def test_a_checkpoint_that_is_saved_during_the_copy_comes_with_its_marker(local,
     assert_resumable(remote)
 
 
+def replace(path, content):
+    path.with_name("temporary").write_bytes(content)
+    path.with_name("temporary").rename(path)
+
+
+@pytest.mark.parametrize("size_bytes", [1, SHARD_BYTES])
+def test_a_checkpoint_that_is_overwritten_during_the_copy_is_withheld(local, remote, size_bytes):
+    def save_again(content):
+        for name in "012":
+            replace(local / "step3" / "shards" / name, content * size_bytes)
+
+    save_again(b"a")
+
+    outcomes = cp(
+        local, remote.parent, on_progress=once_at(b"3/shards/1", lambda: save_again(b"b"))
+    )
+
+    assert errors(outcomes)["0"] == "it was overwritten during the copy"
+    assert not (remote / "step3").exists()
+    assert_resumable(remote)
+
+
+def test_a_growing_log_and_a_moved_marker_withhold_nothing(local, remote):
+    (local / "step3" / "train.log").write_bytes(bytes(SHARD_BYTES))
+
+    def go_on():
+        time.sleep(0.02)  # a later tick of the ctime
+        replace(local / "latest", b"step2")
+        with open(local / "step3" / "train.log", "ab") as log:
+            log.write(b"more")
+
+    assert errors(cp(local, remote.parent, on_progress=once_at(b"2/shards/0", go_on))) == {}
+    assert (remote / "latest").read_text() == "step3"
+
+
+def test_a_large_marker_comes_with_what_it_points_to(local, remote):
+    (local / "z").mkdir()
+    replace(local / "z" / "index", b"old".ljust(SHARD_BYTES))
+
+    def save_another():
+        (local / "new").write_bytes(bytes(SHARD_BYTES))
+        replace(local / "z" / "index", b"new".ljust(SHARD_BYTES))
+
+    assert errors(cp(local, remote.parent, on_progress=once_at(b"2/shards/0", save_another))) == {}
+    assert (remote / (remote / "z" / "index").read_text().strip()).exists()
+
+
 def test_ranks_that_create_the_same_directory_are_merged(tmp_path):
     for rank in "01":
         (tmp_path / rank / "step" / "shards").mkdir(parents=True)
@@ -223,6 +273,31 @@ def test_a_missing_source_withholds_only_what_could_be_its_marker(local, remote)
     assert set(errors(cp(*sources, remote))) == {"step9", "latest"}
     assert {path.name for path in remote.iterdir()} == {"step1", "step2", "0", "latest", "best"}
     assert (remote / "latest").read_text() == "step1"
+
+
+def test_a_repeated_copy_says_once_that_files_were_identical(local, remote, capsys):
+    cp(local, remote.parent)
+
+    assert run_cp(lambda on_progress: cp(local, remote.parent), progress=False) == 0
+
+    first, counted = (line for line in capsys.readouterr().err.splitlines() if "identical" in line)
+    assert str(remote) in first
+    assert counted.endswith(" more: the destination was already identical")
+
+
+def test_a_full_disk_is_recognised_by_its_errno(local, remote, monkeypatch):
+    def full(_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", full)
+    files = fsspec.filesystem("swarmcache", socket_path="/nonexistent/daemon.sock")
+
+    with pytest.raises(swarmcache.CopyFailed) as copy:
+        files.client.cp(local, remote)
+    with pytest.raises(OSError, match=r"new': No space left on device$") as write:
+        files.pipe_file(str(remote / "new"), b"data")
+
+    assert copy.value.__cause__.errno == write.value.errno == errno.ENOSPC
 
 
 def test_more_directories_than_locks_are_staged(tmp_path, monkeypatch):

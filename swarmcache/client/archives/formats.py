@@ -19,8 +19,12 @@ _UNSUPPORTED = {
     b"\x89LZO": "lzop",
     b"\x5d\0\0": "LZMA",
     b"\x1f\x9d": "compress (.Z)",
-    b"PK\7\x08": "split zip",
+    b"!<arch>\n": "ar",
+    b"07070": "cpio",
+    b"\xc7\x71": "cpio",
 }
+_PROGRAMS = (b"\x7fELF", b"MZ", b"#!")  # what begins a self-extracting zip file
+_SPLIT_ZIP = b"PK\7\x08"
 
 
 def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Iterator[Member]:
@@ -33,14 +37,30 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
     if is_header(head):  # first, since its last member may be a zip file
         return tar_members(stream, end_is_known=False)
     if decoder_of(head) is not None:
-        return tar_members(Stream(decode_streams(stream, file.limits)), end_is_known=True)
+        return _compressed_tar_members(Stream(decode_streams(stream, file.limits)))
+    for magic, name in _UNSUPPORTED.items():
+        if head.startswith(magic):
+            raise ArchiveRefused(f"the {name} format is unsupported", remedy="use tar or zip")
     if (index := find_index(file)) is not None:
+        if index.shift_bytes and not head.startswith(_PROGRAMS):
+            raise ArchiveRefused("it ends with a zip file, but begins with data of another kind")
         reader = ZipReader(file, index)
         on_total(*reader.measure())
         return reader.members()
     if head.startswith(LOCAL_MAGIC):
-        raise ArchiveRefused("it is truncated or corrupt: the zip file has no index at its end")
-    for magic, name in _UNSUPPORTED.items():
-        if head.startswith(magic):
-            raise ArchiveRefused(f"the {name} format is unsupported", remedy="use tar or zip")
-    return tar_members(stream, end_is_known=False)  # an empty one, or a refusal
+        problem = "it is truncated, corrupt or one volume of several: the zip file has no index"
+        raise ArchiveRefused(problem)
+    if head.startswith(_SPLIT_ZIP):
+        raise ArchiveRefused("it is one part of a split zip file", remedy="join it: zip -s 0")
+    if not head:
+        raise ArchiveRefused("it is empty, and so neither a tar file nor a zip file")
+    return tar_members(stream, end_is_known=False)  # one without members, or a refusal
+
+
+def _compressed_tar_members(stream: Stream) -> Iterator[Member]:
+    head = stream.peek(HEADER_BYTES)
+    if any(head) and not is_header(head) and head[257:262] != b"ustar":
+        if decoder_of(head) is not None or head.startswith(LOCAL_MAGIC):
+            raise ArchiveRefused("it is compressed twice", remedy="decompress it once")
+        raise ArchiveRefused("it is compressed, but its content is no tar file")
+    return tar_members(stream, end_is_known=True)

@@ -100,7 +100,9 @@ def find_index(file: ArchiveFile) -> Index | None:
         if disk:
             raise ArchiveRefused("it is one part of a split zip file", remedy="join it: zip -s 0")
         if start < offset:
-            raise corrupt("data is missing before its zip index")
+            raise ArchiveRefused(
+                "data is missing before its zip index, as in one volume of several"
+            )
         if start > offset and (after_bytes or file.read(0, 4) == LOCAL_MAGIC):
             raise corrupt("its zip index covers only a part of it, as in joined or cut files")
         if LOCAL_MAGIC in tail[len(tail) - max(0, after_bytes) :]:

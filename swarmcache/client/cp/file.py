@@ -96,7 +96,7 @@ class FileCopy:
                 source, place = self._open(stack, self.outcome.destination)
                 fd = self._transfer(stack, source, place, self._write_and_rename)
             except (SourceUnreadable, CopyFailed) as error:
-                self.outcome.error = str(error)
+                self.outcome.record(error)
                 return
             if self._run.register:
                 offer(self._run, self.outcome, self._digest.digest(), fd, source.fd)
@@ -129,11 +129,11 @@ class FileCopy:
                 source, place = self._open(stack, target)
                 fd = self._transfer(stack, source, place, write)
                 with copy_errors("examine the copy"):
-                    status = os.fstat(fd)
+                    status, read = os.fstat(fd), os.fstat(source.fd)
         except (SourceUnreadable, CopyFailed) as error:
-            self.outcome.error = str(error)
+            self.outcome.record(error)
             return None
-        return Written(self.outcome, place.path, staged, status, self._digest.digest())
+        return Written(self.outcome, place.path, staged, status, read, self._digest.digest())
 
     def _open(self, stack: ExitStack, target: bytes) -> tuple[Source, Target]:
         """Raises SourceUnreadable, CopyFailed."""

@@ -31,12 +31,14 @@ class Written:
     """A complete and closed copy, whose status was ``status``.
 
     ``path``: where it belongs. ``staged``: where it waits; empty if ``path`` was already identical.
+    ``source_status``: that of the source when it was read.
     """
 
     outcome: CopyOutcome
     path: bytes
     staged: bytes
     status: os.stat_result
+    source_status: os.stat_result
     digest: bytes
 
 
@@ -63,20 +65,24 @@ def offer(run: Run, outcome: CopyOutcome, digest: bytes, file_fd: int, source_fd
 
 
 def offer_published(run: Run, written: Written) -> None:
-    """Open a published copy and its source again, and offer it.
-
-    The daemon notices a changed source by the digest.
-    """
+    """Open a published copy and its source again, and offer it."""
     outcome = written.outcome
     try:
         with ExitStack() as stack:
             source = open_source(outcome.source)
             stack.callback(source.close)
+            if _has_changed(source.fd, written.source_status):
+                raise CopyFailed("the source has changed since")
             offer(run, outcome, written.digest, _reopen(stack, written), source.fd)
     except (SourceUnreadable, CopyFailed) as error:
         outcome.not_registered = str(error)
     except OSError as error:
         outcome.not_registered = f"cannot open the copy again: {reason_of(error)}"
+
+
+def _has_changed(fd: int, status: os.stat_result) -> bool:
+    found = os.fstat(fd)
+    return (found.st_size, found.st_mtime_ns) != (status.st_size, status.st_mtime_ns)
 
 
 def _reopen(stack: ExitStack, written: Written) -> int:
@@ -85,8 +91,7 @@ def _reopen(stack: ExitStack, written: Written) -> int:
     def checked(flags: int) -> int:
         fd = os.open(written.path, flags | _OPEN)
         stack.callback(open_files.close, open_files.track(fd))
-        found, status = os.fstat(fd), written.status
-        if (found.st_size, found.st_mtime_ns) != (status.st_size, status.st_mtime_ns):
+        if _has_changed(fd, written.status):
             raise CopyFailed("another process has changed the copy")
         os.set_blocking(fd, True)
         return fd

@@ -26,7 +26,7 @@ class CopyOutcome:
 
     ``error``: why it was not copied; ``destination`` is then unchanged. ``unsupervised``: why it
     was copied without a slot. ``not_registered``: why it did not become a replica. ``notes``: other
-    remarks.
+    remarks. ``errno``: that of the system call which has caused ``error``, if one has.
     """
 
     source: bytes
@@ -36,6 +36,11 @@ class CopyOutcome:
     unsupervised: str = ""
     not_registered: str = ""
     notes: list[str] = field(default_factory=list)
+    errno: int | None = None
+
+    def record(self, error: Exception) -> None:
+        self.error = str(error)
+        self.errno = error.__cause__.errno if isinstance(error.__cause__, OSError) else None
 
 
 @dataclass(slots=True)

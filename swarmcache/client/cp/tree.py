@@ -27,15 +27,12 @@ from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.publication import publication_key, publish, sync
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, History, is_rewritten, outdated
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import LATER_MTIME, TAKEN, real_place
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.source import is_directory, lexists, real_path_of
 from swarmcache.client.transient import is_transient
-
-# Links and files up to this size are staged before the source is listed again for the rest. So what
-# they point to is found, also if a program saves a checkpoint during the copy.
-MARKER_MAX_BYTES = 4096
 
 
 @dataclass(slots=True)
@@ -89,7 +86,8 @@ class TreeCopy:
         self._sources: dict[bytes, bytes] = {}  # of the files and links; both are real paths
         self._done: set[tuple[bytes, bytes]] = set()  # sources with their targets
         self._deferred: dict[tuple[bytes, bytes], _Unit | None] = {}  # to the second listing
-        self._mtimes_ns: dict[bytes, int] = {}  # of the files and links, by source
+        self._listed: dict[bytes, os.stat_result] = {}  # the first status of each file and link
+        self._listed_first: set[bytes] = set()
         self._files = 0
         self._failed = b""  # the first source whose data is missing
         self._failed_ns = math.inf  # the earliest mtime of such a source
@@ -107,13 +105,9 @@ class TreeCopy:
 
         run.on_progress, run.abandoned = on_progress, self._abandoned
         try:
-            for markers_only in (True, False):
-                for source, target in self._pairs:
-                    yield from self._stage_source(source, target, markers_only=markers_only)
+            yield from self._stage()
             run.close()
-            for (source, target), unit in self._deferred.items():
-                if (source, target) not in self._done:
-                    yield self._fail(source, target, "it was removed during the copy", unit)
+            yield from self._check_sources()
             failures = self._seal()
             self._publishing = True
             check_cancelled()  # for the last time: half a publication is worse than a whole one
@@ -144,6 +138,41 @@ class TreeCopy:
         return outcomes
 
     # --- staging --------------------------------------------------------------------------------
+
+    def _stage(self) -> Iterator[CopyOutcome]:
+        """A program may save a checkpoint meanwhile. A listing that follows the read of a marker
+        finds what that points to. So small files go first, and a large one that was written since
+        the first listing causes a third."""
+        for listing in range(3):
+            if listing == 2 and not any(map(self._is_late, self._written())):
+                return
+            for source, target in self._pairs:
+                yield from self._stage_source(source, target, markers_only=listing == 0)
+            if listing == 0:
+                self._listed_first = set(self._listed)
+
+    def _written(self) -> list[Written]:
+        return [each for unit in self._units for each in unit.files]
+
+    def _is_late(self, file: Written) -> bool:
+        source = file.outcome.source
+        is_new = source not in self._listed_first
+        return is_new or is_rewritten(self._listed[source], file.source_status)
+
+    def _check_sources(self) -> Iterator[CopyOutcome]:
+        for (source, target), unit in self._deferred.items():
+            if (source, target) not in self._done:
+                yield self._fail(source, target, "it was removed during the copy", unit)
+        files = [(each, unit) for unit in self._units for each in unit.files]
+        histories = []
+        for file, _ in files:
+            source, last = file.outcome.source, file.source_status
+            with suppress(OSError):  # its copy is complete, so a removal does no harm
+                last = os.stat(source)
+            histories.append(History(self._listed[source], file.source_status, last))
+        for file, unit in map(files.__getitem__, outdated(histories)):
+            reason = "it was overwritten during the copy"
+            yield self._fail(file.outcome.source, file.outcome.destination, reason, unit)
 
     def _stage_source(
         self, source: bytes, target: bytes, *, markers_only: bool
@@ -238,7 +267,7 @@ class TreeCopy:
                 yield self._fail(source, target, reason_of(error), unit)
             return
         is_file = stat.S_ISREG(status.st_mode)
-        self._mtimes_ns[source] = status.st_mtime_ns
+        self._listed.setdefault(source, status)
         if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
             self._deferred[source, target] = unit
             return
@@ -309,7 +338,8 @@ class TreeCopy:
         if real in self._directories:
             unit = self._directories[real].unit
         self._failed = self._failed or source
-        self._failed_ns = min(self._failed_ns, self._mtimes_ns.get(source, -math.inf))
+        listed = self._listed.get(source)
+        self._failed_ns = min(self._failed_ns, listed.st_mtime_ns if listed else -math.inf)
         if unit is not None:
             unit.lacks = unit.lacks or source
         return self._skip(source, target, error)
@@ -341,7 +371,7 @@ class TreeCopy:
 
     def _publish(self) -> list[CopyOutcome]:
         failures = []
-        files = {each.staged: each for unit in self._units for each in unit.files}
+        files = {each.staged: each for each in self._written()}
 
         def on_new_mtime(staged: bytes, status: os.stat_result) -> None:
             files[staged].status = status

@@ -189,6 +189,11 @@ REFUSED = {
     "encrypted": (raw_zip(0, b"", 0, flags=1), "'f' is encrypted"),
     "PPMd": (raw_zip(98, b"", 0), "unsupported compression method PPMd"),
     "wrong CRC": (raw_zip(0, b"x", 1), "'f' has a wrong CRC"),
+    "zip at the end of an ar file": (b"!<arch>\n" + ZIP, "the ar format is unsupported"),
+    "zip at the end of unknown data": (b"other data" + ZIP, "begins with data of another kind"),
+    "first volume of a zip": (ZIP[:40], "one volume of several"),
+    "compressed twice": (gzip.compress(gzip.compress(A + END)), "compressed twice"),
+    "one compressed file": (gzip.compress(b"text"), "its content is no tar file"),
     "7z": (b"7z\xbc\xaf\x27\x1c" + bytes(600), "the 7z format is unsupported"),
 }
 
