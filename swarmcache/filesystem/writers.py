@@ -40,6 +40,7 @@ class _Writer(_Buffered):
 
     raw: Any
     compressor: Any = None
+    _pending = False  # it waits to be published or discarded
     _dropped = False  # it is closed by a finalizer, which cannot raise
 
     def __init__(self, raw: io.RawIOBase, fs: Any, path: str, buffer_bytes: int) -> None:
@@ -91,7 +92,8 @@ class _Writer(_Buffered):
             super().close()
 
     def __del__(self) -> None:
-        if hasattr(self, "path"):  # or else it failed to open
+        # Without a path it failed to open. A finished one may outlive this module's globals.
+        if hasattr(self, "path") and (self._pending or not self.closed):
             self._dropped = True
             exits.after_wrappers(self, self._finish_dropped)
 
@@ -145,7 +147,7 @@ class _Upload(_Writer):
     ) -> None:
         self.autocommit = autocommit
         self._publish = publish
-        self._pending = True  # neither published nor discarded
+        self._pending = True
         self._pid = os.getpid()
         self._thread = threading.current_thread()
         self._opened_in = exits.failing_block()  # an ``__exit__`` may save a checkpoint

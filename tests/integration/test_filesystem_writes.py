@@ -359,3 +359,14 @@ def test_files_that_are_open_at_exit_are_written_unless_the_program_fails(fs, pa
     assert (ended.returncode, found) == (ending == "raises", expected), ended.stderr
     assert "unfinished' was not written" in ended.stderr
     assert "Exception ignored" not in ended.stderr
+
+
+def test_a_finished_file_may_outlive_the_modules_at_exit(tmp_path, monkeypatch):
+    files = fsspec.filesystem("swarmcache", socket_path=str(tmp_path / "no.sock"))
+    with files.open(str(tmp_path / "file"), "wb") as file:
+        file.write(b"data")
+    monkeypatch.setattr("swarmcache.filesystem.writers.exits", None)  # as Python does at exit
+
+    file.__del__()
+
+    assert (tmp_path / "file").read_bytes() == b"data"
