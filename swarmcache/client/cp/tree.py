@@ -2,7 +2,8 @@
 
 A *unit* is what one rename publishes: a new directory with all below it, or a file or link in an
 existing directory. Any file or link could be a marker that points to what is missing. So after a
-failure, only those complete new directories are published in which all is older than that.
+failure, only those complete new directories are published whose files are all older than the
+source that failed.
 
 As with ``cp -r``, links in the tree are copied as links, and existing directories are merged. A
 link named on the command line is followed, as source or destination. A link below it is not,
