@@ -15,6 +15,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from typing import TypeVar
 
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_index import Trust
@@ -24,6 +25,7 @@ from swarmcache.storage.object_files import finish, object_name
 from swarmcache.storage.replica_store import ReplicaStore
 
 log = logging.getLogger(__name__)
+Result = TypeVar("Result")
 
 # Recovered copies are synced and announced in groups of this many, or after this long; ``get`` does
 # not wait for that. Groups are large because syncfs also writes other programs' data.
@@ -114,6 +116,26 @@ class ReplicaChecks:
         ``after_piece`` gets the byte count of each piece read, and may sleep, or raise to abort.
         ``quiet_read`` says what this can detect. Very slow. Raises LocalError if the disk fails.
         """
+        return self._giving_way(self._verify, version_id, after_piece)
+
+    def _giving_way(
+        self,
+        check: Callable[[bytes, Callable[[int], None]], Result],
+        version_id: bytes,
+        after_piece: Callable[[int], None],
+    ) -> Result:
+        """Run a check so that it does not count as a use of the replica."""
+
+        def read(give_way: Callable[[], None]) -> Result:
+            def pause(size_bytes: int) -> None:
+                after_piece(size_bytes)
+                give_way()
+
+            return check(version_id, pause)
+
+        return self._store.own_reads.run(version_id, read)
+
+    def _verify(self, version_id: bytes, after_piece: Callable[[int], None]) -> list[int] | None:
         replica = self._index.find(version_id)
         if replica is None or not replica.trusted:
             return None
@@ -149,7 +171,7 @@ class ReplicaChecks:
         good: list[bytes] = []
         began_s = time.monotonic()
         for version_id in self._index.untrusted_ids():
-            if self._recover(version_id, after_piece):
+            if self._giving_way(self._recover, version_id, after_piece):
                 good.append(version_id)
                 self._index.shorten_log()
             if len(good) >= RECOVERED_MAX or time.monotonic() > began_s + RECOVERED_S:

@@ -27,6 +27,7 @@ from swarmcache.storage.chunk_sources import OpenReplicas
 from swarmcache.storage.disk_calls import LastUsesLock, Stamp, disk_errors
 from swarmcache.storage.in_use import UseCheck, may_be_written
 from swarmcache.storage.object_files import ObjectFiles, object_name
+from swarmcache.storage.own_reads import OwnReads
 from swarmcache.storage.partial_files import PartialFiles
 from swarmcache.storage.user_tree import User, UserTree
 from swarmcache.storage.uses import Uses
@@ -60,6 +61,7 @@ class ReplicaStore:
         self.sources = OpenReplicas(self.objects)
         self.uses = Uses()
         self.use_check = UseCheck(root.partial_fd)
+        self.own_reads = OwnReads()
         # Guards objects, links and their rows. Usually held for well under 1 ms.
         self.lock = LastUsesLock()
         self._half_dropped: dict[bytes, Replica] = {}
@@ -230,6 +232,7 @@ class ReplicaStore:
         for version_id in version_ids:
             self.sources.uncache(version_id)  # stays open if a peer is being served
         with (
+            self.own_reads.suspended(version_ids),
             disk_errors("find out which files are in use"),
             self.use_check.unused(list(names), self.objects.fd) as unused,
         ):

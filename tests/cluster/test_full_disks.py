@@ -171,7 +171,7 @@ def test_jobs_that_oversubscribe_the_disk_all_get_a_path_within_the_limits(
             count = sum(is_cached for is_cached, _ in answers)
             seen = (watch.free_min_bytes / MIB, watch.used_max_bytes / MIB)
             print(f"{count} of {JOBS} cached; free >= %.1f MiB, used <= %.1f MiB" % seen)
-            assert 1 < count == fit < JOBS
+            assert 1 < count == fit < JOBS, [said for _, said in answers]
             assert watch.free_min_bytes >= limits.min_free_mib * MIB
             assert watch.used_max_bytes <= limits.max_usage_mib * MIB
             assert watch.samples > 50

@@ -6,6 +6,7 @@ import dataclasses
 import errno
 import logging
 import os
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -466,3 +467,25 @@ def test_a_last_use_in_the_future_counts_as_now(
     assert replica is not None
     assert replica.last_used_s <= time.time()
     assert here(cache, versions) == [True, False, True]
+
+
+def test_a_copy_that_is_being_scrubbed_is_evicted_like_any_other(three):
+    cache, versions = three
+    reading, evicted = threading.Event(), threading.Event()
+    own_reads = cache.store.own_reads
+
+    def until_asked(_):
+        reading.set()
+        while not (own_reads._suspended or evicted.wait(0.01)):
+            pass
+
+    with ThreadPoolExecutor(1) as threads:
+        scrub = threads.submit(cache.checks.verify, versions[0].version_id, until_asked)
+        assert reading.wait(60)
+        try:
+            publish(cache, *numbered(3))
+        finally:
+            evicted.set()
+
+    assert here(cache, versions) == [False, True, True]
+    assert scrub.result() is None
