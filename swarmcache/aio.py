@@ -9,8 +9,8 @@
 
 The event loop watches the connections, so waiting for the daemon needs no thread. ``open`` and
 ``stat`` are supervised by a small thread pool, because a file server can hang: see
-``client/calls.py``. Directories, ``cp`` and ``locate`` occupy a thread of the loop's default
-executor until they finish.
+``client/calls.py``. Directories, ``hf://`` names, ``cp`` and ``locate`` occupy a thread of the
+loop's default executor until they finish.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
 from swarmcache.client.calls import CLEANUP_S, Call, TimedOut, call, current_names
-from swarmcache.client.daemon_client import AnyPath, names_of
+from swarmcache.client.daemon_client import AnyPath, names_of, resolve_hub_name
 from swarmcache.client.exchanges import (
     Answer,
     Exchanges,
@@ -36,7 +36,7 @@ from swarmcache.client.exchanges import (
 )
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.lanes import Lane
-from swarmcache.client.names import absolute, mount_points_of
+from swarmcache.client.names import absolute, is_hub_name, mount_points_of
 from swarmcache.client.route import Route, choose_route
 from swarmcache.client.timeouts import originals
 
@@ -136,7 +136,9 @@ class Client:
                     answers[index] = answer
             return answers
 
-        if end_s is None or len(names) < 2 or choose_route(len(names)) != Route.FILE:
+        if any(map(is_hub_name, names)):
+            answers = await _in_thread(lambda left_s: get_blocking(names, left_s, forward), end_s)
+        elif end_s is None or len(names) < 2 or choose_route(len(names)) != Route.FILE:
             answers = await get(names, forward)
         else:
             by_index = await self._get_lane(get, Lane.whole(names), end_s, forward)
@@ -153,6 +155,8 @@ class Client:
         strict: bool = False,
     ) -> AsyncIterator[Answer]:
         """See ``swarmcache.Client.hold``. This version supports only ``async with``."""
+        if is_hub_name(name := os.fsencode(path)):
+            path, timeout_s = await _in_thread(partial(resolve_hub_name, name), _end_s(timeout_s))
         request = HoldRequest(self._blocking.holder(), os.fsencode(path), timeout_s)
         answer = None
         while (hold := await self._take(request, os.fsencode(path), answer)) is None:

@@ -20,10 +20,11 @@ from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.daemon_client import Answer, AnyPath, Progress
 from swarmcache.client.exchanges import time_left_s
 from swarmcache.client.holds import Hold
+from swarmcache.client.names import is_hub_name
 from swarmcache.client.open_files import close_before_exit
-from swarmcache.client.source import real_path_of
+from swarmcache.client.source import HUB_NAME_REFUSED, real_path_of
 from swarmcache.client.timeouts import originals
-from swarmcache.errors import CopyFailed, NotCached
+from swarmcache.errors import CopyFailed, NotCached, SourceUnreadable
 from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -60,6 +61,8 @@ class Client(client.Client):
         with IMPORTING:
             from swarmcache.client.cp.copy import copy_files
 
+        for name in filter(is_hub_name, map(os.fsencode, (source, destination))):
+            raise CopyFailed(f"{os.fsdecode(name)!r}: {HUB_NAME_REFUSED}")
         targets: list[bytes] = []
         outcomes = copy_files(
             self,
@@ -94,6 +97,8 @@ class Client(client.Client):
         archive of an environment. That has no fallback, so a failure raises as in ``extract``.
         """
         asked, is_archive = os.fsencode(path), False
+        if is_hub_name(asked):
+            raise SourceUnreadable(f"{os.fsdecode(asked)!r}: {HUB_NAME_REFUSED}")
 
         def get(report: Callable[[Progress], None] | None) -> Answer:
             nonlocal is_archive
@@ -209,7 +214,7 @@ def get(
     If there is no copy within ``timeout_s``, or none is possible, this returns the absolute path of
     the source, even if it does not exist. With ``strict`` it raises SourceUnreadable or NotCached
     instead. For a symbolic link to a file, the path ends in the link's name. ``max_stale_s`` and
-    ``writable``: see ``Client.get``.
+    ``writable``, and ``hf://`` names: see ``Client.get``.
     """
     return _client.get(
         path, timeout_s, strict=strict, max_stale_s=max_stale_s, writable=writable

@@ -28,10 +28,11 @@ from swarmcache.client.exchanges import (
 )
 from swarmcache.client.lanes import answers_by_mount
 from swarmcache.client.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
+from swarmcache.client.names import is_hub_name
 from swarmcache.client.route import Route, choose_route, get_paths
 from swarmcache.client.source import Source, is_directory, open_source, real_path_of
 from swarmcache.client.timeouts import answers_in_time, originals
-from swarmcache.errors import DaemonRefused
+from swarmcache.errors import DaemonRefused, SourceUnreadable
 from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -107,6 +108,8 @@ class Client:
 
         For a directory, ``max_stale_s`` accepts the state that it had so long ago, which spares the
         scan. Its files that match a glob in ``writable`` become private copies that may be written.
+
+        An ``hf://`` name that cannot be resolved has no original path, and raises SourceUnreadable.
         """
         (answer,) = self.get_many(
             [path],
@@ -146,7 +149,10 @@ class Client:
             return self._get_in_time(some, left_s, report, options)
 
         answers = list(answers_by_mount(self.connections, get, names, timeout_s, on_progress))
-        return [answer.check() for answer in answers] if strict else answers
+        for name, answer in zip(names, answers, strict=True):
+            if strict or (is_hub_name(name) and not answer.usable):
+                answer.check()
+        return answers
 
     def _get_in_time(
         self,
@@ -230,7 +236,8 @@ class Client:
         with IMPORTING:
             from swarmcache.client.holds import HoldRequest
 
-        request = HoldRequest(self.holder(), os.fsencode(path), timeout_s)
+        path, timeout_s = resolve_hub_name(os.fsencode(path), timeout_s, on_progress)
+        request = HoldRequest(self.holder(), path, timeout_s)
         answer = None
         while (hold := request.advance(answer)) is None:
             answer = self.get(path, request.left_s(), on_progress)
@@ -259,6 +266,27 @@ class Client:
         if message.get("answer") != "status" or not isinstance(message.get("node"), dict):
             raise DaemonRefused(f"the daemon refused: {message.get('reason', 'no reason given')}")
         return message
+
+
+def resolve_hub_name(
+    asked: bytes, timeout_s: float | None, on_progress: Callable[[Progress], None] | None = None
+) -> tuple[bytes, float | None]:
+    """Return the path that a path or ``hf://`` name stands for, and the time that is left.
+
+    Raises SourceUnreadable.
+    """
+    if not is_hub_name(asked):
+        return asked, timeout_s
+    end_s = None if timeout_s is None else time.monotonic() + timeout_s
+    with IMPORTING:
+        from swarmcache.client.hub.get import resolve_one
+
+    try:
+        path = resolve_one(asked, timeout_s, on_progress).path
+    except SourceUnreadable as error:
+        problem = f"{os.fsdecode(asked)!r}: {error.problem}"
+        raise SourceUnreadable(problem, remedy=error.remedy) from error
+    return os.fsencode(path), time_left_s(end_s, time.monotonic())
 
 
 def names_of(paths: Iterable[AnyPath]) -> list[bytes]:

@@ -14,7 +14,7 @@ import time
 
 from swarmcache.client.calls import Branches, TimedOut, stream
 from swarmcache.client.exchanges import Answer
-from swarmcache.client.names import Mounts
+from swarmcache.client.names import Mounts, is_hub_name
 from swarmcache.client.timeouts import originals
 from swarmcache.lazy_imports import IMPORTING
 
@@ -99,7 +99,19 @@ def answers_by_mount(
     timeout_s: float | None,
     on_progress: Report | None,
 ) -> Generator[Answer, None, None]:
-    """Call ``get`` for the paths of each mount, side by side, and yield the answers in order."""
+    """Call ``get`` for the paths of each mount, side by side, and yield the answers in order.
+
+    ``get`` receives the path of its snapshot in place of an ``hf://`` name.
+    """
+    if any(map(is_hub_name, paths)):
+        with IMPORTING:
+            from functools import partial
+
+            from swarmcache.client.hub.get import get_with_hub_names
+
+        by_mount = partial(answers_by_mount, connections, get)
+        yield from get_with_hub_names(by_mount, paths, timeout_s, on_progress)
+        return
     if timeout_s is None or len(paths) < 2:
         yield from get(paths, timeout_s, on_progress)
         return

@@ -185,9 +185,14 @@ def _unescaped(field: bytes) -> bytes:
     return first + b"".join(bytes([int(each[:3], 8)]) + each[3:] for each in rest)
 
 
+def is_hub_name(path: bytes) -> bool:
+    """Whether a path is an ``hf://`` name. ``pathlib`` leaves only one of the slashes."""
+    return path.startswith(b"hf:/")
+
+
 def absolute(path: bytes) -> bytes:
     """Return an absolute path without asking a file server, so ".." and links remain."""
-    if path.startswith(b"/"):
+    if path.startswith(b"/") or is_hub_name(path):
         return path
     try:
         return os.path.join(os.getcwdb(), path)

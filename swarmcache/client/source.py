@@ -12,11 +12,12 @@ import stat
 from swarmcache.client import open_files
 from swarmcache.client.calls import check_cancelled, current_names
 from swarmcache.client.local_socket import Connections, reason_of
-from swarmcache.client.names import LINKS_MAX, Names
+from swarmcache.client.names import LINKS_MAX, Names, is_hub_name
 from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
 from swarmcache.lazy_imports import IMPORTING
 
 _READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY
+HUB_NAME_REFUSED = "expected a path; hf:// names are for get, prefetch and run"
 
 
 class Source:
@@ -44,6 +45,7 @@ def open_source(asked: bytes, *, real: bool = False, names: Names | None = None)
     The type is checked first, because opening a device or a FIFO has side effects. The open is
     non-blocking, because the file may have become a FIFO since.
     """
+    refuse_hub_name(asked)
     fds: list[int] = []
     try:
         check_cancelled()
@@ -67,6 +69,12 @@ def open_source(asked: bytes, *, real: bool = False, names: Names | None = None)
         if isinstance(error, OSError | ValueError):
             raise SourceUnreadable(reason_of(error)) from error
         raise
+
+
+def refuse_hub_name(asked: bytes) -> None:
+    """For operations that do not resolve ``hf://`` names. Raises SourceUnreadable."""
+    if is_hub_name(asked):
+        raise SourceUnreadable(HUB_NAME_REFUSED)
 
 
 def _open_into(fds: list[int], path: bytes, flags: int) -> None:
@@ -136,6 +144,8 @@ def lexists(asked: bytes) -> bool:
 
 def real_path_of(asked: bytes) -> bytes:
     """Return the real path of a file that need not exist. An empty path stays empty."""
+    if is_hub_name(asked):
+        return asked
     current_names().revalidate(asked)
     try:
         return os.path.realpath(asked) if asked else asked
@@ -185,6 +195,8 @@ def requested_path(asked: bytes) -> bytes:
     The path need not exist. Links such as ``/dev/stdin`` are resolved, because they lead elsewhere
     in each process.
     """
+    if is_hub_name(asked):
+        return asked
     try:
         if os.path.islink(asked) and not os.path.isdir(asked):
             directory, name = os.path.split(asked)

@@ -22,6 +22,7 @@ from swarmcache.client.daemon_client import AnyPath, Client
 from swarmcache.client.exchanges import Answer, time_left_s
 from swarmcache.client.holds import Hold, held_copy, silence_limit_s
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection, get_line, parse_answer
+from swarmcache.client.names import is_hub_name
 from swarmcache.client.source import Source, open_source
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, SourceUnreadable
@@ -100,8 +101,10 @@ class FileStream:
             raise StopIteration
         name, early = self._coming.popleft()
         end_s = None if self._timeout_s is None else time.monotonic() + self._timeout_s
+        answer = None
         try:
-            answer = call(lambda _: self._advance(name, early, end_s), [name], self._timeout_s)
+            if not is_hub_name(name):
+                answer = call(lambda _: self._advance(name, early, end_s), [name], self._timeout_s)
         except TimedOut as error:
             self._release_current()
             (answer,) = originals(self._client.connections, [name], error)
@@ -110,7 +113,7 @@ class FileStream:
                 early.release()
         if self._interrupted:
             raise StopIteration
-        if answer is None:  # a directory, an older daemon, or a failure whose reason is needed
+        if answer is None:  # a directory, an hf:// name, an older daemon, or a failure to explain
             left_s = time_left_s(end_s, time.monotonic())
             self._current = self._client.hold(name, left_s, strict=self._strict)
             answer = self._current.answer

@@ -14,8 +14,9 @@ import msgspec
 import typer
 
 from swarmcache.client import reply_stream
-from swarmcache.client.daemon_client import Client, Source, open_source
+from swarmcache.client.daemon_client import Client, Progress, Source, open_source
 from swarmcache.client.locate import Tree, expand
+from swarmcache.client.names import is_hub_name
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, report
 from swarmcache.commands.options import (
     BundleOption,
@@ -89,8 +90,8 @@ def prefetch(
     """Copy FILEs to nodes before a job starts there.
 
     Prints what each node holds afterwards. A directory is cached on this node first and then
-    sent as a whole. A bundle selects the files that it lists.
-    If no node has a FILE yet, this node reads it for the others and keeps a
+    sent as a whole. A bundle selects the files that it lists, and hf://ORG/NAME a Hugging
+    Face model. If no node has a FILE yet, this node reads it for the others and keeps a
     copy. Nodes with full or failing disks are skipped. On other nodes no user has access to the
     copy yet; it is a cache hit for the first "get" of any user who can read FILE. Started downloads
     continue if this command is interrupted.
@@ -214,13 +215,31 @@ class _Run:
     def _files(self, paths: Sequence[bytes], bundle: bool | None) -> Iterator[bytes]:
         """Send the small files of each directory, and yield the files that travel singly."""
         directories: set[bytes] = set()
-        for path in paths:
+        for path in self._resolved(paths):
             for each in expand(self._client, path, bundle, self._cannot_read, copy=True):
                 if isinstance(each, bytes):
                     yield each
                 elif each.root.path not in directories:
                     directories.add(each.root.path)
                     yield from self._send_tree(each)
+
+    def _resolved(self, paths: Sequence[bytes]) -> Iterator[bytes]:
+        """The paths, with that of its snapshot for each ``hf://`` name."""
+        for path in paths:
+            if not is_hub_name(path):
+                yield path
+                continue
+            from swarmcache.client.hub.get import resolve_one
+
+            show = self._show_download if self._display else None
+            try:
+                resolved = resolve_one(path, None, show)
+            except SourceUnreadable as error:
+                self._cannot_read(path, str(error))
+                continue
+            if resolved.warning:
+                self._report_once(f"{os.fsdecode(path)!r}: {resolved.warning}")
+            yield os.fsencode(resolved.path)
 
     def _send_tree(self, tree: Tree) -> Iterator[bytes]:
         root, snapshot = tree.root.path, tree.snapshot
@@ -336,6 +355,10 @@ class _Run:
             self._reported.add(text)
             self.clear()
             report(text)
+
+    def _show_download(self, progress: Progress) -> None:
+        if self._display is not None:
+            self._display.show("prefetch", 0, None, f"waiting for {progress.waiting_for}")
 
     def clear(self) -> None:
         """Erase the progress bar."""

@@ -13,6 +13,7 @@ from swarmcache.client.archives.variants import SHARED, Variant
 from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, path_of, reason_of
+from swarmcache.client.names import is_hub_name
 from swarmcache.client.source import give_up_copies, is_denied, open_source
 from swarmcache.clock import now_s
 from swarmcache.errors import NotCached, SourceChanged, SourceUnreadable, SwarmcacheError
@@ -55,12 +56,19 @@ def extract_archive(
 ) -> Answer:
     """``get_extracted`` for a caller that names the archive in its own message."""
     end_s = float("inf") if timeout_s is None else now_s() + timeout_s
+    path = asked
+    if is_hub_name(asked):
+        with IMPORTING:
+            from swarmcache.client.hub.get import resolve_one
+
+        path = os.fsencode(resolve_one(asked, timeout_s, on_progress).path)
+        timeout_s = None if timeout_s is None else max(0.0, end_s - now_s())
 
     def extract(report: Callable[[Progress], None] | None) -> Answer:
-        return _find_or_extract(client, asked, end_s, report, limit_bytes, variant)
+        return _find_or_extract(client, path, end_s, report, limit_bytes, variant)
 
     try:
-        return call(extract, [asked], timeout_s, on_progress)
+        return call(extract, [path], timeout_s, on_progress)
     except TimedOut as error:
         raise NotCached(f"cannot extract it: {error}") from error
 
