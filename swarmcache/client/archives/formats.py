@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 from swarmcache.client.archives.compression import decode_streams, decoder_of
 from swarmcache.client.archives.members import Member
 from swarmcache.client.archives.streams import ArchiveFile, Stream
 from swarmcache.client.archives.tar_reader import HEADER_BYTES, is_header, tar_members
-from swarmcache.client.archives.zip_reader import LOCAL_MAGIC, ZipReader, find_index
+from swarmcache.client.archives.zip_reader import LOCAL_MAGIC, Index, ZipReader, find_index
 from swarmcache.errors import ArchiveRefused
 
 _UNSUPPORTED = {
@@ -41,20 +42,27 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
     for magic, name in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise ArchiveRefused(f"the {name} format is unsupported", remedy="use tar or zip")
-    if (index := find_index(file)) is not None:
+    index = _index_of_only_volume(file) if head.startswith(_SPLIT_ZIP) else find_index(file)
+    if index is not None:
         if index.shift_bytes and not head.startswith(_PROGRAMS):
             raise ArchiveRefused("it ends with a zip file, but begins with data of another kind")
         reader = ZipReader(file, index)
         on_total(*reader.measure())
         return reader.members()
     if head.startswith(LOCAL_MAGIC):
-        problem = "it is truncated, corrupt or one volume of several: the zip file has no index"
+        problem = "the zip file has no index, so it is truncated or the first volume of several"
         raise ArchiveRefused(problem)
-    if head.startswith(_SPLIT_ZIP):
-        raise ArchiveRefused("it is one part of a split zip file", remedy="join it: zip -s 0")
     if not head:
         raise ArchiveRefused("it is empty, and so neither a tar file nor a zip file")
     return tar_members(stream, end_is_known=False)  # one without members, or a refusal
+
+
+def _index_of_only_volume(file: ArchiveFile) -> Index:
+    """``zip -s`` marks its first volume also if that is the only one. Raises ArchiveRefused."""
+    with suppress(ArchiveRefused):  # about the index of a member that is a zip file itself
+        if (index := find_index(file)) is not None and not index.shift_bytes:
+            return index
+    raise ArchiveRefused("it is the first volume of a split zip file", remedy="join it: zip -s 0")
 
 
 def _compressed_tar_members(stream: Stream) -> Iterator[Member]:

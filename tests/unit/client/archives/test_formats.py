@@ -34,6 +34,7 @@ from tests.unit.client.archives.trees import describe, unpack_bytes
 A, B = member("a", b"one"), member("b", b"two")
 ONE, BOTH = {"a": b"one"}, {"a": b"one", "b": b"two"}
 ZIP = zipped({b"a": b"one"})
+SPLIT = b"PK\7\x08"
 CAT, GBK_CAT = "猫咪.txt", "猫咪.txt".encode("gbk")
 TEXT = b"some words\n" * 30_000
 
@@ -191,7 +192,10 @@ REFUSED = {
     "wrong CRC": (raw_zip(0, b"x", 1), "'f' has a wrong CRC"),
     "zip at the end of an ar file": (b"!<arch>\n" + ZIP, "the ar format is unsupported"),
     "zip at the end of unknown data": (b"other data" + ZIP, "begins with data of another kind"),
-    "first volume of a zip": (ZIP[:40], "one volume of several"),
+    "first volume of a zip": (ZIP[:40], "^the zip file has no index, so it is truncated or the f"),
+    "first volume of zip -s": (SPLIT + ZIP[:40], "^it is the first volume of a split zip"),
+    "first volume with a zip in it": (SPLIT + ZIP[:40] + ZIP + b"more", "^it is the first volume"),
+    "first volume that ends with a zip": (SPLIT + ZIP[:40] + ZIP, "^it is the first volume"),
     "compressed twice": (gzip.compress(gzip.compress(A + END)), "compressed twice"),
     "one compressed file": (gzip.compress(b"text"), "its content is no tar file"),
     "7z": (b"7z\xbc\xaf\x27\x1c" + bytes(600), "the 7z format is unsupported"),
