@@ -509,6 +509,23 @@ def test_a_packed_venv_runs_from_a_cached_base_python(node, client, source):
     assert [each[: len(layer)] for each in paths] == [layer] * 4
 
 
+def test_relative_entries_out_of_a_packed_venv_are_anchored_or_named(client, source):
+    write(source.parent / "beside.zip", "")
+    entries = [f"../../../../{name}" for name in ("beside.zip", "notes.txt", "gone")]
+    write(source / SITE / "out.pth", "\n".join(entries))
+    archive = pack(source, "project/venv")
+    with tarfile.open(archive, "a") as tar:
+        tar.addfile(tarfile.TarInfo("project/notes.txt"))
+
+    layer = client.env(archive)
+
+    paths = shell(""" "$1/bin/python" -c 'import sys; print(*sys.path, sep="\\n")' """, layer)
+    assert source.parent / "beside.zip" in [Path(each).resolve() for each in paths]
+    assert str(Path(layer).parent / "project/notes.txt") in paths
+    for reason in (layer.reason, client.env(archive).reason):
+        assert [each for each in entries if repr(each) in reason] == entries[2:]
+
+
 def test_the_next_job_does_not_get_the_changes_of_a_packed_environment(client, source):
     write(source / ".swarmcache-env/bin/python", "of a copy that was packed")
     write(source / SITE / "own-1.dist-info/RECORD", "package.py,,\n")

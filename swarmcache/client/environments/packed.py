@@ -15,6 +15,7 @@ import stat
 import struct
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -23,7 +24,7 @@ from swarmcache.client.archives.variants import Variant, regular_files
 from swarmcache.client.calls import check_cancelled
 from swarmcache.client.environments import plan
 from swarmcache.client.environments.layer import Derived, Layer, read, remove
-from swarmcache.client.environments.prefixes import Relocation
+from swarmcache.client.environments.prefixes import Relocation, anchored, leading_out
 from swarmcache.client.environments.venvs import (
     CONFIG,
     Getters,
@@ -33,6 +34,7 @@ from swarmcache.client.environments.venvs import (
     plan_venv,
 )
 from swarmcache.client.source import Source, real_path_of
+from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import ArchiveRefused
 from swarmcache.protocol.layers import LAYER_NAME
 
@@ -69,26 +71,37 @@ class PackedEnvironment(Variant):
 
 def plan_archive(layer: Layer, get: Getters) -> list[str]:
     """Add the overrides for a finished extraction; return warnings. Raises OSError, ValueError."""
+    warnings = [
+        f"{os.fsdecode(name)!r} has the entry {os.fsdecode(entry)!r}, which is neither in the"
+        " archive nor at the place where that was packed; make it absolute, or use PYTHONPATH"
+        for name, content in sorted(plan.path_files(layer).items())
+        for entry in leading_out(content, os.path.dirname(name))
+    ]
     if is_venv(layer.copy, real_path_of(os.path.dirname(layer.path))):
-        return [plan_venv(layer, layer.copy, Relocation((), layer.path), get)]
+        return [*warnings, plan_venv(layer, layer.copy, Relocation((), layer.path), get)]
     layer.override(b"bin", None)  # ``activate`` finds the environment from there
     for name in plan.files(layer, interpreters(layer)):
         layer.override(name, Derived(os.path.join(layer.copy, name)))
-    return []
+    return warnings
 
 
 def _relocate(layer: Layer) -> None:
     """Raises OSError, ValueError."""
     scripts, placeholders = plan.read_scripts(layer), _placeholders(layer)
     recorded = [os.fsencode(each.path) for each in plan.conda_paths(layer) if each.has_prefix]
-    old = {*placeholders.values(), *plan.activated(scripts), *_former_prefixes(layer, scripts)}
+    former = {*plan.activated(scripts), *_former_prefixes(layer, scripts)}
+    old = {*placeholders.values(), *former}
     if recorded and not old and UNPACK_SCRIPT not in scripts:
         raise ValueError("nothing in it tells its former path; pack it with conda-pack")
     # The packers replace the environment's interpreters in shebangs by ``/usr/bin/env NAME``.
     relocation = Relocation(old, layer.path, layer.programs())
     conversions = plan.conversions(layer, relocation, scripts, [*recorded, *placeholders])
     if UNPACK_SCRIPT in scripts:  # job scripts may still call it
-        conversions[UNPACK_SCRIPT] = lambda _: _FINISHED
+        conversions[UNPACK_SCRIPT] = partial(_constant, _FINISHED)
+    for name, content in plan.path_files(layer).items():
+        absolute = anchored(content, os.path.dirname(name), partial(_locate, layer, former))
+        if absolute != content:
+            conversions[name] = partial(_constant, relocation.text(absolute))
     done: set[int] = set()  # inodes, because of hard links
     for name, convert in conversions.items():
         check_cancelled()
@@ -99,6 +112,18 @@ def _relocate(layer: Layer) -> None:
                 file.write(new)
             os.chmod(path, stat.S_IMODE(status.st_mode))
         done.add(status.st_ino)
+
+
+def _constant(content: bytes, _: bytes) -> bytes:
+    return content
+
+
+def _locate(layer: Layer, former: set[bytes], name: bytes) -> bytes | None:
+    """Where a name leads that leaves the environment: into the archive, or from a former prefix."""
+    packed = plan.existing([layer.copy], name)
+    if packed and is_within(packed, os.path.dirname(layer.path)):
+        return packed
+    return plan.existing(sorted(former), name)
 
 
 def _is_outdated(path: bytes) -> bool:

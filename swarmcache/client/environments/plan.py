@@ -75,9 +75,12 @@ def plan_directory(layer: Layer, source: bytes, get: Getters) -> list[str]:
         revised = name not in scripts or _OTHER_SHEBANG.match(scripts[name])
         path = os.path.join(layer.copy, name)
         layer.override(name, Derived(path, convert, b"1" if revised else b""))
-    for name in files(layer, _matches(layer, *_PATH_FILES)):
-        content = read(os.path.join(layer.copy, name))
-        absolute = anchored(content, os.path.dirname(name), [*sorted(old), source], os.path.exists)
+
+    def locate(name: bytes) -> bytes:
+        return existing(sorted(old), name) or os.path.normpath(os.path.join(source, name))
+
+    for name, content in path_files(layer).items():
+        absolute = anchored(content, os.path.dirname(name), locate)
         if absolute != content:
             layer.override(name, Text(relocation.text(absolute)))
     warnings = [
@@ -116,6 +119,18 @@ def read_scripts(layer: Layer) -> dict[bytes, bytes]:
         for name in files(layer, _matches(layer, b"bin/*"))
         if b"\0" not in (head := read(os.path.join(layer.copy, name), HEAD_BYTES))
     }
+
+
+def path_files(layer: Layer) -> dict[bytes, bytes]:
+    """The files with entries of ``sys.path``, and their content."""
+    names = files(layer, _matches(layer, *_PATH_FILES))
+    return {name: read(os.path.join(layer.copy, name)) for name in names}
+
+
+def existing(prefixes: Iterable[bytes], name: bytes) -> bytes | None:
+    """The first path that exists, of those to which a relative name leads from the prefixes."""
+    paths = (os.path.normpath(os.path.join(each, name)) for each in prefixes)
+    return next(filter(os.path.exists, paths), None)
 
 
 def _matches(layer: Layer, *patterns: bytes) -> list[bytes]:

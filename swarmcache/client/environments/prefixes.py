@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 
 from swarmcache.client.environments import shebangs
 
@@ -91,21 +91,22 @@ class Relocation:
         return self._prefix.sub(replacement, content)
 
 
-def anchored(
-    content: bytes, directory: bytes, prefixes: Sequence[bytes], exists: Callable[[bytes], bool]
-) -> bytes:
-    """Make the lines of a ``.pth`` file absolute that lead from ``directory`` out of its prefix.
+def leading_out(content: bytes, directory: bytes) -> dict[bytes, bytes]:
+    """The entries of a ``.pth`` file in ``directory`` that lead out of its prefix.
 
-    Like Python, it resolves ".." without following links. So each of the ``prefixes`` of one
-    environment may give another path. It takes the first that exists, or else the last.
+    Each comes with its path from the prefix. Like Python, this resolves ".." without following
+    links, so two paths of one environment may lead to different places.
     """
-    lines = []
-    for line in content.splitlines(keepends=True):
-        entry = line.rstrip()
-        name = os.path.normpath(os.path.join(directory, entry))
-        if name.split(b"/")[0] == b".." and not line.startswith((b"#", b"import ", b"import\t")):
-            paths = [os.path.normpath(os.path.join(each, name)) for each in prefixes]
-            lines.append(next(filter(exists, paths[:-1]), paths[-1]) + line[len(entry) :])
-        else:
-            lines.append(line)
-    return b"".join(lines)
+    names = {
+        line.rstrip(): os.path.normpath(os.path.join(directory, line.rstrip()))
+        for line in content.splitlines()
+        if not line.startswith((b"#", b"import ", b"import\t"))
+    }
+    return {entry: name for entry, name in names.items() if name.split(b"/")[0] == b".."}
+
+
+def anchored(content: bytes, directory: bytes, locate: Callable[[bytes], bytes | None]) -> bytes:
+    """Replace each entry that is ``leading_out`` by the path that ``locate`` finds, if any."""
+    paths = {entry: locate(name) for entry, name in leading_out(content, directory).items()}
+    lines = ((line.rstrip(), line) for line in content.splitlines(keepends=True))
+    return b"".join((paths.get(entry) or entry) + line[len(entry) :] for entry, line in lines)
