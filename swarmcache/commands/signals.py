@@ -21,6 +21,8 @@ _ENDING = (
     *(_signal.SIGINT, _signal.SIGTERM, _signal.SIGHUP),
     *(_signal.SIGUSR1, _signal.SIGUSR2, _signal.SIGXCPU),
 )
+# The fatal signals that ``client/cp/deferred_signals.py`` cannot defer.
+_ENDING_A_COPY = (_signal.SIGABRT, *range(_signal.SIGRTMIN, _signal.SIGRTMAX + 1))
 _DEFAULTS = (_signal.SIG_DFL, _signal.default_int_handler)
 
 
@@ -32,8 +34,8 @@ def run_until_signal(command: Callable[[], int], *, copies: bool = False) -> int
     """Run a command in another thread and return its exit code.
 
     A signal cancels the command, and then has its default effect. Ctrl-C gives the exit code 130
-    instead. A command that ``copies`` gets more time to remove its temporary file, and gives the
-    exit code 128 + N for every signal.
+    instead. A command that ``copies`` gets more time to remove its temporary file, finishes a
+    publication that it has begun, and gives the exit code 128 + N for every signal that it handles.
     """
     cleanup_s = CLEANUP_S
     if copies:
@@ -51,13 +53,16 @@ def run_until_signal(command: Callable[[], int], *, copies: bool = False) -> int
     former, code = {}, 0
     try:
         try:
-            former = _install(handle)
+            former = _install(handle, _ENDING + _ENDING_A_COPY if copies else _ENDING)
             call = Call(supervises=True)
             (code,) = call.results(lambda _: (command(),), None, None, cleanup_s + CLEANUP_S)
         finally:
             running = False
     except _Signalled:
-        pass
+        if copies:
+            from swarmcache.client.cp.deferred_signals import await_publications
+
+            await_publications()
     finally:
         close_before_exit()
         for number, handler in former.items():
@@ -75,9 +80,9 @@ def die_of(number: int) -> None:
     os.kill(os.getpid(), number)
 
 
-def _install(handle: Callable[[int, object], None]) -> dict[int, object]:
+def _install(handle: Callable[[int, object], None], ending: tuple[int, ...]) -> dict[int, object]:
     """Handle the signals that are neither ignored, as under nohup, nor handled by the program."""
-    numbers = [number for number in _ENDING if _signal.getsignal(number) in _DEFAULTS]
+    numbers = [number for number in ending if _signal.getsignal(number) in _DEFAULTS]
     try:
         return {number: _signal.signal(number, handle) for number in numbers}
     except ValueError:  # not the main thread

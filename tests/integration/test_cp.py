@@ -1045,7 +1045,8 @@ def test_a_directory_is_copied_with_all_below_it(
     named.symlink_to(results)
 
     for to, there in ((server, server / "named"), (server / "new", server / "new")):
-        outcomes = list(copy_files(client, [bytes(named)], bytes(to), recursive=True))
+        notice, *outcomes = copy_files(client, [bytes(named)], bytes(to), recursive=True)
+        assert "is a symbolic link" in notice.notes[0]
         assert [outcome.error for outcome in outcomes] == [""] * 3
         assert tree_of(there) == tree_of(results)
         assert client.get(there / "closed" / "2").hit

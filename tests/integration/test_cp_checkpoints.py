@@ -14,7 +14,7 @@ import fsspec
 import pytest
 
 import swarmcache
-from swarmcache.client.cp import staging, temp_files
+from swarmcache.client.cp import publication, staging, temp_files
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.daemon_client import Client
@@ -146,6 +146,44 @@ def test_files_in_an_existing_directory_are_published_oldest_first(tmp_path, mon
 
     expected = [name for name, _, _ in files] + ["link"]
     assert published == [bytes(tmp_path / "remote" / name) for name in expected]
+
+
+def test_a_directory_is_synced_before_its_markers_and_at_the_end(tmp_path, monkeypatch):
+    for top in ("local", "remote"):
+        (tmp_path / top).mkdir()
+    sizes = {"0": SHARD_BYTES, "1": SHARD_BYTES, "a": 1, "b": 1, "index": SHARD_BYTES}
+    for second, (name, size_bytes) in enumerate(sizes.items()):
+        (tmp_path / "local" / name).write_bytes(bytes(size_bytes))
+        os.utime(tmp_path / "local" / name, (second, second))
+    rename, calls = os.rename, []
+    monkeypatch.setattr(os, "rename", lambda a, b: (rename(a, b), calls.append(b.split(b"/")[-1])))
+    monkeypatch.setattr(publication, "sync_directory", lambda _: calls.append(b"SYNC"))
+
+    assert errors(cp(f"{tmp_path}/local/.", tmp_path / "remote")) == {}
+
+    assert calls == b"0 1 SYNC a b SYNC index SYNC".split()
+
+
+def test_a_failed_final_sync_is_an_error(local, remote, monkeypatch):
+    def sync(_):
+        if os.readlink(remote / "best") == "step3":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(publication, "sync_directory", sync)
+
+    assert "cannot sync" in errors(cp(local, remote.parent))["run"]
+
+
+@pytest.mark.parametrize("names", [["best", "latest"], ["best"], ["best/", "latest"], ["."]])
+def test_a_named_link_is_followed_with_a_notice(local, tmp_path, capsys, names):
+    (copy := tmp_path / "copy").mkdir()
+    sources = [f"{local}/{name}" for name in names]
+
+    assert run_cp(lambda on_progress: cp(*sources, copy), progress=False) == 0
+
+    assert (copy / "best").is_symlink() == (names == ["."])
+    notice = f"'{copy}/best': its source is a symbolic link, which is followed"
+    assert (notice in capsys.readouterr().err) == ("best" in names)
 
 
 def test_an_interruption_changes_nothing(local, remote):

@@ -13,6 +13,7 @@ from functools import partial
 
 from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.calls import TimedOut, stream
+from swarmcache.client.cp.deferred_signals import await_publications
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.target import TAKEN, real_place
@@ -29,6 +30,7 @@ __all__ = ["CLEANUP_S", "CopyOutcome", "CopyProgress", "copy_files"]
 # After the timeout or a signal: for the write in progress to end, which normally takes a quarter of
 # a second, and for the removal of the temporary file.
 CLEANUP_S = 3.0
+FOLLOWED = "its source is a symbolic link, which is followed; to keep the links in DIR, copy DIR/."
 
 
 def copy_files(
@@ -65,6 +67,9 @@ def copy_files(
     except TimedOut as error:
         abandoned = run.abandoned or partial(_abandoned, run, destination, None)
         yield from abandoned(f"not done within {timeout_s:g} s: {error}")
+    except BaseException:  # as from a signal handler
+        await_publications()
+        raise
 
 
 def _copy_all(
@@ -75,7 +80,7 @@ def _copy_all(
     bundle: bool | None,
     recursive: bool,
 ) -> Iterator[CopyOutcome]:
-    into_directory = is_directory(destination)
+    into_directory, named = is_directory(destination), set(run.unfinished)
     run.unfinished = deque(_expand(run.unfinished, bundle, into_directory=into_directory))
     several = len(run.unfinished) > 1
     if several and not into_directory:
@@ -87,6 +92,9 @@ def _copy_all(
     if on_target is not None:
         for _, target in pairs:
             on_target(target)
+    for source, target in pairs:
+        if recursive and source in named and os.path.islink(source) and os.path.exists(source):
+            yield CopyOutcome(source, target, notes=[FOLLOWED])  # /bin/cp -r would copy the link
     with closing(run):
         if recursive and (several or any(map(is_directory, run.unfinished))):
             yield from TreeCopy(run, pairs, destination).copy()

@@ -7,9 +7,12 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.cp.target import Predecessors
-from swarmcache.client.cp.temp_files import sync_directory
+from swarmcache.client.cp.temp_files import open_directory, sync_directory
 from swarmcache.client.names import Names
+
+_RANKS = {stat.S_IFDIR: 0, stat.S_IFREG: 1, stat.S_IFLNK: 2}
 
 
 def publication_key(status: os.stat_result, newest_ns: int = 0) -> tuple[int, int, int]:
@@ -19,56 +22,91 @@ def publication_key(status: os.stat_result, newest_ns: int = 0) -> tuple[int, in
     writer finished them. Of two with the same mtime, the smaller is more likely the marker.
     ``newest_ns``: the latest mtime below a directory.
     """
-    rank = {stat.S_IFDIR: 0, stat.S_IFLNK: 2}.get(stat.S_IFMT(status.st_mode), 1)
+    rank = _RANKS[stat.S_IFMT(status.st_mode)]
     return rank, max(status.st_mtime_ns, newest_ns), -status.st_size
 
 
-def publish(
-    staged: bytes, target: bytes, on_new_mtime: Callable[[bytes, os.stat_result], None]
-) -> None:
-    """Rename a staged file, link or directory to ``target``, durably. Raises OSError.
+class Publication:
+    """The renames of one command. They are durable after ``sync``. Methods raise OSError.
 
     ``on_new_mtime`` gets the staged path and the status of a file that needed a later mtime,
     because another process has put one of the same size and mtime there.
     """
-    ours = os.lstat(staged)
-    if stat.S_ISDIR(ours.st_mode):
-        _publish_directory(staged, target, ours, on_new_mtime)
-    else:
-        if stat.S_ISREG(ours.st_mode) and _avoid_clash(staged, target, ours):
-            on_new_mtime(staged, os.lstat(staged))
-        os.rename(staged, target)
-    sync(os.path.dirname(target) or b".")
 
+    def __init__(
+        self, on_new_mtime: Callable[[bytes, os.stat_result], None], on_progress: Callable[[], None]
+    ) -> None:
+        self._on_new_mtime = on_new_mtime
+        self._on_progress = on_progress
+        self._unsynced: dict[bytes, None] = {}  # directories
+        self._has_unsynced_data = False
 
-def _publish_directory(
-    staged: bytes,
-    target: bytes,
-    ours: os.stat_result,
-    on_new_mtime: Callable[[bytes, os.stat_result], None],
-) -> None:
-    """If another process has created the directory since, as each rank of a job may, merge it."""
-    Names().enter(os.path.dirname(target))
-    if not os.path.lexists(target):  # a rename would replace an empty one that may be in use
-        with suppress(OSError):  # it is there now, or the file system renames no directories
-            os.rename(staged, target)
+    def publish(self, staged: bytes, target: bytes, *, is_newest: bool = False) -> None:
+        """Rename a staged file, link or directory to ``target``.
+
+        A link or small file could be a marker, so the data before it is made durable first. The
+        file that ``is_newest`` could be one at any size, and follows all earlier renames.
+        """
+        ours = os.lstat(staged)
+        if stat.S_ISDIR(ours.st_mode):
+            self._publish_directory(staged, target, ours)
             return
-    try:
-        os.mkdir(target, stat.S_IMODE(ours.st_mode))
-    except OSError:
-        if not is_real_directory(target):
-            raise
-    Names().enter(target)
-    with os.scandir(staged) as entries:
-        keys = {each.name: publication_key(each.stat(follow_symlinks=False)) for each in entries}
-    for name in sorted(keys, key=keys.__getitem__):
-        publish(os.path.join(staged, name), os.path.join(target, name), on_new_mtime)
+        is_data = ours.st_size > MARKER_MAX_BYTES
+        if is_newest or (self._has_unsynced_data and not is_data):
+            self.sync()
+        if stat.S_ISREG(ours.st_mode) and _avoid_clash(staged, target, ours):
+            self._on_new_mtime(staged, os.lstat(staged))
+        os.rename(staged, target)
+        self._note(target, is_data=is_data or is_newest)
+
+    def sync(self) -> None:
+        while self._unsynced:
+            sync(self._unsynced.popitem()[0])
+            self._on_progress()
+        self._has_unsynced_data = False
+
+    def _note(self, target: bytes, *, is_data: bool) -> None:
+        self._unsynced[os.path.dirname(target) or b"."] = None
+        self._has_unsynced_data |= is_data
+        self._on_progress()
+
+    def _publish_directory(self, staged: bytes, target: bytes, ours: os.stat_result) -> None:
+        """Merge it if another process has created it since, as each rank of a job may."""
+        Names().enter(os.path.dirname(target))
+        if not os.path.lexists(target):  # a rename would replace an empty one that may be in use
+            with suppress(OSError):  # it is there now, or the file system renames no directories
+                os.rename(staged, target)
+                self._note(target, is_data=True)
+                return
+        try:
+            os.mkdir(target, stat.S_IMODE(ours.st_mode))
+        except OSError:
+            if not is_real_directory(target, Names()):
+                raise
+        self._note(target, is_data=True)
+        Names().enter(target)
+        keys = {}
+        with os.scandir(staged) as entries:
+            for each in entries:
+                keys[each.name] = publication_key(each.stat(follow_symlinks=False))
+                self._on_progress()
+        newest = newest_file(keys)
+        for name in sorted(keys, key=keys.__getitem__):
+            paths = os.path.join(staged, name), os.path.join(target, name)
+            self.publish(*paths, is_newest=name == newest)
+        self._has_unsynced_data = True
 
 
-def is_real_directory(path: bytes) -> bool:
-    """Whether the file server has a directory there now, and not a link to one."""
+def newest_file(keys: dict[bytes, tuple[int, int, int]]) -> bytes | None:
+    """Of entries with their ``publication_key``, the regular file that is published last."""
+    files = (name for name in reversed(keys) if keys[name][0] == _RANKS[stat.S_IFREG])
+    return max(files, key=keys.__getitem__, default=None)
+
+
+def is_real_directory(path: bytes, names: Names) -> bool:
+    """Whether the file server has a directory there, and not a link to one."""
     try:
-        return stat.S_ISDIR(Names().lstat(path).st_mode)
+        return stat.S_ISDIR(names.lstat(path).st_mode)
     except OSError:
         return False
 
@@ -89,9 +127,5 @@ def _avoid_clash(staged: bytes, target: bytes, ours: os.stat_result) -> bool:
 
 def sync(directory: bytes) -> None:
     """Make the names in a directory durable, if it is listable. Raises OSError."""
-    with suppress(PermissionError):
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            sync_directory(fd)
-        finally:
-            os.close(fd)
+    with suppress(PermissionError), open_directory(directory) as fd:
+        sync_directory(fd)

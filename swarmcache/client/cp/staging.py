@@ -14,6 +14,7 @@ from swarmcache.client.cp.temp_files import (
     ABANDONED_AFTER_S,
     LOCK_NAME,
     make_staging,
+    open_directory,
     remove_own_left_over,
     remove_staging,
 )
@@ -51,12 +52,8 @@ class Staging:
         status = os.fstat(fd)
         if not locked:
             open_files.close(self._lock_fds.pop())
-        with suppress(PermissionError):  # the directory may be writable but not listable
-            directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
-                self.notes += remove_own_left_over(directory_fd, status)
-            finally:
-                os.close(directory_fd)
+        with suppress(PermissionError), open_directory(directory) as directory_fd:
+            self.notes += remove_own_left_over(directory_fd, status)
 
     def keep_alive(self) -> None:
         """Show other hosts, which may not see the locks, that the writer is alive."""

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from swarmcache.chunks import TIME_STEP_NS_MAX
 from swarmcache.client.calls import current_names
 from swarmcache.client.cp.run import copy_errors
+from swarmcache.client.cp.temp_files import LIST
 from swarmcache.client.daemon_client import Source
 from swarmcache.client.source import link_target_of, real_path_of
 from swarmcache.errors import (
     CopyFailed,
 )
 
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 LATER_MTIME = "the source's mtime was not kept, so that caches notice the change"
 TAKEN = "another source has the same destination"
 
@@ -84,10 +84,10 @@ class Target:
             directory, self.name = directory or b".", os.fsdecode(name)
             self.listable = True
             try:
-                self.directory_fd = os.open(directory, _DIRECTORY)
+                self.directory_fd = os.open(directory, LIST)
             except PermissionError:  # the directory may be writable but not listable
                 self.listable = False
-                self.directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+                self.directory_fd = os.open(directory, LIST | os.O_PATH)
 
     def _look_at(self, there: os.stat_result, source: os.stat_result) -> None:
         if os.path.samestat(there, source):

@@ -20,7 +20,7 @@ import secrets
 import socket
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
@@ -45,6 +45,7 @@ LOCK_NAME = f"{COPY_PREFIX}lock"
 _STAGING = ".d"
 _NAME = re.compile(re.escape(COPY_PREFIX) + r"[0-9a-f]{12}-[0-9a-f]{16}(\.d)?")
 CREATE = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+LIST = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _LOOK = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 ENOTSUPP = 524  # the kernel's internal "not supported", which Cray DVS returns to programs
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, ENOTSUPP)
@@ -154,6 +155,16 @@ def remove_staging(path: bytes, dir_fd: int | None = None) -> int:
         for fd, _, _ in levels:
             os.close(fd)
     return size_bytes
+
+
+@contextmanager
+def open_directory(path: bytes) -> Iterator[int]:
+    """Raises OSError, also for a directory that is writable but not listable."""
+    fd = os.open(path, LIST)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 def sync_directory(fd: int) -> None:

@@ -19,13 +19,20 @@ import math
 import os
 import stat
 from collections import deque
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 
-from swarmcache.client.calls import check_cancelled
+from swarmcache.client.calls import check_cancelled, current_names
+from swarmcache.client.cp.deferred_signals import deferred_signals
 from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.publication import publication_key, publish, sync
+from swarmcache.client.cp.publication import (
+    Publication,
+    is_real_directory,
+    newest_file,
+    publication_key,
+    sync,
+)
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, History, is_rewritten, outdated
@@ -57,6 +64,10 @@ class _Unit:
     @property
     def is_directory(self) -> bool:
         return stat.S_ISDIR(self.status.st_mode)
+
+    @property
+    def key(self) -> tuple[int, int, int]:
+        return publication_key(self.status, self.newest_ns)
 
 
 @dataclass(slots=True)
@@ -105,17 +116,20 @@ class TreeCopy:
             show(progress)
 
         run.on_progress, run.abandoned = on_progress, self._abandoned
+        publishing = ExitStack()
         try:
             yield from self._stage()
             run.close()
             yield from self._check_sources()
             failures = self._seal()
             self._publishing = True
+            on_renamed = publishing.enter_context(deferred_signals())
             check_cancelled()  # for the last time: half a publication is worse than a whole one
-            failures += self._publish()
+            failures += self._publish(on_renamed)
         finally:
-            self._staging.close()
-            unclosed = self._close_directories()
+            with publishing:
+                self._staging.close()
+                unclosed = self._close_directories()
         files = [each for unit in self._units if unit.published for each in unit.files]
         self._unregistered = deque(files)
         yield from failures + unclosed
@@ -237,7 +251,7 @@ class TreeCopy:
             path = unit.staged
             os.mkdir(path, mode | stat.S_IRWXU)
             self._units.append(unit)
-        elif not is_directory(path) or (target != self._destination and os.path.islink(path)):
+        elif not self._can_merge(path, follow=target == self._destination):
             raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
         elif closed:  # an earlier copy may have removed these bits
             there = stat.S_IMODE(os.stat(path).st_mode)
@@ -246,6 +260,10 @@ class TreeCopy:
                 os.chmod(path, there | closed)
         self._directories[real] = _Directory(source, target, status, path, unit, closed)
         return self._directories[real]
+
+    @staticmethod
+    def _can_merge(path: bytes, *, follow: bool) -> bool:
+        return is_directory(path) if follow else is_real_directory(path, current_names())
 
     def _stage_leaf(
         self,
@@ -370,7 +388,7 @@ class TreeCopy:
                 failures.append(self._fail(each.source, each.target, reason_of(error), each.unit))
         return failures
 
-    def _publish(self) -> list[CopyOutcome]:
+    def _publish(self, on_progress: Callable[[], None]) -> list[CopyOutcome]:
         failures = []
         files = {each.staged: each for each in self._written()}
 
@@ -378,14 +396,14 @@ class TreeCopy:
             files[staged].status = status
             files[staged].outcome.notes.append(LATER_MTIME)
 
-        for unit in sorted(
-            self._units, key=lambda unit: publication_key(unit.status, unit.newest_ns)
-        ):
+        publication = Publication(on_new_mtime, on_progress)
+        newest = newest_file({unit.staged: unit.key for unit in self._units if unit.staged})
+        for unit in sorted(self._units, key=lambda unit: unit.key):
             cause = self._withheld_by(unit) if unit.staged else unit.lacks
             if not cause:
                 try:
                     if unit.staged:
-                        publish(unit.staged, unit.path, on_new_mtime)
+                        publication.publish(unit.staged, unit.path, is_newest=unit.staged == newest)
                     unit.published = True
                 except OSError as error:
                     reason = f"cannot rename the copy to the destination: {reason_of(error)}"
@@ -393,6 +411,11 @@ class TreeCopy:
             elif cause != unit.source:
                 reason = f"withheld, because {os.fsdecode(cause)!r} was not copied"
                 failures.append(CopyOutcome(unit.source, unit.target, error=reason))
+        try:
+            publication.sync()
+        except OSError as error:
+            reason = f"cannot sync the directory after the final rename: {reason_of(error)}"
+            failures.append(CopyOutcome(self._pairs[0][0], self._destination, error=reason))
         return failures
 
     def _close_directories(self) -> list[CopyOutcome]:
