@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from swarmcache.commands import fail
 from swarmcache.errors import SwarmcacheError
 
-# The commands of each module, in the order of ``--help``. Each module has a typer ``app``.
+# The commands of each module, in the order of the manual. Each module has a typer ``app``.
 COMMANDS = {
     "run.command": ("run", "start", "stop"),
     "get_command": ("get",),
@@ -30,12 +31,37 @@ COMMANDS = {
     "servers": ("daemon", "tracker"),
     "demo.command": ("demo",),
 }
+# The sections of ``--help``.
+GROUPS = {
+    "In a job": ("run", "get", "env", "cp"),
+    "More for jobs": ("start", "stop", "submit", "prefetch", "status", "doctor", "demo"),
+    "The cache": ("ls", "rm", "pin", "unpin", "verify", "path", "locate", "hosts"),
+    "For admins": ("setup", "config", "daemon", "tracker", "monitoring", "replicas", "forget"),
+    "CacheManager": ("cf", "install-cf"),
+}
+
+
+class _GroupedCommands(TyperGroup):
+    """Lists the commands in ``GROUPS``. A long summary is wrapped instead of cut off."""
+
+    # The types of the arguments are click's or typer's private ones, depending on its version.
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, self.commands))
+        for title, names in GROUPS.items():
+            rows = [(name.ljust(width), _summary(self.commands[name].help)) for name in names]
+            with formatter.section(title):
+                formatter.write_dl(rows)
+
+
+def _summary(text: str | None) -> str:
+    return " ".join((text or "").partition("\n\n")[0].split())
 
 
 def build_app(command: str | None = None) -> typer.Typer:
     """Build the application. For a known ``command``, import only its module, to start faster."""
     app = typer.Typer(
         name="swarmcache",
+        cls=_GroupedCommands,
         add_completion=False,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
@@ -77,4 +103,7 @@ def _global_options(
         typer.Option("--version", is_eager=True, callback=_show_version, help="Show the version."),
     ] = False,
 ) -> None:
-    """Peer-to-peer file cache: gives a job the path of a copy on the node's local disk."""
+    """Peer-to-peer file cache: gives a job the path of a copy on the node's local disk.
+
+    To use it without an admin, put "swarmcache run" in front of a job's command.
+    """

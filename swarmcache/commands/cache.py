@@ -93,7 +93,7 @@ def ls(
     socket: SocketOption = None,
     config_file: ConfigOption = None,
 ) -> None:
-    """List the files in this node's cache, or only those at or below PATH.
+    """List this node's cached files, or those at or below PATH.
 
     "age" is the time since the file was cached and "used" the time since its last use. "replicas"
     counts the other nodes that hold it ("-" if the tracker is unreachable). "state" shows whether a
@@ -119,7 +119,7 @@ def rm(
     socket: SocketOption = None,
     config_file: ConfigOption = None,
 ) -> None:
-    """Remove files from this node's cache. Sources are not touched.
+    """Remove files from this node's cache, but not their sources.
 
     Removes your copy; the data is deleted with the last user's copy. Root removes a file for all
     users, or for one user by naming that user's copy. Processes that have the file open can keep

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import pty
+import re
 import select
 import signal
 import socket
@@ -23,7 +24,7 @@ from rich.console import Console
 import swarmcache
 from swarmcache.cli import plain_get, put_pythonpath_last
 from swarmcache.client.daemon_client import Progress
-from swarmcache.commands.app import COMMANDS, build_app
+from swarmcache.commands.app import COMMANDS, GROUPS, build_app
 from swarmcache.commands.progress import ProgressDisplay
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import NodeStatus, Original
@@ -777,6 +778,20 @@ def test_every_command_has_help() -> None:
 
         assert (done.returncode, done.stderr) == (0, b"")
         assert done.stdout.startswith(f"Usage: swarmcache {command}".encode())
+
+
+def test_the_help_lists_each_command_once_with_its_whole_summary(capsys):
+    app = build_app()
+    with pytest.raises(SystemExit):
+        app(["--help"], prog_name="swarmcache")
+
+    text, commands = capsys.readouterr().out, typer.main.get_command(app).commands
+    listed = re.findall(r"^  ([a-z][a-z-]*)  ", text, re.MULTILINE)
+    assert listed[:4] == ["run", "get", "env", "cp"]
+    assert sorted(listed) == sorted(commands)
+    assert all(f"\n{title}:\n" in text for title in GROUPS)
+    for name, command in commands.items():
+        assert f"{name} {command.help.splitlines()[0]}" in " ".join(text.split())
 
 
 def test_the_command_table_matches_the_modules():
