@@ -15,6 +15,7 @@ import typer
 from swarmcache.client.cache_client import ask
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands import EXIT_FAILED, report
+from swarmcache.commands.cache_table import FileTable
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
@@ -24,12 +25,12 @@ from swarmcache.commands.options import (
 from swarmcache.commands.output import (
     ExitStatus,
     JsonArray,
-    duration_text,
     path_fields,
     printing,
     readable_path,
     shown_path,
 )
+from swarmcache.commands.screen import Screen
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
     AboutCache,
@@ -42,7 +43,6 @@ from swarmcache.protocol.local import (
     Unpin,
     Verify,
 )
-from swarmcache.units import rounded_size
 
 # The sort order "none" has no key: files are printed as they arrive.
 SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
@@ -100,6 +100,9 @@ def ls(
     process has it open; an "unverified" copy is hashed again before its next use. Root sees all
     files and, under "cached by", the users who asked for them. Other users see only their own.
     A version that the source has replaced or lost stays listed until it is evicted or removed.
+
+    On a terminal, columns are hidden and long paths shortened to fit its width, and "state" says
+    "pinned" if "pinned by" is hidden. A pipe gets everything, as in: swarmcache ls | less -S
 
     Exit code 1: nothing is cached at a PATH.
     """
@@ -206,10 +209,12 @@ def show_files(client: Client, request: Ls, *, sort: str, reverse: bool, as_json
             for file in files:
                 array.add(file_fields(file))
         else:
-            for number, file in enumerate(files):
-                if number == 0:
-                    print(heading(file))
-                print(row(file))
+            screen, table = Screen(), None
+            for file in files:
+                if table is None:
+                    table = FileTable(file, screen.width if screen.is_terminal else None)
+                    print(table.heading())
+                print(table.row(file))
     return replies.code
 
 
@@ -260,64 +265,6 @@ class _Replies(ExitStatus):
                 yield answer
             else:
                 self.note(answer)
-
-
-# --- tables --------------------------------------------------------------------------------------
-
-
-# "cached by" is shown only if the daemon names the users.
-WIDTHS = {
-    "size": ">10",
-    "age": ">5",
-    "used": ">5",
-    "replicas": ">8",
-    "state": "<10",
-    "pinned by": "<10",
-    "cached by": "<10",
-    "path": "",
-}
-
-
-def heading(first: CachedFile) -> str:
-    """Return the header line of ``ls``."""
-    return _columns({name: name for name in _cells(first)})
-
-
-def row(file: CachedFile) -> str:
-    """Format one line of ``ls``. ``-`` means no pins, or an unknown replica count."""
-    return _columns(_cells(file))
-
-
-def _cells(file: CachedFile) -> dict[str, str]:
-    elsewhere, users = file.replicas_elsewhere, file.cached_by
-    return {
-        "size": rounded_size(file.size_bytes),
-        "age": duration_text(file.age_s),
-        "used": duration_text(file.idle_s),
-        "replicas": "-" if elsewhere is None else str(elsewhere),
-        "state": _state_text(file),
-        "pinned by": ",".join(file.pinned_by) or "-",
-        **({"cached by": ",".join(users) or "-"} if isinstance(users, list) else {}),
-        "path": shown_path(file.path) + _kind_text(file),
-    }
-
-
-def _kind_text(file: CachedFile) -> str:
-    if file.files is None:
-        return " (unpacked)" if file.unpacked is True else ""
-    return (
-        f" (unpacked, {file.files} files)" if file.unpacked is True else f"/ ({file.files} files)"
-    )
-
-
-def _state_text(file: CachedFile) -> str:
-    if not file.verified:
-        return "unverified"
-    return "in use" if file.in_use else "idle"
-
-
-def _columns(cells: dict[str, str]) -> str:
-    return "  ".join(format(text, WIDTHS[name]) for name, text in cells.items())
 
 
 # --- JSON ----------------------------------------------------------------------------------------

@@ -78,12 +78,12 @@ def table(columns: Sequence[Column], rows: Sequence[Row], width: int) -> Iterato
     styles = [HEADING, *(row.style for row in rows)]
     for cells, style in zip([headings, *texts], styles, strict=True):
         if cell_len(cells[0]) > widths[0]:
-            yield Line(_shortened(cells[0], width), style)
+            yield Line(shortened(cells[0], width), style)
             cells[0] = ""
         yield Line(GAP.join(aligned(cells, index) for index in shown).rstrip(), style)
 
 
-def _shortened(name: str, width: int) -> str:
+def shortened(name: str, width: int) -> str:
     """Omit the middle of a name that is too wide: whole directories of a path, if that suffices."""
     if cell_len(name) <= width:
         return name
