@@ -143,18 +143,24 @@ def swarm_sockets(
     return [path for _, path in sorted(found)]
 
 
+def is_swarm_socket(path: str, uid: int) -> bool:
+    """Whether this is the path of a socket of the user's ``run`` or ``start``."""
+    directory, _, file = path.rpartition("/")
+    parent, _, name = directory.rpartition("/")
+    is_own = name.startswith(swarm_prefix(uid))
+    return is_own and parent in SWARMS_DIRS and file == SWARM_SOCKET_NAME
+
+
 def sockets_meant_by(path: str, environ: Mapping[str, str], uid: int) -> list[str]:
     """Return the sockets to try for this value of ``SWARMCACHE_SOCKET``.
 
     There are none for the socket of another job's swarm, which a job inherits from the job that
     submitted it. The job's own may be in any of ``SWARMS_DIRS``, because nodes differ.
     """
-    directory, _, file = path.rpartition("/")
-    parent, _, name = directory.rpartition("/")
-    prefix = swarm_prefix(uid)
-    if parent not in SWARMS_DIRS or file != SWARM_SOCKET_NAME or not name.startswith(prefix):
+    if not is_swarm_socket(path, uid):
         return [path]
-    if _is_another_job(name.removeprefix(prefix).rpartition("-")[0], jobs_of(environ)):
+    parent, name, file = path.rsplit("/", 2)
+    if _is_another_job(name.removeprefix(swarm_prefix(uid)).rpartition("-")[0], jobs_of(environ)):
         return []
     return [path, *(f"{other}/{name}/{file}" for other in SWARMS_DIRS if other != parent)]
 

@@ -50,6 +50,7 @@ from swarmcache.locations import (
     SYSTEM_SOCKET,
     default_socket_candidates,
     find_config_file,
+    is_swarm_socket,
     sockets_meant_by,
     swarm_sockets,
 )
@@ -65,6 +66,7 @@ DESCRIPTORS_PAUSE_S = 0.01
 # The pool size, equal to the number of concurrent lookups. Hundreds of data loader workers keep
 # their pools for days, and the daemon allows 1,024 connections per user. A larger pool would not be
 # faster, because a busy client reuses each connection immediately.
+USE_RUN = "put 'swarmcache run' in front of the job's command"
 IDLE_MAX = 2
 REPLY_MAX_BYTES = 64 * 1024
 FOUND_MAX_BYTES = 2 << 20  # 192 paths of 4 kB at most, in base64
@@ -502,7 +504,7 @@ def connect(
     The last resort is a daemon of ``swarmcache run`` or ``start``. Raises NoDescriptor, or
     DaemonUnavailable with a list of the attempts.
     """
-    problems = []
+    problems, remedy = [], USE_RUN
     for path in _candidates(socket_path, config_file):
         try:
             return Connection(path, wait=wait)
@@ -510,8 +512,10 @@ def connect(
             raise
         except DaemonUnavailable as error:
             problems.append(str(error))
+            if is_swarm_socket(os.fsdecode(path), os.geteuid()):
+                remedy = ""
     text = f"no daemon answers ({'; '.join(problems)})"
-    raise DaemonUnavailable(text, reason_code=ReasonCode.NO_DAEMON)
+    raise DaemonUnavailable(text, remedy=remedy, reason_code=ReasonCode.NO_DAEMON)
 
 
 def _candidates(socket_path: bytes | None, config_file: bytes | None) -> Iterator[bytes]:

@@ -16,9 +16,11 @@ from typing import Any
 
 import pytest
 
+from swarmcache import Client
 from swarmcache.commands.doctor.checks import examine
 from swarmcache.commands.doctor.findings import LISTED_MAX, Report
 from swarmcache.disk import Cache
+from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
 from swarmcache.protocol.local import Failed, NodeStatus
 from tests.support.box import wait_until
 from tests.support.disk_helpers import (
@@ -101,10 +103,24 @@ def test_without_a_daemon_the_tracker_is_tried(settings: Path) -> None:
 
     reported = [(each.what, each.do) for each in report.findings]
     assert "no daemon answers" in reported[0][0]
-    assert reported[0][1] == "start it: swarmcache daemon"
+    assert reported[0][1].startswith("start it: swarmcache daemon; without an admin, put")
     assert "the tracker is unreachable" in reported[1][0]
     assert len(reported) == 2
     assert "will be created when the daemon starts" in notes(report)
+
+
+@pytest.mark.parametrize("in_swarm", [False, True])
+def test_without_an_installation_run_is_the_only_advice(tmp_path, monkeypatch, in_swarm):
+    monkeypatch.setattr("swarmcache.config.loading.find_config_file", lambda *_: None)
+    monkeypatch.setattr("swarmcache.commands.doctor.checks.daemon_traces", lambda _: [])
+    swarm = Path(SWARMS_DIRS[0], f"{swarm_prefix(os.geteuid())}ended", SWARM_SOCKET_NAME)
+    path = swarm if in_swarm else tmp_path / "none.sock"
+
+    [finding] = examine(path, None).findings
+
+    assert finding.what.startswith("no daemon answers")
+    assert ("see the job's output" if in_swarm else "'swarmcache run'") in finding.do
+    assert ("'swarmcache run'" in Client(path).get(__file__).reason) != in_swarm
 
 
 def test_a_file_server_entry_that_matches_no_mount_is_named(settings: Path) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import cast
 
 from swarmcache.client.daemon_client import Client
+from swarmcache.client.local_socket import USE_RUN
 from swarmcache.commands.doctor.address_checks import check_advertised
 from swarmcache.commands.doctor.cache_checks import check_directories, socket_owner
 from swarmcache.commands.doctor.cluster_checks import (
@@ -41,9 +42,12 @@ from swarmcache.errors import (
     DaemonRefused,
     DaemonUnavailable,
     DirectoryUnusable,
+    SwarmcacheError,
 )
-from swarmcache.locations import swarm_prefix
+from swarmcache.locations import is_swarm_socket, swarm_prefix
 from swarmcache.protocol.status import Document
+
+SOCKET_KEY = ("daemon", "socket")
 
 
 def examine(socket_path: Path | None, config_file: Path | None) -> Report:
@@ -72,6 +76,12 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             what = f"this is the daemon of uid {owner_uid}, which serves only that user"
             report.add([Finding(what, str(config.daemon.socket), "run doctor as that user")])
             return report
+        is_set_up = config.file is not None or any(
+            each.origin != "default" for key, each in loaded.given.items() if key != SOCKET_KEY
+        )
+        if listener_uid is None and (finding := _without_installation(error, config, is_set_up)):
+            report.add([finding])
+            return report
         is_named = socket_path or os.environ.get("SWARMCACHE_SOCKET")
         may_be_head = listener_uid is None and not is_named and is_head(config)
         if may_be_head and not daemon_traces(config):
@@ -79,7 +89,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             return report
         # A listening socket means that the daemon runs, or that systemd failed to start it.
         remedy = _start_remedy(config, may_be_head) if listener_uid is None else "check its log"
-        report.add([Finding(str(error), str(config.daemon.socket), remedy)])
+        report.add([Finding(error.problem, str(config.daemon.socket), remedy)])
         report.add(check_tracker(config))
     else:
         report.add(check_daemon(config, status))
@@ -101,6 +111,20 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     return report
 
 
+def _without_installation(
+    error: SwarmcacheError, config: Config, is_set_up: bool
+) -> Finding | None:
+    """The finding if no permanent daemon is expected here, so that no other check applies."""
+    socket = str(config.daemon.socket)
+    if is_swarm_socket(socket, os.geteuid()):
+        remedy = "the job's swarm has ended, or has no daemon on this node: see the job's output"
+    elif is_set_up or daemon_traces(config):
+        return None
+    else:
+        remedy = f"{USE_RUN}, which needs no admin; 'swarmcache setup' installs a permanent daemon"
+    return Finding(error.problem, socket, remedy)
+
+
 def _start_remedy(config: Config, may_be_head: bool) -> str:
     try:
         check_socket_directory(config.daemon.socket)
@@ -111,4 +135,4 @@ def _start_remedy(config: Config, may_be_head: bool) -> str:
     remedy = "start it: swarmcache daemon"
     if may_be_head:
         remedy += f"; if only the tracker is to run here, remove {name_list(daemon_traces(config))}"
-    return remedy
+    return f"{remedy}; without an admin, {USE_RUN}"
