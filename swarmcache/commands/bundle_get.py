@@ -286,7 +286,12 @@ def _precheck(client: Client, bundle: Bundle) -> tuple[str, str]:
         needed_bytes += room.needed_bytes
         room_bytes = room.room_bytes
     if needed_bytes > room_bytes:
-        obstacle = f"its files need {needed_bytes} bytes, but at most {room_bytes} can be freed"
+        from swarmcache.units import rounded_size
+
+        obstacle = (
+            f"its files need {rounded_size(needed_bytes)}, but at most {rounded_size(room_bytes)}"
+            " can be freed: omit --all-or-nothing, or raise cache.max_usage"
+        )
         return obstacle, ReasonCode.NO_SPACE
     return "", ""
 

@@ -349,6 +349,7 @@ class SpaceAccount:
             f" {rounded_size(over_bytes)} above cache.max_usage_per_user"
             f" ({rounded_size(self.user_max_bytes() or 0)}) on this node"
             + (f": {why}" if why else ""),
+            remedy="remove copies with 'swarmcache rm', or have the limit raised",
             reason_code=ReasonCode.USER_LIMIT,
         )
 

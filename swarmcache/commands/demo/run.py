@@ -270,7 +270,8 @@ class Demo:
             soft_wrap=True,
         )
         if times > AMPLIFICATION_MAX:
-            raise DemoFailed(f"{read_bytes} bytes were read for a file of {self._size_bytes}")
+            read, size = rounded_size(read_bytes), rounded_size(self._size_bytes)
+            raise DemoFailed(f"{read} were read for a file of {size}")
 
     # --- cleanup ----------------------------------------------------------------------------------
 
