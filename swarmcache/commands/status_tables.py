@@ -59,8 +59,6 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
     for each in cluster.get("turned_away", []):
         yield from limits.text(f"Rejected by the tracker: {each['reason']}", ERROR)
     names = _node_names(nodes)
-    downloads = (node or {}).get("downloads", [])
-    paths = {each.get("version_id"): each.get("path") for each in downloads}
     corrupt = [Row([it.get("node"), it.get("reports")], ERROR) for it in cluster.get("corrupt", [])]
     servers = sorted(cluster.get("file_servers", []), key=lambda it: not it.get("slots_used"))
     for server in servers:
@@ -69,10 +67,7 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
             yield from limits.text(text, ERROR)
     yield from limits.table(CORRUPT_COLUMNS, corrupt)
     yield from limits.table(FILE_SERVER_COLUMNS, [_file_server_row(it, names) for it in servers])
-    yield from limits.table(DOWNLOAD_COLUMNS, [_download_row(it) for it in downloads])
-    yield from limits.table(
-        SWARM_COLUMNS, [_swarm_row(it, paths) for it in cluster.get("swarms", [])]
-    )
+    yield from _transfers(node or {}, cluster.get("swarms", []), limits)
     yield from limits.table(NODE_COLUMNS, [_node_row(it, names) for it in nodes])
 
 
@@ -229,9 +224,29 @@ def _file_server_row(server: Fields, names: Mapping[str, str]) -> Row:
     return Row(cells)
 
 
-def _download_row(download: Fields) -> Row:
+def _transfers(node: Fields, swarms: Sequence[Fields], limits: Limits) -> Iterator[Line]:
+    """A directory has one row among the downloads, and its parts have none in either table."""
+    directories = node.get("directory_downloads", [])
+    parts = {version_id for each in directories for version_id in each["version_ids"]}
+    files = [each for each in node.get("downloads", []) if each.get("version_id") not in parts]
+    paths = {each.get("version_id"): each.get("path") for each in files}
+    rows = [_download_row(_directory_name(each), each) for each in directories]
+    rows += [
+        _download_row(it.get("path") or it.get("version_id", "")[:ID_DIGITS], it) for it in files
+    ]
+    yield from limits.table(DOWNLOAD_COLUMNS, rows)
+    rows = [_swarm_row(each, paths) for each in swarms if each.get("version_id") not in parts]
+    yield from limits.table(SWARM_COLUMNS, rows)
+
+
+def _directory_name(directory: Fields) -> str:
+    name = f"{directory['path'].rstrip('/')}/" if directory["path"] else "a directory"
+    return f"{name} ({_count(directory['files'], 'file')})" if directory["files"] else name
+
+
+def _download_row(name: str, download: Fields) -> Row:
     cells = [
-        download.get("path") or download.get("version_id", "")[:ID_DIGITS],
+        name,
         *_sizes(download, "size_bytes"),
         _percent(download.get("done_bytes", 0), download.get("size_bytes", 0)),
         *_sizes(download, "from_peers_bytes", "from_file_server_bytes"),

@@ -19,6 +19,7 @@ from swarmcache.clock import now_s
 from swarmcache.config import Config
 from swarmcache.core.node.events import NodeEvent
 from swarmcache.core.node.state import NodeState
+from swarmcache.daemon.directory_downloads import DirectoryDownloads
 from swarmcache.daemon.gossip import GossipServer
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.daemon.outcomes import Outcomes
@@ -94,6 +95,7 @@ class Context:
     spawn: Spawn  # starts a task that is cancelled when the daemon stops
     gossip: GossipServer | None = None  # None if it is off or has not started yet
     traffic: Traffic = field(default_factory=Traffic)
+    directory_downloads: DirectoryDownloads = field(default_factory=DirectoryDownloads)
     source_waits: SourceWaits = field(default_factory=SourceWaits)
     disk_restored: asyncio.Event = field(default_factory=asyncio.Event)  # pulsed, never left set
     started_s: float = field(default_factory=now_s)

@@ -38,6 +38,19 @@ class Download(TypedDict):
     waiting_for: str
 
 
+class DirectoryDownload(TypedDict):
+    """The total of a directory. Its sizes are 0 until it has been scanned."""
+
+    path: str  # empty if the client may not see it
+    files: int
+    size_bytes: int
+    done_bytes: int
+    from_peers_bytes: int
+    from_file_server_bytes: int
+    waiting_for: str
+    version_ids: list[str]  # those of the ``downloads`` that are its parts
+
+
 class Gossip(TypedDict):
     others: int
     refused: dict[str, int]
@@ -102,6 +115,7 @@ class Node(TrackerSession):
     totals: dict[str, int]  # ``control.NodeTotals``
     peers: list[Peer]
     downloads: list[Download]
+    directory_downloads: list[DirectoryDownload]
     hung: list[HungMount]
     key_tags: list[str]
     gossip: Gossip | None

@@ -34,6 +34,7 @@ from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
+from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS
 from swarmcache.disk import User
 from swarmcache.errors import (
@@ -107,6 +108,7 @@ class RequestDriver:
         self._store = self._context.cache.trees
         self._subject = subject
         self._source, self._user = subject.source, subject.user
+        self._download = DirectoryDownload(self._source.root, self._user.name, self.machine)
         self._channel = channel
         self._driver: Driver[ev.RequestEvent, ev.RequestEffect] = Driver(
             self.machine, self._carry_out, ev.TimePassed()
@@ -128,7 +130,8 @@ class RequestDriver:
             self._channel.on_advance = lambda: self._submit(ev.ClientAdvanced())
         self._submit(ev.Started())
         try:
-            error = await asyncio.shield(self._answer)
+            with self._context.directory_downloads.running(self._download):
+                error = await asyncio.shield(self._answer)
         except asyncio.CancelledError:
             self._submit(ev.Failed(SourceFailed("the request was withdrawn")))
             await asyncio.shield(self._answer)
@@ -209,6 +212,8 @@ class RequestDriver:
             case ev.GetLargeFiles():
                 task = GetFiles(self._client.next_task(), self._client.threads)
                 reply, _ = await self._client.run(task, encode_segment(list(operation.entries)))
+                for entry in operation.entries:  # those that were hits
+                    self._download.count(entry.real_path(self._source.root))
                 return ev.LargeFilesCached(reply.from_peers_bytes, reply.from_file_server_bytes)
             case ev.Commit():
                 return await self._in_thread(self._commit, operation.stage)
@@ -292,7 +297,8 @@ class RequestDriver:
         versions = await packs.choose_versions(self._source, segments)
         request = (server, self._user.name, self._channel, self._in_thread, self.downloading)
         self._filler = Filler(packs, build, local, versions, *request)
-        return ev.Planned(list(build.segments), build.large_files())
+        self._download.plan(large := build.large_files())
+        return ev.Planned(list(build.segments), large)
 
     # --- the copy; these run in a thread --------------------------------------------------------
 

@@ -349,6 +349,7 @@ class WaitingGet:
         elif not self._ended():
             hold, holds = self._get.hold, self._handler.holds
             held = hold is not None and holds.add(self._connection, hold, version.version_id)
+            self._context.directory_downloads.count(version.path, *origins)
             self._end(Cached(os.fsencode(path), False, *origins, held, self._replaces))
 
     def _find_copy(self) -> str | None:

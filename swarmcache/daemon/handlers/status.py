@@ -8,11 +8,13 @@ import msgspec
 
 from swarmcache.chunks import FileVersion
 from swarmcache.clock import now_s
+from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.core.groups import Group
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.members import member_fields
 from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.ipc import LocalConnection, is_admin
 from swarmcache.daemon.maintenance import Maintenance
 from swarmcache.daemon.source_waits import file_server
@@ -82,13 +84,15 @@ class StatusHandler:
         """The user whose download paths a client may see: None for all users, "" for none."""
         if is_admin(connection.user):
             return None
-        name = connection.user.name
-        return name if any(each.user == name for each in self._context.state.downloads()) else ""
+        users = {each.user for each in self._context.state.downloads()}
+        users |= {each.user for each in self._context.directory_downloads.distinct()}
+        return connection.user.name if connection.user.name in users else ""
 
     def _redact(self, answer: NodeStatus | Failed, owner: str | None) -> NodeStatus | Failed:
         if owner is None or isinstance(answer, Failed):
             return answer
         node = answer.node | {"downloads": self._downloads(owner), "settings": None}
+        node["directory_downloads"] = self._directory_downloads(owner)
         if node["shortage"]:
             node["shortage"] = node["shortage"] | {"users": ""}
         return NodeStatus(node, answer.cluster, answer.reason, answer.members)
@@ -117,6 +121,7 @@ class StatusHandler:
                 for node, connected, distrusted in context.state.neighbours(now_s())
             ],
             "downloads": self._downloads(None),
+            "directory_downloads": self._directory_downloads(None),
             "hung": msgspec.to_builtins(context.state.hung_mounts(now_s())),
             "key_tags": context.keyring.tags(),
             "gossip": None if context.gossip is None else context.gossip.status(),
@@ -133,13 +138,45 @@ class StatusHandler:
         path = fetching.version.path if owner in (None, fetching.user) else b""
         return {
             "version_id": fetching.version.version_id.hex(),
-            "path": os.fsdecode(path).encode(errors="replace").decode(),
+            "path": _text(path),
             "size_bytes": fetching.version.size_bytes,
             "done_bytes": done_bytes(fetching),
             "from_peers_bytes": 0 if download is None else download.from_peers_bytes,
             "from_file_server_bytes": 0 if download is None else download.from_file_server_bytes,
             "waiting_for": waiting_for(self._context.state, fetching),
         }
+
+    def _directory_downloads(self, owner: str | None) -> list[doc.DirectoryDownload]:
+        running = self._context.directory_downloads.distinct()
+        return [self._directory_download(each, owner) for each in running]
+
+    def _directory_download(
+        self, directory: DirectoryDownload, owner: str | None
+    ) -> doc.DirectoryDownload:
+        state, packs, arrived = self._context.state, directory.request.progress, directory.arrived
+        parts = list(filter(directory.includes, state.downloads()))
+        large = [self._download(it, None) for it in parts if not is_of_a_directory(it.version)]
+        blocked = [waiting_for(state, each) for each in parts]
+        if directory.request.waits_for_scan:
+            blocked = ["the scan"]
+        total: doc.DirectoryDownload = {
+            "path": _text(directory.root if owner in (None, directory.user) else b""),
+            "files": packs.files,
+            "size_bytes": packs.size_bytes,
+            "done_bytes": packs.present_bytes + arrived.done_bytes,
+            "from_peers_bytes": packs.from_peers_bytes + arrived.from_peers_bytes,
+            "from_file_server_bytes": packs.from_file_server_bytes + arrived.from_file_server_bytes,
+            "waiting_for": blocked[0] if blocked and all(blocked) else "",
+            "version_ids": [each.version.version_id.hex() for each in parts],
+        }
+        total["done_bytes"] += packs.from_peers_bytes + packs.from_file_server_bytes
+        for key in ("done_bytes", "from_peers_bytes", "from_file_server_bytes"):
+            total[key] += sum(each[key] for each in large)
+        return total
+
+
+def _text(path: bytes) -> str:
+    return os.fsdecode(path).encode(errors="replace").decode()
 
 
 def done_bytes(fetching: Fetching | None) -> int:

@@ -160,6 +160,21 @@ def test_user_chosen_names_are_escaped() -> None:
     assert text.count("\\x1b]0;title\\x07\\x1b[2J[bold]é") == 4
 
 
+def test_a_directory_is_one_row_in_place_of_its_parts() -> None:
+    parts = [{"version_id": name, "path": f"/nfs/{name}"} for name in ("pack", "large", "other")]
+    directory = {"path": "/nfs", "files": 7, "size_bytes": 4096, "done_bytes": 1024}
+    node = {
+        "downloads": parts,
+        "directory_downloads": [directory | {"version_ids": ["pack", "large"]}],
+    }
+
+    lines = shown({"node": node, "cluster": {"swarms": parts}})
+
+    rows = [line.split() for line in lines if line.startswith("/nfs")]
+    assert rows[0] == ["/nfs/", "(7", "files)", "4.0", "KiB", "25%"]
+    assert [row[0] for row in rows[1:]] == ["/nfs/other"] * 2
+
+
 def test_fallbacks_are_shown_by_reason() -> None:
     lines = shown(large_status(10))
 

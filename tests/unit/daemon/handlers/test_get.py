@@ -13,8 +13,11 @@ from typing import Any
 import pytest
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.pack_budget import PackBudget
+from swarmcache.core.directories.request import DirectoryRequest, Goal
 from swarmcache.core.node.events import AnswerStatus, NodeEvent, StatusWanted
 from swarmcache.core.node.fetching import Fetching
+from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers import get as get_module
 from swarmcache.daemon.handlers import status
@@ -241,15 +244,21 @@ async def test_only_admins_see_the_paths_of_other_users_downloads(
     asking.context.state = state
     asking.handler.node_status = lambda: {
         "downloads": asking.handler._downloads(None),
+        "directory_downloads": asking.handler._directory_downloads(None),
         "shortage": None,
     }
     monkeypatch.setattr(status, "is_admin", lambda _: everything)
+    request = DirectoryRequest(Goal(0.0), PackBudget(), 5.0)
+    directories = [DirectoryDownload(it.version.path, it.user, request) for it in fetching]
+    monkeypatch.setattr(asking.context.directory_downloads, "distinct", lambda: directories)
 
     reader, writer = await asking.ask()
     asking.pending.deliver(AnswerStatus(await asking.next_question(), None, ""))
-    downloads = (await line(reader))["node"]["downloads"]
+    node = (await line(reader))["node"]
+    downloads = node["downloads"]
     writer.close()
 
     names = ["/nfs/mine", "/nfs/another's" if everything else ""]
     assert [each["path"] for each in downloads] == names
+    assert [each["path"] for each in node["directory_downloads"]] == names
     assert [each["size_bytes"] for each in downloads] == [1, 2]
