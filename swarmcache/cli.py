@@ -1,8 +1,8 @@
 """The entry point of ``swarmcache``.
 
-``swarmcache get`` takes a fast path, so that a hit costs little more than Python's start-up. All
-other commands, help and usage errors go through ``commands/app.py``, whose imports take ten times
-as long.
+The commands that jobs wait for take a fast path, so that a hit costs little more than Python's
+start-up. All other commands, help and usage errors go through ``commands/app.py``, whose imports
+take ten times as long.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ from __future__ import annotations
 import os
 import sys
 
-from swarmcache.commands import fail
-from swarmcache.commands.get_parser import parse_get
+from swarmcache.commands import BadOption, fail, fast_parser
 from swarmcache.commands.signals import die_of, run_until_signal
 from swarmcache.errors import INTERRUPTED, SwarmcacheError
 
@@ -65,11 +64,9 @@ def main() -> int:
 
 
 def _run_command() -> int:
-    if (values := parse_get(sys.argv[1:])) is not None:
-        from swarmcache.commands.get import BadOption, prepare_get
-
+    if (values := fast_parser.parse(sys.argv[1:])) is not None:
         try:
-            return prepare_get(**values)()
+            return fast_parser.prepare(sys.argv[1], values)()
         except BadOption:
             pass  # nothing has run yet; typer reports it with the usage line
         except SwarmcacheError as error:
@@ -90,5 +87,5 @@ def _run_command() -> int:
 
 def plain_get(arguments: list[str]) -> list[str]:
     """Return the FILEs of a ``get`` without options, or an empty list for any other command."""
-    values = parse_get(arguments) or {}
-    return list(values["files"]) if len(values) == 1 else []
+    values = fast_parser.parse(arguments) or {}
+    return list(values["files"]) if list(values) == ["files"] else []

@@ -135,7 +135,7 @@ def swarm_sockets(
     owners = [*jobs, swarm_owner({}, session)]
     found = []
     for name in names:
-        if name.startswith(prefix) and not name.endswith(".cache"):
+        if name.startswith(prefix) and "." not in name:
             owner = name.removeprefix(prefix).rpartition("-")[0]
             if not _is_another_job(owner, jobs):
                 rank = owners.index(owner) if owner in owners else len(owners)

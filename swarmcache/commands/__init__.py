@@ -1,6 +1,6 @@
 """The command line. ``app`` maps each command to the module that implements it.
 
-This file holds the exit codes and stderr helpers of all commands. They live here because a cache
+This file holds the exit codes and error helpers of all commands. They live here because a cache
 hit imports this file anyway, and every further module slows it down.
 """
 
@@ -12,6 +12,14 @@ from swarmcache.errors import ConfigError, SwarmcacheError
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_NOT_CACHED = 3
+
+
+class BadOption(Exception):
+    """An option's value is invalid, or conflicts with another option."""
+
+    def __init__(self, option: str, problem: object) -> None:
+        super().__init__(problem)
+        self.option = option
 
 
 def print_stderr(*lines: str) -> None:

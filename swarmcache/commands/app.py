@@ -15,8 +15,8 @@ from swarmcache.errors import SwarmcacheError
 COMMANDS = {
     "run.command": ("run", "start", "stop"),
     "get_command": ("get",),
-    "env": ("env",),
-    "cp": ("cp",),
+    "env_command": ("env",),
+    "cp_command": ("cp",),
     "prefetch": ("prefetch",),
     "cache": ("ls", "rm", "pin", "unpin", "verify"),
     "locate": ("locate", "hosts", "path"),

@@ -1,4 +1,4 @@
-"""The options and output of ``swarmcache cp``. The copying is in ``client/cp/``."""
+"""The output of ``swarmcache cp``. The copying is in ``client/cp/``."""
 
 from __future__ import annotations
 
@@ -6,74 +6,39 @@ import os
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
 
-import typer
-
+from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
-from swarmcache.commands import report
-from swarmcache.commands.options import (
-    BundleOption,
-    ConfigOption,
-    ProgressOption,
-    SocketOption,
-    timeout_option,
-)
+from swarmcache.commands import BadOption, report
+from swarmcache.commands.meter import Meter
+from swarmcache.commands.tally import CopyTally
+from swarmcache.errors import UsageError
 
+TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from swarmcache.client.cp.copy import CopyOutcome, CopyProgress
-    from swarmcache.commands.progress import CopyDisplay
+    from swarmcache.client.daemon_client import AnyPath
 
 EXIT_NOT_COPIED = 4
 # Without a progress bar, a copy that has waited this long for a slot says so on stderr.
 WAIT_S = 10.0
 
-app = typer.Typer()
 
-
-@app.command()
-def cp(
-    paths: Annotated[list[str], typer.Argument(metavar="SRC... DST", show_default=False)],
-    recursive: Annotated[
-        bool, typer.Option("--recursive", "-r", help="Copy directories recursively.")
-    ] = False,
-    bundle: BundleOption = None,
-    register: Annotated[
-        bool,
-        typer.Option("--register/--no-register", help="Also cache the copied file on this node."),
-    ] = True,
-    timeout: Annotated[
-        float | None,
-        timeout_option("Time limit for all SRCs together. Unfinished copies are cancelled."),
-    ] = None,
-    progress: ProgressOption = True,
-    socket: SocketOption = None,
-    config_file: ConfigOption = None,
-) -> None:
-    """Copy files to a file server, within its slot limit.
-
-    DST is a file, or a directory that receives each SRC under its own name. For a bundle, the files
-    that it lists are copied. With -r, SRC may be a directory; symbolic links in it stay links.
-
-    Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
-    and renamed into place, with the mode and modification time of SRC. It is also cached on this
-    node without a second transfer. If the daemon or tracker is unavailable, the file is still
-    copied, with a notice.
-
-    With -r, nothing appears until all data is on the server. A new directory then appears whole,
-    and the files in existing directories follow, oldest first.
-
-    Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
-    stderr and its DST is unchanged. The others were copied, unless -r withheld them.
-    """
+def prepare_cp(
+    paths: list[str],
+    *,
+    recursive: bool = False,
+    bundle: bool | None = None,
+    register: bool = True,
+    timeout: float | None = None,
+    progress: bool = True,
+    socket: AnyPath | None = None,
+    config_file: AnyPath | None = None,
+) -> Callable[[], int]:
+    """Return the function that runs the command. Both raise BadOption, before anything is done."""
     if len(paths) < 2:
-        raise typer.BadParameter("expected SRC and DST", param_hint="SRC... DST")
-    from swarmcache.client.cp.copy import copy_files
-    from swarmcache.errors import UsageError
-
+        raise BadOption("SRC... DST", "expected SRC and DST")
     *sources, destination = map(os.fsencode, paths)
     copies = partial(
         copy_files,
@@ -85,11 +50,14 @@ def cp(
         register=register,
         timeout_s=timeout,
     )
-    try:
-        code = run_cp(copies, progress=progress)
-    except UsageError as error:
-        raise typer.BadParameter(str(error), param_hint="SRC... DST") from error
-    raise typer.Exit(code)
+
+    def run() -> int:
+        try:
+            return run_cp(copies, progress=progress)
+        except UsageError as error:
+            raise BadOption("SRC... DST", error) from error
+
+    return run
 
 
 def run_cp(copies: Callable[..., Iterator[CopyOutcome]], *, progress: bool) -> int:
@@ -97,7 +65,7 @@ def run_cp(copies: Callable[..., Iterator[CopyOutcome]], *, progress: bool) -> i
 
     ``copies`` is ``copy_files`` with every argument bound except ``on_progress``.
     """
-    bar = _Bar(progress and sys.stderr is not None and sys.stderr.isatty())
+    bar = _Bar(progress)
     failed = False
     notices: Counter[str] = Counter()
     try:
@@ -134,23 +102,19 @@ def _report_outcome(outcome: CopyOutcome, notices: Counter[str]) -> None:
 
 
 class _Bar:
-    """A progress bar that imports rich only when it is first shown."""
+    """Progress on stderr."""
 
     def __init__(self, wanted: bool) -> None:
-        self._wanted = wanted
-        self._display: CopyDisplay | None = None
+        self._tally, self._meter = CopyTally(), Meter() if wanted else None
+        self._has_bar = wanted and sys.stderr is not None and sys.stderr.isatty()
         self._started_s = time.monotonic()
         self._reported = False
 
     def show(self, progress: CopyProgress) -> None:
-        if not self._wanted:
+        if not self._has_bar:
             self._report_wait(progress)
-            return
-        if self._display is None:
-            from swarmcache.commands.progress import CopyDisplay
-
-            self._display = CopyDisplay()
-        self._display.show(progress)
+        if self._meter is not None:
+            self._meter.show(self._tally.add(progress))
 
     def _report_wait(self, progress: CopyProgress) -> None:
         """Report a long wait for a slot, once."""
@@ -161,5 +125,5 @@ class _Bar:
             report(f"{source!r}: waiting, because all slots of {progress.waiting_for} are in use")
 
     def clear(self) -> None:
-        if self._display is not None:
-            self._display.clear()
+        if self._meter is not None:
+            self._meter.clear()

@@ -1,66 +1,43 @@
-"""``swarmcache env``."""
+"""The implementation of ``swarmcache env``."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated
-
-import typer
 
 from swarmcache.api import Client
 from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.get import directory_options, print_answers
-from swarmcache.commands.options import (
-    ConfigOption,
-    MaxStaleOption,
-    ProgressOption,
-    SocketOption,
-    timeout_option,
-    usage_errors,
-)
 from swarmcache.errors import NotCached, SourceUnreadable
 
-app = typer.Typer()
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from swarmcache.client.daemon_client import AnyPath
 
 
-@app.command()
-def env(
-    directory: Annotated[str, typer.Argument(metavar="DIR", show_default=False)],
-    strict: Annotated[
-        bool, typer.Option("--strict", help="Exit with 3 if DIR was not cached.")
-    ] = False,
-    timeout: Annotated[
-        float | None,
-        timeout_option("Print the original path after this long."),
-    ] = None,
-    max_stale: MaxStaleOption = None,
-    progress: ProgressOption = True,
-    socket: SocketOption = None,
-    config_file: ConfigOption = None,
-) -> None:
-    """Cache a venv, uv or conda environment and print a path from which it runs.
-
-    Use the path in place of DIR, for example in source "$(swarmcache env DIR)/bin/activate" or
-    conda activate "$(swarmcache env DIR)". If DIR cannot be cached or relocated, its real path is
-    printed instead and the reason goes to stderr.
-
-    DIR may also be an archive from conda-pack, venv-pack or tar. It is unpacked and relocated, so
-    it needs no conda-unpack. If that fails, nothing is printed.
-
-    Exit code 0: the printed path is usable. 1: DIR is missing or unreadable, or is an archive that
-    failed. 2: usage error. 3: with --strict, DIR was not cached.
-    """
-    with usage_errors():
-        options = directory_options(max_stale, None)
+def prepare_env(
+    directory: str,
+    *,
+    strict: bool = False,
+    timeout: float | None = None,
+    max_stale: str | None = None,
+    progress: bool = True,
+    socket: AnyPath | None = None,
+    config_file: AnyPath | None = None,
+) -> Callable[[], int]:
+    """Validate the options and return the function that runs the command. Raises BadOption."""
+    options = directory_options(max_stale, None)
     max_stale_s = options.max_stale_s if options else None
     client = Client(socket, config_file)
 
     def answers(on_progress: Callable[[Progress], None] | None) -> list[Answer]:
         return [client.env(directory, timeout, on_progress, max_stale_s=max_stale_s)]
 
-    try:
-        raise typer.Exit(print_answers(answers, strict=strict, progress=progress))
-    except (NotCached, SourceUnreadable) as error:  # of an archive
-        report(str(error))
-        raise typer.Exit(EXIT_FAILED) from error
+    def run() -> int:
+        try:
+            return print_answers(answers, strict=strict, progress=progress)
+        except (NotCached, SourceUnreadable) as error:  # of an archive
+            report(str(error))
+            return EXIT_FAILED
+
+    return run

@@ -1,4 +1,4 @@
-"""The implementation of ``swarmcache get``. ``get_parser`` and ``get_command`` parse for it.
+"""The implementation of ``swarmcache get``. ``fast_parser`` and ``get_command`` parse for it.
 
 Every cache hit imports this module, so keep its imports light (see ``client/local_socket.py``).
 """
@@ -14,7 +14,7 @@ from swarmcache.client.exchanges import Answer, time_left_s
 from swarmcache.client.lanes import answers_by_mount
 from swarmcache.client.route import get_paths
 from swarmcache.client.timeouts import answers_in_time
-from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, abandon_stdout, report
+from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, BadOption, abandon_stdout, report
 from swarmcache.errors import NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -23,15 +23,8 @@ if TYPE_CHECKING:
 
     from swarmcache.client.daemon_client import AnyPath, Progress
     from swarmcache.client.directories.options import DirectoryOptions
-    from swarmcache.commands.progress import ProgressDisplay
-
-
-class BadOption(Exception):
-    """An option's value is invalid, or conflicts with another option."""
-
-    def __init__(self, option: str, problem: object) -> None:
-        super().__init__(problem)
-        self.option = option
+    from swarmcache.commands.meter import Meter
+    from swarmcache.commands.tally import GetTally
 
 
 def prepare_get(
@@ -122,15 +115,26 @@ def run_get(
     bundle: bool | None = None,
     all_or_nothing: bool = False,
     options: DirectoryOptions | None = None,
-    on_progress: Callable[[Progress], None] | None = None,
-    warn: Callable[[str], None] = report,
 ) -> int:
-    """Print one path per FILE, and nothing else, to stdout. Return the exit code.
-
-    ``bundle`` says whether the files are bundles; None decides by their names. ``on_progress``
-    takes the place of the progress bar. ``warn`` gets each message about a path.
-    """
+    """Print one path per FILE, and nothing else, to stdout. Return the exit code."""
     paths = [os.fsencode(name) for name in names]
+
+    def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
+        return get_answers(client, paths, show, timeout_s, bundle, all_or_nothing, options)
+
+    return print_answers(answers, strict=strict, progress=progress, end=end)
+
+
+def get_answers(
+    client: Client,
+    paths: list[bytes],
+    on_progress: Callable[[Progress], None] | None,
+    timeout_s: float | None = None,
+    bundle: bool | None = None,
+    all_or_nothing: bool = False,
+    options: DirectoryOptions | None = None,
+) -> Iterator[Answer]:
+    """One answer per path. ``bundle`` says whether they are bundles; None decides by name."""
 
     def get(
         some: list[bytes], left_s: float | None, show: Callable[[Progress], None] | None
@@ -140,10 +144,7 @@ def run_get(
 
         return answers_in_time(client.connections, produce, some, left_s, show)
 
-    def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
-        return answers_by_mount(client.connections, get, paths, timeout_s, on_progress or show)
-
-    return print_answers(answers, strict=strict, progress=progress, end=end, warn=warn)
+    return answers_by_mount(client.connections, get, paths, timeout_s, on_progress)
 
 
 def print_answers(
@@ -152,10 +153,9 @@ def print_answers(
     strict: bool,
     progress: bool,
     end: bytes = b"\n",
-    warn: Callable[[str], None] = report,
 ) -> int:
     """Call ``answers`` with the callback of a progress bar, print them and return the exit code."""
-    bar = _Bar(progress and sys.stderr is not None and sys.stderr.isatty())
+    bar = _Bar(progress)
     unusable = not_cached = False
     try:
         for answer in answers(bar.on_progress):
@@ -163,7 +163,7 @@ def print_answers(
             unusable |= not answer.usable
             not_cached |= not answer.cached
             for warning in answer.complaints():
-                warn(warning)
+                report(warning)
             _print_answer(answer, end)
     except BrokenPipeError:
         abandon_stdout()
@@ -236,23 +236,25 @@ def _print_answer(answer: Answer, end: bytes) -> None:
 
 
 class _Bar:
-    """A progress bar that imports rich only when it is first shown.
+    """Progress on stderr. Its modules are imported at the first update, which a hit never has.
 
-    ``on_progress`` is None if the bar is disabled, so that the client need not decode progress.
+    ``on_progress`` is None if it is disabled, so that the client need not decode progress.
     """
 
     def __init__(self, wanted: bool) -> None:
         self.on_progress = self._show if wanted else None
-        self._display: ProgressDisplay | None = None
+        self._shown: tuple[GetTally, Meter] | None = None
 
     def _show(self, progress: Progress) -> None:
-        if self._display is None:
-            from swarmcache.commands.progress import ProgressDisplay
+        if self._shown is None:
+            from swarmcache.commands.meter import Meter
+            from swarmcache.commands.tally import GetTally
 
-            self._display = ProgressDisplay()
-        self._display.show(progress)
+            self._shown = GetTally(), Meter()
+        tally, meter = self._shown
+        meter.show(tally.add(progress))
 
     def clear(self) -> None:
         """Erase the bar before other output. The next update redraws it."""
-        if self._display is not None:
-            self._display.clear()
+        if self._shown is not None:
+            self._shown[1].clear()

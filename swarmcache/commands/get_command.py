@@ -1,4 +1,4 @@
-"""The options of ``swarmcache get`` for typer. Add each new one to ``get_parser.OPTIONS`` too."""
+"""The options of ``swarmcache get`` for typer. Add each new one to ``fast_parser.GET`` too."""
 
 from __future__ import annotations
 

@@ -11,8 +11,8 @@ from typing import Annotated, Any
 import typer
 
 from swarmcache.client.daemon_client import real_path_of
-from swarmcache.commands.get import BadOption
-from swarmcache.commands.get_parser import parse_timeout
+from swarmcache.commands import BadOption
+from swarmcache.commands.fast_parser import parse_timeout
 
 ConfigOption = Annotated[Path | None, typer.Option("--config", help="The configuration file.")]
 SocketOption = Annotated[Path | None, typer.Option("--socket", help="The daemon's Unix socket.")]
@@ -22,7 +22,10 @@ NullOption = Annotated[
 ]
 ProgressOption = Annotated[
     bool,
-    typer.Option("--progress/--no-progress", help="Show a progress bar if stderr is a terminal."),
+    typer.Option(
+        "--progress/--no-progress",
+        help="Show progress on stderr: a bar on a terminal, and otherwise a line every 30 s.",
+    ),
 ]
 BundleOption = Annotated[
     bool | None,

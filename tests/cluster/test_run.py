@@ -5,6 +5,10 @@ import re
 import signal
 import socket
 import struct
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +19,7 @@ from tests.support.slurm import UID, USER
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 MIB = 1 << 20
+SWARMCACHE = Path(sys.executable).with_name("swarmcache")
 
 
 @pytest.fixture(scope="module")
@@ -118,7 +123,7 @@ def test_the_command_runs_despite_bad_input_and_gets_stdin_and_signals(site):
     task = "/bin/cat; kill -TERM $PPID; exec /bin/sleep 1000"
     done = site.shell(
         f"echo input | PATH=/nowhere $(which swarmcache) run --cache-dir {export}/cache"
-        f" --prefetch {export}/missing -- /bin/sh -c '{task}'; echo $?",
+        f" -- /bin/sh -c '{task}'; echo $?",
         SLURM_JOB_ID="99",
         SLURM_JOB_NUM_NODES="4",
     )
@@ -126,7 +131,6 @@ def test_the_command_runs_despite_bad_input_and_gets_stdin_and_signals(site):
     assert done.stdout == f"input\n{128 + signal.SIGTERM}\n", done.stderr
     assert "srun is not in PATH, so only this node gets a daemon" in done.stderr
     assert f"ignoring --cache-dir {export}/cache: it is on a network file system" in done.stderr
-    assert f"--prefetch: '{export}/missing'" in done.stderr
     assert not (export / "cache").exists()
     assert site.leftovers() == []
 
@@ -216,6 +220,58 @@ def test_a_node_whose_var_tmp_is_on_the_file_server_has_its_socket_elsewhere(sit
     assert len(paths) == len(copies_in("\n".join(paths), file)) == 4, paths
     assert "4 nodes got 1.0 MiB from the file server" in total
     site.wait_until_clean()
+
+
+# --- the paths that a job gets --------------------------------------------------------------------
+
+
+def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exports(site):
+    site.box.export.joinpath("corpus").mkdir()
+    file, venv = site.box.put("corpus/text", b"words"), site.box.export / "venv"
+    subprocess.run(
+        ["/usr/bin/python3", "-m", "venv", "--without-pip", "--copies", venv], check=True
+    )
+    (venv / "lib64").unlink()
+    for node, settings in zip(site.box.nodes, ["", "", "", "not TOML"], strict=True):
+        node.run(["sh", "-c", f"echo '{settings}' > /run/settings.toml"])
+    site.box.nodes[1].run(["chmod", "755", SCRATCH])
+    task = site.shared / "task"
+    task.write_text(
+        """echo "$(hostname) $(find $1 -type f -exec cat {} +) $(realpath $CORPUS)"
+        python -c 'import sys; print(sys.prefix)'; command -v swarmcache"""
+    )
+    script = f"""export SLURM_CONF={site.env["SLURM_CONF"]} PATH=/usr/bin:/bin TMPDIR={SCRATCH}
+        SWARMCACHE_CONFIG=/run/settings.toml {SWARMCACHE} run --env {venv} \
+            --data CORPUS={file.parent} -- srun /bin/sh {task} {{CORPUS}}; echo exit $?"""
+
+    try:
+        text = wait_for_text(site.submit(script, "--export=NONE")[1], "exit ")
+    finally:
+        site.box.nodes[1].run(["chmod", "1777", SCRATCH])
+
+    places = dict(re.findall(rf"^(node.) words (.*){file.parent}$", text, re.MULTILINE))
+    assert [places.get(f"node{n}", "none")[:5] for n in (1, 2, 3, 4)] == [
+        *("/run/", "/tmp/", "/run/", "")
+    ], text
+    assert len(re.findall(r"^/var/tmp/.*/python-env/venv$", text, re.MULTILINE)) == 4, text
+    assert text.count(f"{SWARMCACHE}\n") == 4 and text.endswith("exit 0\n"), text
+    assert text.count("swarmcache: ") == 2 and "swarmcache: node4: no daemon" in text, text
+    assert site.leftovers() == []
+
+
+def test_an_archive_that_one_host_lacks_stops_the_job(site):
+    archive = site.box.export / "images.tar"
+    with tarfile.open(archive, "w") as tar:
+        tar.add(site.box.put("image", b"pixels"), "image")
+    run = f"swarmcache run --extract IMAGES={archive} --hosts"
+    task = "sh -c 'ssh node2 \"cat {IMAGES}image\"'"
+
+    good, bad = site.shell(f"{run} node2 {task}"), site.shell(f"{run} node2,nowhere {task}")
+
+    assert (good.returncode, good.stdout) == (0, "pixels"), good.stderr
+    assert (bad.returncode, bad.stdout) == (1, "")
+    assert "nowhere: --extract IMAGES: the archive is not unpacked there" in bad.stderr
+    assert site.leftovers() == []
 
 
 # --- space ----------------------------------------------------------------------------------------
@@ -341,7 +397,7 @@ def test_the_command_starts_although_the_mount_of_one_node_hangs(site):
         wait_until(lambda: site.leftovers() == [], 30, "the end of all its processes")
 
     assert done.stdout == "ran\n"
-    assert f"{wedged.name}: not waiting for its --prefetch" in done.stderr
+    assert f"{wedged.name}: not waiting for its copies" in done.stderr
 
 
 def test_doctor_does_not_judge_a_jobs_swarm_by_the_settings_file(site):

@@ -25,7 +25,8 @@ import swarmcache
 from swarmcache.cli import plain_get, put_pythonpath_last
 from swarmcache.client.daemon_client import Progress
 from swarmcache.commands.app import COMMANDS, GROUPS, build_app
-from swarmcache.commands.progress import ProgressDisplay
+from swarmcache.commands.progress import TransferDisplay
+from swarmcache.commands.tally import GetTally
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import NodeStatus, Original
 from swarmcache.protocol.local import Progress as DaemonProgress
@@ -462,28 +463,18 @@ def test_a_closed_terminal_does_not_lose_the_path(
     assert (done.returncode, done.stdout) == (0, copies(tmp_path, source))
 
 
-SHOWING = {
-    "ProgressDisplay": "Progress(0, b'f', dict.fromkeys(Progress.__slots__, 1))",
-    "CopyDisplay": "CopyProgress(0, b'f', 2, 1)",
-    "TransferDisplay": "'prefetch', 1, 2",
-}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("display", SHOWING)
-def test_every_bar_ends_quietly_with_its_terminal(display: str) -> None:
+def test_the_bar_ends_quietly_with_its_terminal() -> None:
     ours, theirs = pty.openpty()
     script = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.client.daemon_client import Progress
-from swarmcache.client.cp.copy import CopyProgress
-from swarmcache.commands.progress import {display}
-display = {display}()
-display.show({SHOWING[display]})
+from swarmcache.commands.progress import TransferDisplay
+display = TransferDisplay()
+display.show("file", 1, 2)
 sys.stdin.read()
 for _ in range(2):
-    display.show({SHOWING[display]})
+    display.show("file", 1, 2)
     display.clear()
 print("done")
 """
@@ -507,11 +498,11 @@ print("done")
 def test_a_bar_sums_the_latest_progress_of_many_files_in_linear_time() -> None:
     file_count = 20_000
     shown = Console(file=io.StringIO(), force_terminal=True, width=120)
-    display = ProgressDisplay(shown)
+    display, tally = TransferDisplay(shown), GetTally()
     for from_peers_bytes in (1, 3):
         for index in range(file_count):
             figures = dict.fromkeys(Progress.__slots__, 1) | {"from_peers_bytes": from_peers_bytes}
-            display.show(Progress(index, b"f", figures | {"size_bytes": 10}))
+            display.show(*tally.add(Progress(index, b"f", figures | {"size_bytes": 10})))
     display.clear()
 
     assert isinstance(shown.file, io.StringIO)

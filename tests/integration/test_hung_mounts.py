@@ -27,7 +27,7 @@ from swarmcache import aio
 from swarmcache.client import calls, names, timeouts
 from swarmcache.client.cp import copy
 from swarmcache.client.lanes import answers_by_mount
-from swarmcache.commands.get import run_get
+from swarmcache.commands.get import get_answers, run_get
 from swarmcache.filesystem import SwarmcacheFileSystem
 from tests.support import hung_paths
 from tests.support.box import wait_until
@@ -393,11 +393,10 @@ def test_get_prints_the_copies_of_the_healthy_paths(node, client, home, mixed, c
 def test_the_server_of_a_bundle_is_not_blamed_for_that_of_its_members(client, mount, home, mixed):
     client.get_many(mixed[1::2])  # so that the time passes once a call is stuck
     (home / "list.bundle").write_text(str(mount / "file"))
-    said = []
 
-    run_get([f"{home}/list.bundle"], client=client, timeout_s=LONG_S, warn=said.append)
+    (answer,) = get_answers(client, [os.fsencode(home / "list.bundle")], None, LONG_S)
 
-    assert [NAMED in line for line in said] == [True]
+    assert [NAMED in line for line in answer.complaints()] == [True]
 
 
 def test_an_exception_in_a_callback_cancels_the_calls_on_all_mounts(client, mount, home, hung):

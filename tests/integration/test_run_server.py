@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run.messages import Join, Problem, Ready, decode_report, encode
+from swarmcache.commands.run.messages import Join, Problem, decode_report, encode
 from tests.support.fork_server import Forked
 
 pytestmark = pytest.mark.slow
@@ -42,7 +42,7 @@ async def late_prepare(*arguments):
 tracker_session.connect, server.Tracker = short_first_attempt, late_tracker
 server._prepare, server._TRACKER_WAIT_MAX_S = late_prepare, float(sys.argv[2])
 plan = Plan("swarm", "", b"s" * 64, Options([], None, False, None), True, [], None, 1)
-server.serve(plan, Directories(own, own / "files", False, False), os.dup(2))
+server.serve(plan, Directories(own, own / "files", False, False), os.dup(2), 1)
 """
 
 
@@ -55,7 +55,7 @@ def problems_until_ready(own: Path, wait_s: float, tracker: str | None = None) -
         server.stdin.write(encode(Join(tracker or offer)))
         server.stdin.flush()
         problems = []
-        while not isinstance(report := next(reports), Ready):
+        while (report := next(reports)) is not None:  # it writes an empty line when it is ready
             problems += [report.text] if isinstance(report, Problem) else []
         server.communicate()
     return problems

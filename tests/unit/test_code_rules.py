@@ -30,7 +30,7 @@ HIT_MODULES = {
     "client.route",
     "commands",
     "commands.get",
-    "commands.get_parser",
+    "commands.fast_parser",
     "errors",
     "lazy_imports",
     "locations",

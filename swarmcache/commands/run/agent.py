@@ -1,7 +1,8 @@
 """The agent: the program that srun or ssh starts on each node.
 
-It creates the directories, forks the server, and removes the directories when its ``Lifetime`` is
-over. As a separate process it can do that whatever state the server is in.
+It creates the directories, forks the server, has the job's inputs fetched, and removes the
+directories when its ``Lifetime`` is over. As a separate process it can do that whatever state the
+server is in.
 """
 
 from __future__ import annotations
@@ -22,11 +23,14 @@ from swarmcache.commands.run import messages
 from swarmcache.commands.run.directories import Directories, make_directories
 from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.lifetime import ALIVE_S, Lifetime
-from swarmcache.commands.run.messages import Hello, Plan, Ready, send, send_problem
-from swarmcache.commands.run.prefetch import prefetch
+from swarmcache.commands.run.link_directories import make_links
+from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
+from swarmcache.commands.run.places import socket_places
+from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
+from swarmcache.locations import SWARM_SOCKET_NAME
 
 _POLL_S = 0.25
 # How long the server may take to exit. After SIGTERM, SIGKILL is near. The cache is crash-safe.
@@ -42,24 +46,18 @@ def main() -> None:
     for name, value in plan.environ:
         os.environb.setdefault(name, value)
     send(Hello(socket.gethostname(), ""))
-    if not plan.name:
-        prefetch(plan.options.prefetch, _stdin_is_open)
-        send(Ready())
-        return
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # an ignored signal need not become pending
     os.umask(0o022)
     with ExitStack() as stack:
-        try:
-            directories = make_directories(plan, os.environ, stack)
-            server = _Server(plan, directories)
-        except (SwarmcacheError, OSError) as error:
-            send_problem(str(error), fatal=True)
+        node = _Node(plan, stack)
+        if plan.daemons and node.server is None and not plan.hands_over:
             return
-        lifetime = _supervise(plan, server, unread)
-        server.stop(_SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S)
-    server.wait_for_tracker()
+        lifetime = _supervise(plan, node, unread)
+        node.stop(_SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S)
+    if node.server is not None:
+        node.server.wait_for_tracker()
 
 
 def _first_line() -> tuple[bytes, bytes]:
@@ -73,11 +71,7 @@ def _first_line() -> tuple[bytes, bytes]:
     return line, rest
 
 
-def _stdin_is_open() -> bool:
-    return not select.select([0], [], [], 0)[0] or bool(os.read(0, 1 << 16))
-
-
-def _supervise(plan: Plan, server: _Server, unread: bytes) -> Lifetime:
+def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
     """Return when the job is over. If the server dies, the job may still be using its copies."""
     lifetime, users = Lifetime(time.monotonic()), users_of_swarm(plan.name, plan.job)
     alive_s = time.monotonic()
@@ -85,23 +79,68 @@ def _supervise(plan: Plan, server: _Server, unread: bytes) -> Lifetime:
         *lines, unread = unread.split(b"\n")
         for line in lines:
             order = msgspec.json.decode(line, type=messages.Order)
-            if isinstance(order, messages.Join):
-                server.tell(order)
+            if isinstance(order, messages.Join) and node.server is not None:
+                node.server.tell(order)
             lifetime.stopped |= isinstance(order, messages.Stop)
         if not lifetime.terminated and signal.SIGTERM in signal.sigpending():
             lifetime.terminated = True
             send(messages.Terminated())
-        server.check()
+        node.advance()
+        if not plan.stays and (node.fetched or lifetime.stdin_ended or lifetime.terminated):
+            return lifetime
         # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
         if time.monotonic() >= alive_s + ALIVE_S and select.select([], [1], [], 0)[1]:
             alive_s = time.monotonic()
             send(messages.Alive())
         if lifetime.is_over(time.monotonic(), users.exist):
             return lifetime
-        if select.select([] if lifetime.stdin_ended else [0], [], [], _POLL_S)[0]:
+        stdin = [] if lifetime.stdin_ended else [0]
+        if 0 in select.select([*stdin, *node.fds], [], [], _POLL_S)[0]:
             data = os.read(0, 1 << 16)
             lifetime.heard_s, lifetime.stdin_ended = time.monotonic(), not data
             unread += data
+
+
+class _Node:
+    """The links, the server and the prefetch. A node without a server still has the other two."""
+
+    def __init__(self, plan: Plan, stack: ExitStack) -> None:
+        self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
+        self._links = make_links(plan, socket_places() if plan.hands_over else (), stack)
+        send(messages.Linked([os.fsdecode(os.path.dirname(each)) for each in self._links]))
+        self.server: _Server | None = None
+        if plan.daemons:
+            try:
+                directories = make_directories(plan, os.environ, stack)
+                self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
+                self.server = _Server(plan, directories)
+            except (SwarmcacheError, OSError) as error:
+                send_problem(str(error), fatal=True)
+
+    @property
+    def fetched(self) -> bool:
+        return self._prefetch.done
+
+    @property
+    def fds(self) -> list[int]:
+        """Call ``advance`` when one of these is readable."""
+        if self.server is None or self._prefetch.started:
+            return self._prefetch.fds
+        return [self.server.ready_fd]
+
+    def advance(self) -> None:
+        gone = self._plan.daemons and (self.server is None or self.server.check())
+        if not self._prefetch.started and (gone or self.server is None or self.server.is_ready()):
+            # The daemon of a swarm evicts nothing that its job was given.
+            hold = self._plan.hands_over and not self._plan.daemons
+            order = messages.Fetch(self._plan.options.inputs, self._links, hold, not gone)
+            self._prefetch.start(order, self._environ)
+        self._prefetch.advance()
+
+    def stop(self, wait_max_s: float) -> None:
+        self._prefetch.close()
+        if self.server is not None:
+            self.server.stop(wait_max_s)
 
 
 class _Server:
@@ -110,19 +149,23 @@ class _Server:
     def __init__(self, plan: Plan, directories: Directories) -> None:
         stdin, self._orders = os.pipe()
         self._alive, alive_end = os.pipe()  # ends when this node runs no tracker
+        self.ready_fd, ready_end = os.pipe()  # it stays open here, so it never ends
         self._exited = False
         agent, self._pid = os.getpid(), os.fork()
         if self._pid == 0:
             die_with(agent)
             os.dup2(stdin, 0)
             os.close(self._orders)
-            _become_server(plan, directories, alive_end)
+            _become_server(plan, directories, alive_end, ready_end)
         os.close(stdin)
         os.close(alive_end)
 
     def tell(self, order: messages.Join) -> None:
         with suppress(BrokenPipeError):
             os.write(self._orders, messages.encode(order))
+
+    def is_ready(self) -> bool:
+        return bool(select.select([self.ready_fd], [], [], 0)[0])
 
     def check(self) -> bool:
         """Report a crash, and return whether the server has exited."""
@@ -152,13 +195,13 @@ def _wait_until(condition: Callable[[], bool], wait_max_s: float) -> bool:
     return met
 
 
-def _become_server(plan: Plan, directories: Directories, alive_fd: int) -> NoReturn:
+def _become_server(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> NoReturn:
     """Never returns, because the caller's cleanup is the agent's job. SIGTERM stays blocked."""
     try:
         with lasting_imports():
             from swarmcache.commands.run.server import serve
 
-        serve(plan, directories, alive_fd)
+        serve(plan, directories, alive_fd, ready_fd)
     except (SwarmcacheError, OSError) as error:
         send_problem(str(error), fatal=True)
     except BaseException as error:

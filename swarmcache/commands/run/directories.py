@@ -1,6 +1,7 @@
 """Creates and removes a swarm's directories on one node.
 
     /var/tmp/NAME       the daemon's socket and log, and the tracker's journal; see ``SWARMS_DIRS``
+    /var/tmp/NAME.paths the ``links`` to the job's inputs
     BASE/NAME.cache     the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
 
 An agent holds an ``flock`` on each. An unlocked one is left over from an agent that was killed, and
@@ -44,7 +45,7 @@ def make_directories(plan: Plan, environ: Mapping[str, str], stack: ExitStack) -
     candidates = places.best_first(places.cache_candidates(plan.job, environ), keep=keep)
     bases = [*_chosen(plan, environ), *candidates]
     for path in {place.path for place in [*parents, *bases]}:
-        _remove_stale(path)
+        remove_stale(path)
     if (own := _temporary(parents, plan.name, stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
     if keep and bases and (kept := _kept(bases[0], stack)):
@@ -73,14 +74,19 @@ def _temporary(
     for parent in parents:
         path = parent.path / name
         try:
-            path.mkdir(0o700)
+            temporary_directory(path, stack)
         except FileExistsError:
             send_problem(f"not using {parent.path}, which other nodes of this job share")
             continue
-        _lock(path, stack)
-        stack.callback(remove_tree, path)
         return parent, path
     return None
+
+
+def temporary_directory(path: Path, stack: ExitStack) -> None:
+    """Create and lock a directory, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
+    path.mkdir(0o700)
+    _lock(path, stack)
+    stack.callback(remove_tree, path)
 
 
 def _kept(base: places.Place, stack: ExitStack) -> Path | None:
@@ -104,7 +110,8 @@ def _lock(path: Path, stack: ExitStack) -> None:
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def _remove_stale(parent: Path) -> None:
+def remove_stale(parent: Path) -> None:
+    """Remove what the user's killed swarms have left in ``parent``."""
     for path in parent.glob(f"{swarm_prefix(os.geteuid())}*"):
         with suppress(OSError, DirectoryUnusable), ExitStack() as stack:
             if time.time() - path.lstat().st_mtime > _STALE_MIN_S:

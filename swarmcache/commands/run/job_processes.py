@@ -50,7 +50,7 @@ def users_of_swarm(name: str, job: str) -> JobProcesses:
     since_ticks = own.start_ticks if own else 0
 
     def belongs(process: Process) -> bool:
-        if f"/{name}/" in process.environ.get("SWARMCACHE_SOCKET", ""):
+        if any(f"/{name}" in value for value in process.environ.values()):  # its socket or links
             return True
         return process.start_ticks > since_ticks and in_job(process)
 

@@ -23,17 +23,17 @@ _FLUX_WAIT_MAX_S = 10.0
 
 
 def find_launchers(
-    hosts: str | None, environ: Mapping[str, str], *, daemons: bool = True
+    hosts: str | None, environ: Mapping[str, str], *, daemons: bool = True, stays: bool = True
 ) -> list[Launcher]:
     """Choose the launchers for ``--hosts``, or else for the allocation. Raises ConfigError.
 
-    ``daemons``: the agents start daemons, and do not merely prefetch.
+    ``daemons``: the agents start daemons. ``stays``: they stay until the job ends.
     """
     environ = {**environ, HELPER_VARIABLE: "1"}
     if hosts is not None:
         return _for_hosts(hosts.split(","), "--hosts", environ)
     if environ.get("SLURM_JOB_ID"):
-        return slurm_launchers(environ, daemons=daemons)
+        return slurm_launchers(environ, daemons=daemons, stays=stays)
     for variable in _HOST_FILES:
         if file := environ.get(variable):
             try:

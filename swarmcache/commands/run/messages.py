@@ -1,17 +1,20 @@
 """The messages between the coordinator and its agents, one line of JSON each.
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
-all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Serving``, ``Ready``,
-many ``Alive`` and finally ``Totals``. Its output may be mixed with other text, such as a login
-banner or a traceback.
+all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Linked``, ``Serving``,
+many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``. Its output may be mixed with
+other text, such as a login banner or a traceback.
 """
 
 from __future__ import annotations
 
 import os
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
+
+from swarmcache.commands.run.inputs import Input
 
 # srun splits lines of more than 1,024 bytes.
 _LINE_MAX_BYTES = 1000
@@ -25,7 +28,7 @@ class Message(msgspec.Struct, tag_field="swarmcache", tag=True):
 class Options(msgspec.Struct):
     """The user's options for each node. Paths are absolute."""
 
-    prefetch: list[bytes]
+    inputs: list[Input]
     cache_dir: bytes | None
     keep_cache: bool
     interface: str | None
@@ -34,7 +37,7 @@ class Options(msgspec.Struct):
 class Plan(Message):
     """What to start. ``name`` is that of the swarm's directories.
 
-    An empty ``name`` means that the nodes have daemons already, and the agents only prefetch.
+    Without ``daemons``, the nodes have theirs already, and the agents only fetch the inputs.
     ``alone``: there are no other nodes. ``environ``: variables that ssh does not pass on.
     ``memory_bytes``: what Slurm allows the job on a node, if it says so. ``swarms_per_node``: how
     many swarms share that memory.
@@ -48,6 +51,29 @@ class Plan(Message):
     environ: list[tuple[bytes, bytes]]
     memory_bytes: int | None
     swarms_per_node: int
+    daemons: bool = True
+
+    @property
+    def hands_over(self) -> bool:
+        """Whether the job gets paths, for which the nodes need links."""
+        return any(each.is_linked for each in self.options.inputs)
+
+    @property
+    def stays(self) -> bool:
+        """Whether the agents stay until the end of the job."""
+        return self.daemons or self.hands_over
+
+
+class Fetch(Message):
+    """From an agent to its client. ``directories``: those of the node's links.
+
+    ``hold``: protect the copies from eviction. ``has_daemon``: False if its failure was reported.
+    """
+
+    inputs: list[Input]
+    directories: list[bytes]
+    hold: bool
+    has_daemon: bool
 
 
 class Join(Message):
@@ -71,17 +97,38 @@ class Hello(Message):
     tracker: str
 
 
-class Serving(Message):
-    """The daemon accepts clients. Repeated as a heartbeat while the node prefetches.
+class Linked(Message):
+    """The node has the links to its inputs in these of ``SWARMS_DIRS``."""
 
-    ``advanced``: the prefetch has got bytes or has waited for a slot since the last heartbeat.
-    """
+    places: list[str]
+
+
+class Serving(Message):
+    """The daemon accepts clients. Repeated, not ``advanced``, while its client says nothing."""
 
     advanced: bool = True
 
 
+class Fetching(Message):
+    """The progress of the node's inputs. ``total_bytes`` is None while it is unknown.
+
+    ``advanced``: it has got bytes or has waited for a slot since the last such message.
+    """
+
+    advanced: bool
+    done_bytes: int
+    total_bytes: int | None
+
+
+class Unusable(Message):
+    """The node can neither cache nor read the input with this index."""
+
+    index: int
+    text: str
+
+
 class Ready(Message):
-    """The node has finished prefetching."""
+    """The node has finished fetching the inputs."""
 
 
 class Alive(Message):
@@ -121,7 +168,9 @@ class Exited(Message):
 
 
 Order = Join | Heartbeat | Stop
-Report = Hello | Serving | Ready | Alive | Terminated | Problem | Totals | Exited
+_InputReport = Linked | Fetching | Unusable
+Report = Hello | Serving | _InputReport | Ready | Alive | Terminated | Problem | Totals | Exited
+_WithText = TypeVar("_WithText", Problem, Unusable)
 
 
 def encode(message: Message) -> bytes:
@@ -144,8 +193,12 @@ def send(report: Report) -> None:
 
 
 def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
-    text = text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore")
-    problem = Problem(text, fatal, kind)
-    while len(encode(problem)) > _LINE_MAX_BYTES:  # escapes have made it longer
-        problem.text = problem.text[: len(problem.text) // 2]
-    send(problem)
+    send(shortened(Problem(text, fatal, kind)))
+
+
+def shortened(report: _WithText) -> _WithText:
+    """Cut the text so that the report fits on one line of srun."""
+    report.text = report.text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore")
+    while len(encode(report)) > _LINE_MAX_BYTES:  # escapes have made it longer
+        report.text = report.text[: len(report.text) // 2]
+    return report

@@ -1,93 +1,100 @@
-"""Brings the ``--prefetch`` paths to this node.
+"""The part of an agent that has the job's inputs fetched, and relays the reports on that.
 
-All nodes do this at the same time, so they form one swarm per file. The client is a process of its
-own, which runs this module, because it would compete with the daemon for the interpreter.
+All nodes fetch at the same time, so they form one swarm per file. The client is a process of its
+own (``fetch``), because its mount may hang.
 """
 
 from __future__ import annotations
 
 import os
 import subprocess
-import sys
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn
 
-from swarmcache.commands.run.messages import Serving, send, send_problem
-from swarmcache.commands.run.processes import die_with, python_module
-
-if TYPE_CHECKING:
-    from swarmcache.client.exchanges import Progress
-
-HEARTBEAT_S = 0.5
-_PROBLEMS_MAX = 5
+from swarmcache.commands.run import messages
+from swarmcache.commands.run.lifetime import HEARTBEAT_S
+from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
+from swarmcache.commands.run.processes import python_module
 
 
-def prefetch(paths: Sequence[bytes], wanted: Callable[[], bool] = lambda: True) -> None:
-    """Get the paths while that is ``wanted``, send heartbeats, and report the client's messages."""
-    if not paths:
-        return
-    steps, steps_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    command = [*python_module(__name__), str(os.getpid()), str(steps_end), *map(os.fsdecode, paths)]
-    try:
-        get = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
-            pass_fds=[steps_end],
-        )
-        errors = None
-        while errors is None and wanted():
-            try:
-                _, errors = get.communicate(timeout=HEARTBEAT_S)
-            except subprocess.TimeoutExpired:
-                send(Serving(advanced=_drain(steps)))
-    finally:
-        os.close(steps)
-        os.close(steps_end)
-    if errors is None:
-        get.kill()  # without waiting for it, since its mount may hang
-        return
-    for line in errors.decode(errors="replace").splitlines()[-_PROBLEMS_MAX:]:
-        send_problem(f"--prefetch: {line}")
+class Prefetch:
+    """Call ``start`` once, then ``advance`` regularly and whenever one of ``fds`` is readable.
 
-
-def _drain(fd: int) -> bool:
-    try:
-        return bool(os.read(fd, 1 << 16))
-    except BlockingIOError:
-        return False
-
-
-def _get(parent: int, steps_fd: int, paths: list[str]) -> NoReturn:
-    """``swarmcache get``, which writes a byte to ``steps_fd`` whenever it has advanced.
-
-    Its messages lack the program's name, since the parent adds its own words.
+    Invariant: ``Ready`` is sent once, also if the client dies.
     """
-    die_with(parent)
-    from swarmcache.client.daemon_client import Client
-    from swarmcache.commands import EXIT_FAILED, print_stderr
-    from swarmcache.commands.get import run_get
-    from swarmcache.errors import SwarmcacheError
 
-    arrived: dict[int, int] = {}
+    def __init__(self) -> None:
+        self.started = self.done = False
+        self._client: subprocess.Popen[bytes] | None = None
+        self._inputs: list[tuple[int, bool]] = []  # index, and whether it has a fallback
+        self._received = b""
+        self._output = "it exited without a message"
+        self._sent_s = 0.0
 
-    def on_progress(progress: Progress) -> None:
-        size_bytes = progress.from_peers_bytes + progress.from_file_server_bytes
-        size_bytes += progress.recovered_bytes
-        if progress.waiting_for_slot or size_bytes != arrived.get(progress.index, 0):
-            arrived[progress.index] = size_bytes
-            with suppress(OSError):
-                os.write(steps_fd, b".")
+    @property
+    def fds(self) -> list[int]:
+        stdout = None if self._client is None or self.done else self._client.stdout
+        return [] if stdout is None else [stdout.fileno()]
 
-    try:
-        code = run_get(paths, client=Client(), on_progress=on_progress, warn=print_stderr)
-    except SwarmcacheError as error:
-        print_stderr(str(error))
-        code = EXIT_FAILED
-    os._exit(code)
+    def start(self, order: Fetch, environ: Mapping[str, str]) -> None:
+        self.started = True
+        self._inputs = [(n, each.original is not None) for n, each in enumerate(order.inputs)]
+        if not order.inputs:
+            self._finish()
+            return
+        try:
+            self._client = subprocess.Popen(
+                [*python_module("swarmcache.commands.run.fetch"), str(os.getpid())],
+                env=environ,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+            )
+        except OSError as error:
+            self._fail(str(error.strerror))
+            return
+        assert self._client.stdin is not None
+        os.set_blocking(self.fds[0], False)
+        with suppress(BrokenPipeError):  # its output says why
+            self._client.stdin.write(messages.encode(order))
+            self._client.stdin.flush()
 
+    def advance(self) -> None:
+        for fd in self.fds:
+            with suppress(BlockingIOError):
+                self._relay(os.read(fd, 1 << 16))
+        if self.fds and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:
+            self._send(messages.Serving(advanced=False))
 
-if __name__ == "__main__":
-    _get(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:])
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.kill()  # without waiting for it, since its mount may hang
+
+    def _relay(self, data: bytes) -> None:
+        *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
+        for line in filter(bytes.strip, lines):
+            if (report := messages.decode_report(line)) is None:
+                self._output = line.decode(errors="replace").strip()
+            elif isinstance(report, Ready):
+                self._finish()
+            else:
+                self._send(report)
+        if not (data or self.done):
+            self._fail(self._output)
+
+    def _send(self, report: messages.Report) -> None:
+        self._sent_s = time.monotonic()
+        send(report)
+
+    def _fail(self, reason: str) -> None:
+        text = f"the client that fetches the job's paths has failed: {reason}"
+        send_problem(text)
+        for index, has_fallback in self._inputs:
+            if not has_fallback:
+                send(messages.shortened(messages.Unusable(index, text)))
+        self._finish()
+
+    def _finish(self) -> None:
+        self.done = True
+        send(Ready())

@@ -22,7 +22,6 @@ from swarmcache.commands.run.addresses import own_address
 from swarmcache.commands.run.directories import Directories
 from swarmcache.commands.run.limits import space_settings
 from swarmcache.commands.run.messages import Plan, send, send_problem
-from swarmcache.commands.run.prefetch import prefetch
 from swarmcache.commands.run.server_log import FirstAttempts, start_logging
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
@@ -41,10 +40,11 @@ _TRACKER_WAIT_MAX_S = 15.0
 _FILES_SAMPLED_MAX = 32
 
 
-def serve(plan: Plan, directories: Directories, alive_fd: int) -> None:
+def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> None:
     """Serve until stdin ends. Raises SwarmcacheError or OSError if the daemon cannot start.
 
-    ``alive_fd`` stays open while a tracker runs on this node.
+    ``alive_fd`` stays open while a tracker runs on this node. ``ready_fd`` gets a byte when the
+    daemon has reached the tracker, or has failed to.
     """
     lifecycle.raise_descriptor_limit()
     host = "127.0.0.1" if plan.alone else own_address(plan.options.interface)
@@ -59,14 +59,13 @@ def serve(plan: Plan, directories: Directories, alive_fd: int) -> None:
     tracker = msgspec.json.decode(line, type=messages.Join).tracker
     config = load({**options, "cluster.tracker": tracker}, os.environ)
     keyring = Keyring(lifecycle.cluster_keys(config))
-    os.environ["SWARMCACHE_SOCKET"] = str(config.daemon.socket)  # for ``prefetch``
     attempts = start_logging(directories.own / "log", alone=plan.alone)
     if tracker == offer and os.fork() == 0:
         uvloop.new_event_loop().run_until_complete(_serve_tracker(config, keyring, listener))
     listener.close()
     os.close(alive_fd)
     daemon = _JobDaemon(config, keyring)
-    serving = _serve(plan, config, daemon, directories, given, attempts)
+    serving = _serve(plan, config, daemon, directories, given, attempts, ready_fd)
     uvloop.new_event_loop().run_until_complete(serving)
 
 
@@ -128,6 +127,7 @@ async def _serve(
     directories: Directories,
     given: set[str],
     attempts: FirstAttempts,
+    ready_fd: int,
 ) -> NoReturn:
     await daemon.start()
     if "cache.min_age" not in given:
@@ -136,7 +136,7 @@ async def _serve(
         _warn_in_memory(config, directories)
     earlier_files = daemon.sample_of_files()
     send(messages.Serving())
-    preparing = asyncio.create_task(_prepare(plan, config, daemon, attempts))
+    preparing = asyncio.create_task(_prepare(config, daemon, attempts, ready_fd))
     await _end_of_stdin()
     preparing.cancel()
     status = daemon.status()
@@ -169,7 +169,7 @@ async def _end_of_stdin() -> None:
     await _in_thread(lambda: os.read(0, 1))  # nothing follows ``Join``
 
 
-async def _prepare(plan: Plan, config: Config, daemon: Daemon, attempts: FirstAttempts) -> None:
+async def _prepare(config: Config, daemon: Daemon, attempts: FirstAttempts, ready_fd: int) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(_TRACKER_WAIT_MAX_S):
             while not daemon.status()["tracker_connected"]:  # noqa: ASYNC110 (it has no event)
@@ -178,8 +178,7 @@ async def _prepare(plan: Plan, config: Config, daemon: Daemon, attempts: FirstAt
     attempts.end(connected=connected)
     if not connected:
         send_problem(f"cannot reach the tracker at {config.cluster.tracker}: try --interface")
-    await _in_thread(lambda: prefetch(plan.options.prefetch))
-    send(messages.Ready())
+    os.write(ready_fd, b"\n")
 
 
 async def _in_thread(function: Callable[[], object]) -> None:

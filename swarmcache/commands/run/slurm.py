@@ -37,8 +37,8 @@ _OVERLAP_OPTION_SINCE, _OVERLAP_ONE_SIDED_SINCE = (20, 11), (22, 5)
 _VERSION_WAIT_MAX_S = 10.0
 
 
-def slurm_launchers(environ: Mapping[str, str], *, daemons: bool) -> list[Launcher]:
-    """``daemons``: the agents start daemons, and do not merely prefetch."""
+def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -> list[Launcher]:
+    """``daemons``: the agents start daemons. ``stays``: they stay until the job ends."""
     local, groups = local_launcher(environ), _suffixes(environ)
     counts = [_number(environ, f"SLURM_JOB_NUM_NODES{suffix}") or 1 for suffix in groups]
     only_here = counts == [1] and "SLURMD_NODENAME" in environ
@@ -48,7 +48,7 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool) -> list[Launch
                 "each task starts a swarm of its own: use 'swarmcache run -- srun ...' to share one"
             )
         return [local]
-    if only_here and not daemons:
+    if only_here and not stays:
         return [local]
     if shutil.which("srun", path=environ.get("PATH")) is None:
         if not only_here:

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
-from swarmcache.commands.run import messages
+from swarmcache.commands.meter import Meter
+from swarmcache.commands.run import handover, messages
 from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.problems import Problems, isolated, summary
@@ -27,7 +28,7 @@ _LAUNCHER_END_MAX_S = 5.0
 _GATHER_S = 2.0
 _LABEL = re.compile(rb" *(\d+): (.*)")
 _NO_DAEMON = "no daemon, so jobs there get the original paths"
-_STUCK = "not waiting for its --prefetch, which makes no progress: the file server may hang there"
+_STUCK = "not waiting for its copies, which make no progress: the file server may hang there"
 _VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
 # Counted in heartbeats rather than by the clock, because the whole job may have been suspended.
 _SILENT_BEATS = 20
@@ -58,6 +59,7 @@ class _Node:
     output: str = ""
     failure: str = ""
     totals: messages.Totals | None = None
+    inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
 
 
 @dataclass(slots=True)
@@ -88,7 +90,7 @@ class Swarm:
         self._nodes: list[_Node] = []
         self._channels: list[_Channel] = []
         self._selector = selectors.PollSelector()
-        self._has_tracker = self._started = self._stopping = False
+        self._has_tracker = self._started = self._stopping = self._fetching = False
         self._problems = Problems()
         self._heartbeat_s, self._tell_s, self._first_ready_s = 0.0, math.inf, math.inf
         self.terminated = False
@@ -100,34 +102,59 @@ class Swarm:
 
         ``tell`` gets the problems. A node that is merely slow still joins later. A prefetch without
         progress counts as silence once another node has finished, since the file server works then.
+        The wait ends early if an input is unusable.
         """
         for launcher in launchers:
             nodes = [_Node(name) for name in launcher.nodes]
             self._nodes += nodes
             self._launch(launcher, nodes)
 
+        inputs, meter = self._plan.options.inputs, Meter()
+        # Without an original to fall back to, giving up on a node ends the job.
+        stuck_max_s = silence_max_s if all(each.original for each in inputs) else math.inf
+
+        def tell_instead_of_bar(line: str) -> None:
+            meter.clear()
+            tell(line)
+
         def patience_ends_s(node: _Node) -> float:
-            stuck_s = max(node.advanced_s, self._first_ready_s) + silence_max_s
+            stuck_s = max(node.advanced_s, self._first_ready_s) + stuck_max_s
             hung_s = node.advanced_s + max(FILE_SERVER_WAIT_S, silence_max_s)
             return min(node.heard_s + silence_max_s, stuck_s, hung_s)
 
         def deadline_s() -> float:
-            self._tell_gathered(tell)
-            waiting = (n for n in self._nodes if not (n.ready or n.failure or n.exited))
-            return max(map(patience_ends_s, waiting), default=0.0)
+            self._tell_gathered(tell_instead_of_bar)
+            if handover.is_hopeless(inputs, self.inputs):
+                return 0.0
+            if self._fetching:
+                meter.show(handover.progress(self.inputs))
+            return max(map(patience_ends_s, filter(self._is_awaited, self._nodes)), default=0.0)
 
-        self._exchange(deadline_s)
+        try:
+            self._exchange(deadline_s)
+        finally:
+            meter.clear()
+        hopeless = handover.is_hopeless(inputs, self.inputs)
         for node in self._nodes:
             responds = time.monotonic() < node.heard_s + silence_max_s
             if responds and not (node.ready or node.failure or node.exited):
-                self._problems.add(node.name, _STUCK)
+                if not hopeless:
+                    self._problems.add(node.name, _STUCK)
             elif node.failure or not node.ready:
                 reason = node.failure or f"no response in {silence_max_s:g} s (--start-timeout)"
                 self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
         self._started, self._tell_s = True, math.inf
         for line in self._problems.take():
             tell(line)
-        return any(node.ready for node in self._nodes)
+        return any(node.ready and not node.failure for node in self._nodes)
+
+    def _is_awaited(self, node: _Node) -> bool:
+        """A node without a daemon still checks the paths that the job gets."""
+        return not (node.ready or node.exited or (node.failure and not self._plan.hands_over))
+
+    @property
+    def inputs(self) -> handover.Nodes:
+        return [(node.name, node.inputs) for node in self._nodes]
 
     @property
     def has_agents(self) -> bool:
@@ -192,7 +219,7 @@ class Swarm:
         self._exchange_while(lambda: wait and any(map(_is_running, self._nodes)), STOP_MAX_S)
         # An agent that still waits for the job cleans up by itself.
         self._end([c for c in self._channels if at_once or not any(map(_is_running, c.nodes))])
-        for node in self._nodes if self._plan.name else ():
+        for node in self._nodes if self._plan.daemons else ():
             if node.ready and node.exited and not (node.totals or node.failure):
                 self._problems.add(node.name, _VANISHED)
         totals = {node.name: node.totals for node in self._nodes if node.totals}
@@ -248,7 +275,7 @@ class Swarm:
 
     def _poll(self, timeout_s: float) -> bool:
         """Handle one round of I/O. Returns whether the descriptor of ``serve`` is readable."""
-        if self._plan.name and time.monotonic() >= self._heartbeat_s:
+        if self._plan.stays and time.monotonic() >= self._heartbeat_s:
             self._heartbeat_s = time.monotonic() + HEARTBEAT_S
             for channel in self._channels:
                 if not channel.unsent:
@@ -336,9 +363,19 @@ class Swarm:
                         self._queue(channel, messages.Join(message.tracker))
             case messages.Serving(advanced=True):
                 node.advanced_s = node.heard_s
+            case messages.Linked():
+                node.inputs.places = message.places
+            case messages.Fetching():
+                node.inputs.done_bytes = message.done_bytes
+                node.inputs.total_bytes = message.total_bytes
+                node.advanced_s = node.heard_s if message.advanced else node.advanced_s
+                self._fetching = True
+            case messages.Unusable():
+                node.inputs.unusable[message.index] = message.text
             case messages.Ready():
-                node.ready = True
-                self._first_ready_s = min(self._first_ready_s, node.heard_s)
+                node.ready = node.inputs.fetched = True
+                if not node.failure:
+                    self._first_ready_s = min(self._first_ready_s, node.heard_s)
             case messages.Terminated():
                 self.terminated = True
             case messages.Problem(fatal=True):
@@ -355,7 +392,7 @@ class Swarm:
 
     def _exited(self, node: _Node, reason: str) -> None:
         node.exited = True
-        expected = self._stopping or node.totals or (node.ready and not self._plan.name)
+        expected = self._stopping or node.totals or (node.ready and not self._plan.stays)
         if not expected:
             self._failed(node, reason or "the agent exited without a message")
 

@@ -1,11 +1,13 @@
-"""The progress bar of directories."""
+"""The progress bar, and the lines that replace it in a log."""
 
 import io
 
 from rich.console import Console
 
 from swarmcache.client.directories.session import DirectoryProgress
-from swarmcache.commands.progress import ProgressDisplay
+from swarmcache.commands.meter import ProgressLines
+from swarmcache.commands.progress import TransferDisplay
+from swarmcache.commands.tally import Figures, GetTally
 from swarmcache.protocol.directories import Tick
 
 MIB = 1 << 20
@@ -17,9 +19,10 @@ def directory(index=0, waiting_for="", **figures):
 
 def last_frame(*updates):
     output = io.StringIO()
-    display = ProgressDisplay(Console(file=output, force_terminal=True, width=140, no_color=True))
+    display = TransferDisplay(Console(file=output, force_terminal=True, width=140, no_color=True))
+    tally = GetTally()
     for update in updates:
-        display.show(update)
+        display.show(*tally.add(update))
     output.truncate(0)
     display.clear()
     return output.getvalue()
@@ -61,3 +64,26 @@ def test_the_files_of_several_directories_are_summed():
 
     assert "2 paths" in frame
     assert "5 of 30 files" in frame
+
+
+def test_a_log_gets_a_line_every_30_s_with_the_rate_since_the_last_one():
+    lines = ProgressLines()
+    # 100 MiB were cached already. The transfer stalls after a minute.
+    updates = (Figures("f", (100 + 2 * min(now_s, 60)) * MIB, 1024 * MIB) for now_s in range(91))
+
+    said = {now_s: lines.line(figures, now_s) for now_s, figures in enumerate(updates)}
+
+    assert {now_s: line for now_s, line in said.items() if line} == {
+        30: "f: 160.0 MiB of 1.0 GiB, 2.0 MiB/s, about 7 min left",
+        60: "f: 220.0 MiB of 1.0 GiB, 2.0 MiB/s, about 7 min left",
+        90: "f: 220.0 MiB of 1.0 GiB, 0 B/s",
+    }
+
+
+def test_a_line_has_no_negative_rate_when_unpacking_follows_the_download():
+    lines = ProgressLines()
+    lines.line(Figures("f", 90 * MIB, 90 * MIB), 0)
+
+    line = lines.line(Figures("f", 30 * MIB, 90 * MIB, "unpacking: 5 files"), 30)
+
+    assert line == "f: 30.0 MiB of 90.0 MiB, 1.0 MiB/s, about 60 s left (unpacking: 5 files)"

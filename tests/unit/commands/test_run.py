@@ -60,6 +60,11 @@ def swarmcache(environ, *words, **options):
         ([], 2, "Missing argument"),
         (["--hosts=a,-oProxyCommand=x", "true"], 2, "'-oProxyCommand=x' is not a host name"),
         (["--prefetch=", "true"], 2, "is empty"),
+        (["--data=/nfs/x", "true"], 2, "expected NAME=PATH"),
+        (["--data=A=", "true"], 2, "the path of A is empty"),
+        (["--data=PATH=/x", "true"], 2, "choose another name"),
+        (["--data=A=/x", "--extract=A=/y", "true"], 2, "the name A is given twice"),
+        (["--env=a", "--env=b", "true"], 2, "only one environment"),
         (["no-such-program"], 127, "cannot run no-such-program: command not found"),
     ],
 )
@@ -140,7 +145,7 @@ def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
     monkeypatch.setattr(agent, "ALIVE_S", 0.0)
     plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
 
-    agent._supervise(plan, SimpleNamespace(check=lambda: False), encode(Stop()))
+    agent._supervise(plan, SimpleNamespace(advance=lambda: None), encode(Stop()))
 
     assert decode_report(capfd.readouterr().out.encode()) == Alive()
 

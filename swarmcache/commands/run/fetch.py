@@ -1,0 +1,163 @@
+"""The program that brings a job's inputs to one node; see ``prefetch``, which starts it.
+
+It reads ``Fetch`` from stdin and writes reports to stdout. Afterwards it holds the copies that the
+job was given, until stdin ends.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import NoReturn
+
+import msgspec
+
+from swarmcache.api import Client
+from swarmcache.client.exchanges import Answer, Progress
+from swarmcache.client.local_socket import reason_of
+from swarmcache.commands.get import get_answers
+from swarmcache.commands.run import links, messages
+from swarmcache.commands.run.inputs import Input, Kind
+from swarmcache.commands.run.lifetime import HEARTBEAT_S
+from swarmcache.commands.run.messages import Fetch, send, send_problem
+from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.tally import Figures, GetTally
+from swarmcache.errors import SwarmcacheError
+
+_PROBLEMS_MAX = 5
+
+
+class _Fetcher:
+    """Gets all inputs side by side, in one thread for each request."""
+
+    def __init__(self, order: Fetch) -> None:
+        self._order = order
+        self._clients: list[Client] = []  # their connections carry the holds
+        self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
+        self._advanced = False
+        self._problems = 0
+
+    def run(self) -> None:
+        plain, threads = [], []
+        for index, each in enumerate(self._order.inputs):
+            if problem := _problem_of(each):
+                _refuse(index, f"{os.fsdecode(each.path)!r}: {problem}")
+            elif each.kind is Kind.DATA:
+                plain.append(index)
+            else:
+                threads.append(threading.Thread(target=self._get, args=([index],)))
+        if plain:
+            threads.append(threading.Thread(target=self._get, args=(plain,)))
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(HEARTBEAT_S)
+            while thread.is_alive():
+                self._send_progress()
+                thread.join(HEARTBEAT_S)
+        self._send_progress()
+
+    def _send_progress(self) -> None:
+        figures, advanced, self._advanced = list(self._figures.values()), self._advanced, False
+        totals = [each.total_bytes for each in figures]
+        send(
+            messages.Fetching(
+                advanced,
+                sum(each.done_bytes for each in figures),
+                None if None in totals or not totals else sum(filter(None, totals)),
+            )
+        )
+
+    def _get(self, indexes: Sequence[int]) -> None:
+        """One request. Whatever goes wrong, the coordinator hears of each of its inputs."""
+        client, left = Client(), list(indexes)
+        self._clients.append(client)
+        inputs = [self._order.inputs[index] for index in indexes]
+        try:
+            for answer in _answers(client, inputs, partial(self._note, indexes[0], GetTally())):
+                self._take(client, left[0], answer)
+                del left[0]
+        except Exception as error:
+            text = str(error) if isinstance(error, SwarmcacheError) else repr(error)
+            for index in left:
+                if self._order.inputs[index].original is None:
+                    _refuse(index, text)
+                else:
+                    self._warn(index, f"{text}; using the original path")
+
+    def _note(self, request: int, tally: GetTally, progress: Progress) -> None:
+        key, figures = (request, hasattr(progress, "unpacked_bytes")), tally.add(progress)
+        before = self._figures.get(key, Figures("", 0, None))
+        self._advanced |= progress.waiting_for_slot or figures.done_bytes != before.done_bytes
+        self._figures[key] = figures
+
+    def _take(self, client: Client, index: int, answer: Answer) -> None:
+        each = self._order.inputs[index]
+        if not answer.usable:
+            _refuse(index, "; ".join(answer.complaints()))
+            return
+        for complaint in answer.complaints():
+            self._warn(index, complaint)
+        if each.name and answer.cached:
+            if self._order.hold:
+                _hold(client, answer)
+            for directory in self._order.directories:
+                links.point(directory, each, os.fsencode(answer))
+
+    def _warn(self, index: int, text: str) -> None:
+        self._problems += 1
+        if self._order.has_daemon and self._problems <= _PROBLEMS_MAX:
+            send_problem(f"{self._order.inputs[index].option}: {text}")
+
+
+def _problem_of(each: Input) -> str:
+    """What is wrong with an input, as far as that can be seen before any transfer."""
+    try:
+        os.stat(each.path)
+    except OSError as error:
+        return reason_of(error)
+    if each.kind is Kind.ENVIRONMENT and os.access(each.path, os.X_OK):
+        from swarmcache.client.environments.venvs import is_environment
+
+        if not is_environment(each.path):
+            return "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
+    return ""
+
+
+def _answers(
+    client: Client, inputs: Sequence[Input], on_progress: Callable[[Progress], None]
+) -> Iterable[Answer]:
+    first = inputs[0]
+    if first.kind is Kind.DATA:
+        return get_answers(client, [each.path for each in inputs], on_progress)
+    return [(client.env if first.is_environment else client.extract)(first.path, None, on_progress)]
+
+
+def _hold(client: Client, answer: Answer) -> None:
+    """The job names only a link, so the daemon cannot see that it needs the copy."""
+    if os.path.isdir(answer):
+        client.holder().take_all(answer)
+    else:
+        client.holder().take(os.fsencode(answer.asked))
+
+
+def _refuse(index: int, text: str) -> None:
+    send(messages.shortened(messages.Unusable(index, text)))
+
+
+def main(parent: int) -> NoReturn:
+    die_with(parent)
+    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Fetch)
+    fetcher = _Fetcher(order)
+    fetcher.run()
+    send(messages.Ready())
+    if order.hold:
+        sys.stdin.buffer.read()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

@@ -1,0 +1,50 @@
+"""Builds the command line and the variables of the job, once its inputs are on the nodes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import sysconfig
+from collections.abc import Mapping, Sequence
+
+from swarmcache.commands.run import links
+from swarmcache.commands.run.exports import with_exports
+from swarmcache.commands.run.inputs import ENVIRONMENT, Input, substituted
+
+
+def invocation(
+    command: Sequence[str],
+    inputs: Sequence[Input],
+    directory: bytes | None,
+    environ: Mapping[str, str],
+    own: Mapping[str, str],
+) -> tuple[list[str], dict[str, str]]:
+    """Return the command and all its variables. Raises LocalError.
+
+    ``directory``: that of the links on all nodes; without one, the job gets the original paths.
+    ``own``: further variables of the swarm.
+    """
+    paths = {
+        each.name: os.fsdecode(links.path_for_job(directory, each) if directory else each.path)
+        for each in inputs
+        if each.name
+    }
+    prefix, result = paths.pop(ENVIRONMENT, None), dict(environ)
+    if prefix is not None:
+        from swarmcache.commands.run.activation import activated
+
+        result = activated(prefix, result)
+    result |= {**own, **paths}
+    result["PATH"] = _with_own_command(result.get("PATH", os.defpath))
+    changed = {name for name, value in result.items() if environ.get(name) != value}
+    return with_exports(substituted(command, paths), result, {"PATH", *own, *paths, *changed})
+
+
+def _with_own_command(path: str) -> str:
+    """Append the directory of ``swarmcache``. In front, its ``python`` would hide the user's."""
+    for directory in (os.path.dirname(sys.argv[0]), sysconfig.get_path("scripts")):
+        if shutil.which("swarmcache", path=os.path.abspath(directory)) and directory:
+            own = os.path.abspath(directory)
+            return path if own in path.split(os.pathsep) else os.pathsep.join([path, own])
+    return path

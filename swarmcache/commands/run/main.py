@@ -1,0 +1,230 @@
+"""The implementation of ``run``, ``start`` and ``stop``. It needs no typer."""
+
+from __future__ import annotations
+
+import os
+import resource
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+
+import msgspec
+
+from swarmcache.client import prefetched
+from swarmcache.client.local_socket import Connection, standing_sockets
+from swarmcache.commands import EXIT_FAILED, BadOption, report
+from swarmcache.commands.run import background, handover, job, slurm
+from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
+from swarmcache.commands.run.invocation import invocation
+from swarmcache.commands.run.job_processes import users_of_swarm
+from swarmcache.commands.run.launcher import Launcher
+from swarmcache.commands.run.launchers import find_launchers
+from swarmcache.commands.run.link_directories import links_for_command
+from swarmcache.commands.run.messages import Options, Plan
+from swarmcache.commands.run.places import socket_places
+from swarmcache.commands.run.resolving import resolved
+from swarmcache.commands.run.swarm import Swarm
+from swarmcache.errors import DaemonUnavailable
+from swarmcache.locations import (
+    SWARM_SOCKET_NAME,
+    SWARMS_DIRS,
+    job_of,
+    sockets_meant_by,
+    swarm_owner,
+    swarm_prefix,
+)
+
+START_TIMEOUT_S = 60.0
+
+
+def prepare_run(
+    command: list[str],
+    *,
+    env: list[str] | None = None,
+    data: list[str] | None = None,
+    extract: list[str] | None = None,
+    prefetch: list[str] | None = None,
+    hosts: str | None = None,
+    cache_dir: str | None = None,
+    keep_cache: bool = False,
+    interface: str | None = None,
+    start_timeout: float = START_TIMEOUT_S,
+) -> Callable[[], int]:
+    """Validate the options and return the function that runs the command. Raises BadOption."""
+    inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [])
+    options = _options(inputs, cache_dir, keep_cache, interface)
+    return lambda: _run(command, hosts, options, start_timeout)
+
+
+def prepare_start(
+    *,
+    prefetch: list[str] | None = None,
+    hosts: str | None = None,
+    cache_dir: str | None = None,
+    keep_cache: bool = False,
+    interface: str | None = None,
+    start_timeout: float = START_TIMEOUT_S,
+) -> Callable[[], int]:
+    """As ``prepare_run``."""
+    options = _options(parse_inputs(prefetch or [], [], [], []), cache_dir, keep_cache, interface)
+    return lambda: _start(hosts, options, start_timeout)
+
+
+def prepare_stop() -> Callable[[], int]:
+    return _stop
+
+
+def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
+    plan, launchers = _prepare(hosts, options)
+    # With --env or {NAME}, the command is known only later.
+    known = "{" not in command[0] and not any(each.is_environment for each in options.inputs)
+    if known and shutil.which(command[0]) is None and not os.path.exists(command[0]):
+        report(f"cannot run {command[0]}: command not found")
+        return job.EXIT_NOT_FOUND
+    swarm, ending = Swarm(plan), job.Ending(EXIT_FAILED)
+    descriptors_max = _allow_descriptors()
+    with ExitStack() as stack:
+        try:
+            began_s = time.time()
+            swarm.start(launchers, start_timeout_s, report)
+            if _may_start(plan.options.inputs, swarm.inputs, "the command was not started"):
+                directory = links_for_command(plan, handover.common_place(swarm.inputs), stack)
+                own = _own_variables(plan, launchers, began_s)
+                with swarm.served_in_thread(report):  # activation scripts can take long
+                    words, environ = invocation(
+                        command, plan.options.inputs, directory, os.environ, own
+                    )
+                ending = job.run_job(
+                    words, environ, descriptors_max, lambda: swarm.served_in_thread(report)
+                )
+        finally:
+            # The scheduler ends what the command has left behind only once this process has exited.
+            left_behind = (
+                ending.terminated and plan.stays and users_of_swarm(plan.name, plan.job).exist()
+            )
+            for line in swarm.stop(at_once=not ending.terminated, wait=not left_behind):
+                report(line)
+    if ending.status < 0:
+        job.die_of(-ending.status)
+    return ending.status
+
+
+def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
+    plan, launchers = _prepare(hosts, options)
+    swarm = Swarm(plan)
+    _allow_descriptors()
+
+    def launch() -> bool:
+        ready = not launchers or swarm.start(launchers, start_timeout_s, report)
+        return _may_start(plan.options.inputs, swarm.inputs) and ready
+
+    if plan.daemons:
+        if any(each.exclusive for each in launchers) and "SLURM_OVERLAP" not in os.environ:
+            report("before Slurm 22.05, srun waits for the swarm to end: export SLURM_OVERLAP=1")
+        ready = background.start(swarm, launch)
+    else:
+        report("using the daemon that is already running")
+        ready = launch()
+        swarm.stop()
+    return 0 if ready else EXIT_FAILED
+
+
+def _stop() -> int:
+    lines = background.stop()
+    if lines is None:
+        report("nothing to stop: 'swarmcache start' has no swarm in this job and host")
+    for line in lines or ():
+        report(line)
+    return 0
+
+
+def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> bool:
+    """Report what is wrong with the inputs."""
+    refusals = handover.refusals(inputs, nodes)
+    for line in [*refusals, *if_not] if refusals else handover.warnings(inputs, nodes):
+        report(line)
+    return not refusals
+
+
+def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) -> dict[str, str]:
+    own = {}
+    if plan.daemons:
+        own["SWARMCACHE_SOCKET"] = _socket_of(plan)
+    if plan.stays and any(launcher.exclusive for launcher in launchers):
+        own["SLURM_OVERLAP"] = "1"
+    if paths := [each.path for each in plan.options.inputs]:
+        own[prefetched.VARIABLE] = prefetched.describe(paths, began_s, time.time())
+    return own
+
+
+def _options(
+    inputs: list[Input], cache_dir: str | None, keep_cache: bool, interface: str | None
+) -> Options:
+    if interface is not None and not (interface.isascii() and interface):
+        raise BadOption("--interface", "is not an interface name")
+    base = None if cache_dir is None else absolute(cache_dir, "--cache-dir")
+    return Options(inputs, base, keep_cache, interface)
+
+
+def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
+    """The plan and its launchers, of which there are none if there is nothing to do."""
+    uid = os.geteuid()
+    if not sockets_meant_by(os.environ.get("SWARMCACHE_SOCKET", ""), os.environ, uid):
+        del os.environ["SWARMCACHE_SOCKET"]  # another job's
+    daemons = not _has_daemon()
+    stays = daemons or any(each.is_linked for each in options.inputs)
+    needed = daemons or bool(options.inputs)
+    # Invalid hosts are an error in any case.
+    launchers = (
+        find_launchers(hosts, os.environ, daemons=daemons, stays=stays)
+        if needed or hosts is not None
+        else []
+    )
+    plan = Plan(
+        name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
+        job=job_of(os.environ),
+        secret=os.urandom(32).hex().encode(),
+        options=msgspec.structs.replace(options, inputs=resolved(options.inputs)),
+        alone=sum(len(launcher.nodes) for launcher in launchers) == 1,
+        environ=[
+            (variable, value)
+            for variable, value in os.environb.items()
+            if variable.startswith(b"SWARMCACHE_") or variable in (b"TMPDIR", b"SLURM_TMPDIR")
+        ],
+        memory_bytes=slurm.memory_bytes(os.environ),
+        swarms_per_node=slurm.swarms_per_node(os.environ),
+        daemons=daemons,
+    )
+    return plan, launchers if needed else []
+
+
+def _socket_of(plan: Plan) -> str:
+    """Its path on this node. Where it is in another of ``SWARMS_DIRS``, clients find it there."""
+    parent = next((place.path for place in socket_places()), SWARMS_DIRS[0])
+    return f"{parent}/{plan.name}/{SWARM_SOCKET_NAME}"
+
+
+def _allow_descriptors() -> tuple[int, int]:
+    """Raise the limit, because each host of ssh takes two. Returns the former one."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+    return limits
+
+
+def _has_daemon() -> bool:
+    """Whether a daemon outlasts this command: the site's, the user's, or that of ``start``."""
+    if (coordinator := background.connect()) is not None:
+        coordinator.close()
+        return True
+    try:
+        paths = standing_sockets(None, None)
+    except DaemonUnavailable:  # invalid settings, which the agents report
+        return False
+    for path in paths:
+        try:
+            Connection(path).close()
+        except DaemonUnavailable:
+            continue
+        return True
+    return False

@@ -1,0 +1,128 @@
+"""The hand-written parsers and codecs of a cache hit agree with the general ones."""
+
+import inspect
+import math
+import os
+import subprocess
+import sys
+import tomllib
+from importlib import import_module
+
+import pytest
+import typer
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from swarmcache.client.archives.get import open_extraction_line, parse_complete
+from swarmcache.client.directories import options
+from swarmcache.client.local_socket import plain_socket_setting
+from swarmcache.commands import app
+from swarmcache.commands.app import build_app
+from swarmcache.commands.fast_parser import COMMANDS, parse
+from swarmcache.protocol import directories as trees
+from swarmcache.protocol.local import ExtractionAt, OpenExtraction, decode_request, encode_answer
+
+VALUES = ["a", "", "5", "0.5", "-1", "nan", "inf", "1_0", "./a//b/", "a/../b", "//a", "a=b", "--"]
+VALUES += ["30s", "1h 30m", "never", "soon"]
+ODD_WORDS = ["-", "-h", "--help", "-00", "-0a", "--str", "--no-strict", "--json"]
+DECLARED = {name: typer.main.get_command(build_app(name)).commands[name] for name in COMMANDS}
+
+
+def words(options):
+    pairs = st.tuples(st.sampled_from([*options, "--timeout"]), st.sampled_from(VALUES))
+    return st.one_of(
+        st.sampled_from([*options, *VALUES, *ODD_WORDS]).map(lambda word: [word]),
+        pairs.flatmap(lambda pair: st.sampled_from([list(pair), ["=".join(pair)]])),
+    )
+
+
+def implementation(name):
+    return getattr(import_module(f"swarmcache.commands.{COMMANDS[name][0]}"), f"prepare_{name}")
+
+
+def passed_by_typer(name, arguments):
+    passed, signature = {}, inspect.signature(implementation(name))
+
+    def record(*operands, **values):
+        passed.update(signature.bind(*operands, **values).arguments)
+        return lambda: 0
+
+    module = next(module for module, names in app.COMMANDS.items() if name in names)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(f"swarmcache.commands.{module}.prepare_{name}", record)
+        DECLARED[name].main(arguments, standalone_mode=False)
+    return {key: str(it) if isinstance(it, os.PathLike) else it for key, it in passed.items()}
+
+
+def with_defaults(name, values):
+    return (implementation(name).__kwdefaults__ or {}) | values
+
+
+@settings(max_examples=800, derandomize=True)
+@given(st.sampled_from(["get", "get", *COMMANDS]), st.data())
+def test_the_fast_parser_agrees_with_typer_or_declines(name, data):
+    groups = data.draw(st.lists(words(COMMANDS[name][1]), max_size=5))
+    arguments = [word for group in groups for word in group]
+    values = parse([name, *arguments])
+    if values is not None:
+        assert with_defaults(name, values) == passed_by_typer(name, arguments)
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_fast_parser_accepts_every_option(name):
+    _, options, operand, _ = COMMANDS[name]
+    declared = [each for each in DECLARED[name].params if each.name != operand]
+    assert {word for each in declared for word in each.opts + each.secondary_opts} == set(options)
+    for option, (_, kind) in options.items():
+        first, second = ([option] if isinstance(kind, bool) else [option, it] for it in "56")
+        for arguments in ([*first, *second, "file"], [*first, "file", *second]):
+            if not operand:
+                arguments.remove("file")
+            values = parse([name, *arguments])
+            assert with_defaults(name, values) == passed_by_typer(name, arguments)
+
+
+@pytest.mark.slow
+def test_no_command_that_jobs_wait_for_imports_typer():
+    modules = ", ".join(f"swarmcache.commands.{each[0]}" for each in COMMANDS.values())
+    helpers = "swarmcache.commands.run.agent, swarmcache.commands.run.fetch"
+    script = f"import sys, swarmcache.cli, {modules}, {helpers}; print('typer' in sys.modules)"
+
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "timeout_s"), [("30s", 30), ("2 min", 120), ("1e3", 1000), ("never", math.inf)]
+)
+def test_a_timeout_is_a_duration(text, timeout_s):
+    assert parse(["get", "--timeout", text, "file"])["timeout"] == timeout_s
+
+
+LINES = [
+    *("[daemon]", "[daemon] # x", "[ daemon ]", "[cache]", "# socket = 1", "", "a = '''", "'''"),
+    *('socket = "/a"', 'socket="/b#c" # "d"', 'socket = "a"', 'socket = "/a/"', "socket = '/c'"),
+    *('socket = "/\\u0061"', 'daemon.socket = "/d"', '"socket" = "/e"', 'dir = "/socket"'),
+]
+
+
+@settings(max_examples=300, derandomize=True)
+@given(st.lists(st.sampled_from(LINES), max_size=4), st.sampled_from(["", "[daemon]\n"]))
+def test_the_socket_setting_is_found_as_toml_finds_it_or_declined(lines, start):
+    text = start + "\n".join(lines)
+    found = plain_socket_setting(text.encode())
+    try:
+        expected = tomllib.loads(text).get("daemon", {}).get("socket", "")
+    except tomllib.TOMLDecodeError:
+        return
+    assert found in (None, expected.encode())
+
+
+@given(st.binary(min_size=1, max_size=20).filter(lambda name: b"\0" not in name), st.booleans())
+def test_the_codec_for_an_unpacked_archive_agrees_with_the_protocol(name, complete):
+    assert decode_request(open_extraction_line(name, 7, b"/a")) == OpenExtraction(name, 7, b"/a")
+    line = encode_answer(ExtractionAt(b"/" + name, complete)).rstrip()
+    assert parse_complete(line) == (b"/" + name if complete else None)
+
+
+def test_the_client_and_the_protocol_allow_as_many_writable_patterns():
+    assert options.WRITABLE_MAX == trees.WRITABLE_MAX
