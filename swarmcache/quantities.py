@@ -1,4 +1,4 @@
-"""Parsers for sizes and durations; see ``units.py`` for their conventions.
+"""Parsers for sizes and durations, and sizes for messages; see ``units.py`` for conventions.
 
 A cache hit with ``--max-stale`` imports this module, so it does without ``re`` and ``decimal``.
 Numbers are exact integers in units of ``1 / SCALE``, and are rounded once at the end.
@@ -60,6 +60,14 @@ def parse_duration(value: object) -> float:
     if total > int(DURATION_MAX_S) * 1000 * SCALE:
         raise ValueError(f"{DURATION_EXPECTED}, at most {DURATION_MAX_S / 86400:.0f}d")
     return total / (1000 * SCALE)
+
+
+def rounded_size(size_bytes: int) -> str:
+    """Format a size for messages: "1.5 GiB"."""
+    for letter, power in zip("PTGMK", range(5, 0, -1), strict=True):
+        if size_bytes >= 1024**power:
+            return f"{size_bytes / 1024**power:.1f} {letter}iB"
+    return f"{size_bytes} B"
 
 
 def _clock_time(text: str) -> str:

@@ -22,6 +22,7 @@ from swarmcache.quantities import (
     parse_duration,
     parse_size,
 )
+from swarmcache.quantities import rounded_size as rounded_size  # noqa: PLC0414
 
 COUNT_MAX = 1_000_000
 
@@ -32,14 +33,6 @@ def format_size(size_bytes: int) -> str:
         if size_bytes and size_bytes % 1024**power == 0:
             return f"{size_bytes // 1024**power}{letter}iB"
     return f"{size_bytes}B"
-
-
-def rounded_size(size_bytes: int) -> str:
-    """Format a size for messages: "1.5 GiB"."""
-    for letter, power in zip("PTGMK", range(5, 0, -1), strict=True):
-        if size_bytes >= 1024**power:
-            return f"{size_bytes / 1024**power:.1f} {letter}iB"
-    return f"{size_bytes} B"
 
 
 def format_duration(duration_s: float) -> str:

@@ -872,6 +872,13 @@ def _original(exchange: Exchange, reason: str, reason_code: str) -> Answer:
     )
 
 
+def _parse_progress(line: bytes) -> dict[str, Any]:
+    with IMPORTING:
+        from swarmcache.client.progress_lines import parse_progress
+
+    return parse_progress(line)
+
+
 def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None:
     """Return the reply to a lookup, if it has arrived. Its progress is added to ``reports``.
 
@@ -885,7 +892,7 @@ def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None
         if not is_progress(line):
             return Found(line, len(look_up.files))
         if reports is not None:
-            message = parse_answer(line)
+            message = _parse_progress(line)
             exchange = look_up.files[message["index"]]
             reports.append(Progress(exchange.index, exchange.asked, message))
     return None
@@ -904,7 +911,7 @@ def _read_lines(
     for line in exchange.connection.receive():
         if not progress_wanted and is_progress(line):
             continue
-        message = parse_answer(line)
+        message = _parse_progress(line) if is_progress(line) else parse_answer(line)
         if message["answer"] != "progress":
             return progress, _read_answer(exchange, message), message.get("retry") is True
         progress = Progress(exchange.index, exchange.asked, message)

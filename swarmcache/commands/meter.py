@@ -7,7 +7,7 @@ import time
 from typing import TYPE_CHECKING
 
 from swarmcache.commands import report
-from swarmcache.units import rounded_size
+from swarmcache.quantities import rounded_size
 
 if TYPE_CHECKING:
     from swarmcache.commands.progress import TransferDisplay

@@ -6,7 +6,7 @@ import os
 from operator import neg
 from typing import TYPE_CHECKING, NamedTuple
 
-from swarmcache.units import rounded_size
+from swarmcache.quantities import rounded_size
 
 if TYPE_CHECKING:
     from swarmcache.client.cp.copy import CopyProgress

@@ -1,6 +1,7 @@
 """The hand-written parsers and codecs of a cache hit agree with the general ones."""
 
 import inspect
+import json
 import math
 import os
 import subprocess
@@ -16,11 +17,18 @@ from hypothesis import strategies as st
 from swarmcache.client.archives.get import open_extraction_line, parse_complete
 from swarmcache.client.directories import options
 from swarmcache.client.local_socket import plain_socket_setting
+from swarmcache.client.progress_lines import parse_progress
 from swarmcache.commands import app
 from swarmcache.commands.app import build_app
 from swarmcache.commands.fast_parser import COMMANDS, parse
 from swarmcache.protocol import directories as trees
-from swarmcache.protocol.local import ExtractionAt, OpenExtraction, decode_request, encode_answer
+from swarmcache.protocol.local import (
+    ExtractionAt,
+    OpenExtraction,
+    Progress,
+    decode_request,
+    encode_answer,
+)
 
 VALUES = ["a", "", "5", "0.5", "-1", "nan", "inf", "1_0", "./a//b/", "a/../b", "//a", "a=b", "--"]
 VALUES += ["30s", "1h 30m", "never", "soon"]
@@ -122,6 +130,13 @@ def test_the_codec_for_an_unpacked_archive_agrees_with_the_protocol(name, comple
     assert decode_request(open_extraction_line(name, 7, b"/a")) == OpenExtraction(name, 7, b"/a")
     line = encode_answer(ExtractionAt(b"/" + name, complete)).rstrip()
     assert parse_complete(line) == (b"/" + name if complete else None)
+
+
+@settings(max_examples=300, derandomize=True)
+@given(st.text('a ,":}\\é', max_size=6), st.integers(0, 2**63), st.sampled_from([None, True]))
+def test_the_codec_for_progress_agrees_with_json(text, size_bytes, queued):
+    line = encode_answer(Progress(size_bytes, 1, 0, 2, 3, text, True, queued)).rstrip()
+    assert parse_progress(line) == json.loads(line)
 
 
 def test_the_client_and_the_protocol_allow_as_many_writable_patterns():
