@@ -126,7 +126,8 @@ class Packs:
                 rest = rest[len(content) :]
         if not rest and (pack := Pack.of(data)).digest == manifest.digests[0]:
             return PackSource(pack)
-        if any(record.is_writable(e.name) or e.name in record.large_files for e in entries):
+        names = (entry.name for entry in entries if entry.size_bytes)
+        if any(record.is_writable(name) or name in record.large_files for name in names):
             with self._lock:
                 self._withdraw(cached, record.ids_of_pack(index))
         return None

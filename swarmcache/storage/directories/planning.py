@@ -19,7 +19,13 @@ from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.charges import entry_bytes
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.owners import ScanView, outdated
-from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
+from swarmcache.storage.directories.record import (
+    CachedDirectory,
+    Listing,
+    Record,
+    Scope,
+    is_lock_file,
+)
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import owner_of
 from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
@@ -117,11 +123,13 @@ class Plan:
         """
         record, old, entries = self._record, self._old, self._listing.segment(index).values()
         missing = not (self._exists or old.checksums or self._view.contested)
+        locks = {entry.name for entry in entries if is_lock_file(entry)}
+        record.lock_files |= locks
         rest: list[Examined]
         if missing:
             usual = [entry for entry in entries if entry.packed and not entry.source]
             rest = [(entry, None) for entry in entries if entry.source or not entry.packed]
-        elif former is not None and old.writable == record.writable:
+        elif former is not None and old.writable == record.writable and locks <= old.lock_files:
             usual, rest = self._old_check.sift(former, entries)
         elif self._exists:
             return [], list(zip(entries, self._files.statuses(record.root, entries), strict=True))
@@ -194,10 +202,9 @@ class Plan:
 
     def _is_stored_as_before(self, entry: Entry) -> bool:
         old, record, name = self._old, self._record, entry.name
-        same_glob = old.writable == record.writable or old.is_writable(name) == record.is_writable(
-            name
-        )
-        return same_glob and self.is_replica(entry) == (name in old.large_files)
+        same_rules = old.writable == record.writable and name not in record.lock_files
+        same_mode = same_rules or old.is_writable(name) == record.is_writable(name)
+        return same_mode and self.is_replica(entry) == (name in old.large_files)
 
     def is_replica(self, entry: Entry) -> bool:
         return entry.name in self._record.large_files or entry.name in self.fetched
@@ -281,6 +288,7 @@ def new_record(
         size_bytes=snapshot.size_bytes,
         originals=[(e.name, e.target.decode(errors="replace")) for e in snapshot.originals],
         writable=sorted(set(writable)),
+        lock_files=set(),
         snapshot_id=source.snapshot_version(snapshot.digest, len(snapshot.data)).version_id,
         firsts=[segment.first_name for segment in snapshot.segments],
         extents=extents,

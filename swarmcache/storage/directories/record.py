@@ -16,7 +16,7 @@ from msgspec import Struct, structs
 from msgspec import field as stored_as
 
 from swarmcache.core.directories.recency import PassedCheck, is_within
-from swarmcache.core.directories.snapshot import Entry, decode_segment
+from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
 from swarmcache.errors import BadMessage
 from swarmcache.storage.space import INODES_PER_COPY
 from swarmcache.storage.user_tree import User
@@ -24,6 +24,14 @@ from swarmcache.storage.user_tree import User
 # LMDB opens it for writing even in a reader.
 ALWAYS_WRITABLE = b"lock.mdb"
 DECODED_SEGMENTS_MAX = 16
+
+
+def is_lock_file(entry: Entry) -> bool:
+    """Libraries such as ``datasets`` open these for writing in order to read something else.
+
+    The lock files of package managers have content, and stay read-only.
+    """
+    return not entry.size_bytes and entry.name.endswith(b".lock") and entry.kind is Kind.FILE
 
 
 class Scope(IntEnum):
@@ -69,6 +77,7 @@ class Record(Struct, omit_defaults=True):
     size_bytes: int = 0
     originals: list[tuple[bytes, str]] = []
     writable: list[bytes] = []
+    lock_files: set[bytes] = set()  # the names of those entries; see ``is_lock_file``
     snapshot_id: bytes = b""  # the replica from which peers get the snapshot
 
     # By segment: its first name, its place in the snapshot, and the version id of its pack.
@@ -140,14 +149,14 @@ class Record(Struct, omit_defaults=True):
     def is_writable(self, name: bytes) -> bool:
         """Whether a file is a private copy. A glob matches the whole name or its last component."""
         base = name.rpartition(b"/")[2]
-        if base == ALWAYS_WRITABLE or not self.writable:
-            return base == ALWAYS_WRITABLE
+        if (always := base == ALWAYS_WRITABLE or name in self.lock_files) or not self.writable:
+            return always
         return any(fnmatchcase(each, glob) for glob in self.writable for each in (name, base))
 
     def writable_among(self, names: list[bytes]) -> set[bytes]:
         """``is_writable`` for many names, which is quick if none is."""
         if not self.writable and ALWAYS_WRITABLE not in b"/".join(names):
-            return set()
+            return self.lock_files.intersection(names)
         return set(filter(self.is_writable, names))
 
 

@@ -240,6 +240,35 @@ def test_writable_files_are_private_until_a_request_wants_the_source(open_cache)
     assert content(tree.get(cache)) == files | {"lock.mdb": b"mine", "new": b""}
 
 
+def writable_in(copy):
+    return {path.name for path in copy.rglob("*.lock") if path.stat().st_mode & stat.S_IWUSR}
+
+
+def test_lock_files_are_writable_while_they_are_empty_at_the_source(open_cache):
+    cache, files = open_cache(), {"data/a_builder.lock": b"", "uv.lock": b"1", "rows": b"2"}
+    copy = Tree("/data", files).get(cache)
+    assert writable_in(copy) == {"a_builder.lock"}
+    (copy / "data/a_builder.lock").write_bytes(b"pid")
+    cache = open_cache()
+    assert Tree("/data", files).is_hit(cache, exact=True)
+
+    swapped = files | {"data/a_builder.lock": b"3", "uv.lock": b""}
+    assert content(Tree("/data", swapped).get(cache)) == swapped
+    assert writable_in(copy) == {"uv.lock"}
+
+
+def test_read_only_lock_file_of_an_earlier_release_is_replaced_by_an_update(
+    open_cache, monkeypatch
+):
+    cache, tree = open_cache(), Tree("/data", {"a.lock": b"", "rows": b"1"})
+    with monkeypatch.context() as patch:
+        patch.setattr("swarmcache.storage.directories.planning.is_lock_file", lambda _: False)
+        copy = tree.get(cache)
+    assert tree.is_hit(cache, exact=True) and not writable_in(copy)
+    tree.get(cache)
+    assert tree.is_hit(cache, exact=True) and writable_in(copy) == {"a.lock"}
+
+
 def test_copy_is_answered_after_a_restart_only_if_it_was_committed_and_synced(open_cache):
     old, new = Tree("/data", {"a": b"1", "b": b"1"}), Tree("/data", {"a": b"2"})
     old.get(open_cache())
