@@ -129,6 +129,8 @@ def _check_regular(found: os.stat_result) -> None:
 def is_directory(asked: bytes) -> bool:
     """``os.path.isdir``, as the file server sees it."""
     check_cancelled()
+    if is_hub_name(asked):
+        return False
     try:
         mode = current_names().lstat(asked).st_mode
     except (OSError, ValueError):

@@ -32,7 +32,8 @@ from fsspec.utils import isfilelike, stringify_path
 from swarmcache.api import Client
 from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import Answer
-from swarmcache.client.source import is_directory
+from swarmcache.client.names import is_hub_name
+from swarmcache.client.source import HUB_NAME_REFUSED, is_directory
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import CopyFailed
 from swarmcache.filesystem import destinations, patterns, writers
@@ -84,9 +85,10 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
-        return (
-            make_path_posix(stringify_path(path).removeprefix("swarmcache://")).rstrip("/") or "/"
-        )
+        path = stringify_path(path).removeprefix("swarmcache://")
+        if is_hub_name(os.fsencode(path)):
+            raise ValueError(f"{path!r}: {HUB_NAME_REFUSED}")
+        return make_path_posix(path).rstrip("/") or "/"
 
     def unstrip_protocol(self, name: str) -> str:
         return f"swarmcache://{self._strip_protocol(name)}"

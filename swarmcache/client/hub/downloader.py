@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import signal
+import ssl
 import sys
 import threading
 import time
@@ -28,6 +30,7 @@ IDLE_S = 30.0
 ABANDONED_S = 3600.0  # the age at which the temporary file of a killed download is removed
 # Newer clients give each attempt a file of its own. Older ones resume ``BLOB.incomplete``.
 _NEVER_RESUMED = re.compile(r".*\.[0-9a-f]{8}\.incomplete")
+_DISK_ERRORS = (errno.EACCES, errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTDIR, errno.EROFS)
 
 
 def main(parent: int) -> NoReturn:
@@ -173,7 +176,8 @@ def _failure(error: BaseException) -> Outcome:
     transports = ("httpx", "httpcore", "requests", "urllib3")
     if any(type(each).__module__.startswith(transports) for each in chain):
         return Outcome(time.time(), "", Cause.UNREACHABLE, detail)
-    return Outcome(time.time(), "", Cause.CANNOT_WRITE if system else Cause.OTHER, detail)
+    is_disk = system and not isinstance(system, ssl.SSLError) and system.errno in _DISK_ERRORS
+    return Outcome(time.time(), "", Cause.CANNOT_WRITE if is_disk else Cause.OTHER, detail)
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -79,6 +79,7 @@ class Resolver:
         self._coordination = Coordination(self._repository, variables, writable=self._writable)
         self._warning = ""
         self._reported_s = 0.0
+        self._began_s = time.time()
 
     def resolve(self) -> list[Resolved | SourceUnreadable]:
         """One result for each name. The errors do not repeat the name."""
@@ -218,7 +219,8 @@ class Resolver:
             left = self._missing(commit, wanted, self._repository.present(commit))
             return self._task(commit, sorted(left)) if left else None
 
-        key = f"download-{files.digest(commit, *sorted(set(map(repr, self._names))))}"
+        wishes = sorted(set(map(repr, self._names)))
+        key = f"download-{files.digest(commit, str(self._thorough), *wishes)}"
         total_bytes = sum({tree[file].blob: tree[file].size_bytes for file in missing}.values())
         try:
             outcome = self._once(
@@ -243,6 +245,8 @@ class Resolver:
         total_bytes: int,
     ) -> Outcome:
         """Run a task, unless another process does. Raises SourceUnreadable at the deadline."""
+        if former and former.cause and self._began_s < former.ended_s <= time.time():
+            return former  # it has failed while this process waited for an earlier task
 
         def pause(duration_s: float, done_bytes: int) -> None:
             end_s = time.monotonic() + duration_s
