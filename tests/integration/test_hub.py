@@ -194,7 +194,7 @@ def test_commands_print_the_other_paths_and_name_the_failure(node, cache, tmp_pa
 async def test_each_call_takes_a_name(client, node, cache):
     with tarfile.open(fileobj=(data := io.BytesIO()), mode="w") as archive:
         archive.addfile(tarfile.TarInfo("member"))
-    fill_cache(cache, files := FILES | {"a.tar": data.getvalue()})
+    fill_cache(cache, FILES | {"a.tar": data.getvalue()})
     names = [f"{NAME}/config.json", Path(f"{NAME}/onnx")]
     paths = client.get_many(names, PATIENCE_S, strict=True)
     assert list(client.iter_files(names, strict=True)) == paths
@@ -203,8 +203,8 @@ async def test_each_call_takes_a_name(client, node, cache):
     assert os.listdir(client.extract(f"{NAME}/a.tar")) == ["member"]
     async with aio.Client(node.socket) as other:
         assert await other.get_many(names, PATIENCE_S, strict=True) == paths
-        async with other.hold(NAME, strict=True) as held:
-            assert content_of(held) == files
+        async with other.hold(names[0], strict=True) as held:
+            assert held == paths[0]
         with pytest.raises(swarmcache.SourceUnreadable, match="has no 'absent'"):
             await other.get(f"{NAME}/absent")
 

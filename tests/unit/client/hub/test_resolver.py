@@ -21,6 +21,7 @@ FILES = {"config.json": b"{}", "model.bin": b"weights", "onnx/model.onnx": b"oth
 @pytest.fixture(autouse=True)
 def without_the_extra(monkeypatch):
     monkeypatch.setattr(resolver, "find_spec", lambda _: None)
+    monkeypatch.setattr(resolver, "run_task", lambda *_: pytest.fail("the Hub was asked"))
 
 
 @pytest.fixture
