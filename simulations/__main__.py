@@ -117,6 +117,9 @@ def _describe(result: Result) -> str:
         ("events", f"{result.machine_events} state machine, {result.engine_events} engine"),
         ("trace digest", result.trace_digest),
     ]
+    if result.meeting_operations:
+        meeting = f"{result.meeting_operations:.1f} operations a job, {result.elections} elections"
+        rows.append(("meeting place", meeting))
     return "\n".join(f"{name:16} {value}" for name, value in rows)
 
 

@@ -13,8 +13,9 @@ import socket
 from contextlib import AsyncExitStack, closing
 from typing import Any
 
+from swarmcache.clock import now_s
 from swarmcache.config import Config
-from swarmcache.core.failover import Candidate
+from swarmcache.core.failover import Candidate, Failover
 from swarmcache.core.gossip.records import NodeProfile
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, MEMBER_MAX_BYTES
 from swarmcache.core.node import events
@@ -210,15 +211,7 @@ class Daemon:
         stack.callback(context.state.stop_reading)
         stack.callback(self._driver.stop)
         self._peers = PeerLinks(context)
-        self._tracker = TrackerClient(
-            self._config,
-            self._session,
-            self._keyring,
-            self.address,
-            self._failover_candidates,
-            context.spawn,
-            self._on_tracker_event,
-        )
+        self._tracker = self._build_tracker_client()
         context.rpc.application.router.add_get("/v1/stand-in", self._tracker.serve)
         self._announcer = Announcer(context, self._tracker)
         self._status = StatusHandler(
@@ -228,6 +221,20 @@ class Daemon:
             self._tracker,
             self._chunk_server,
             self._settings,
+        )
+
+    def _build_tracker_client(self) -> TrackerClient:
+        config, rng = self._config, random.Random(os.urandom(16))
+        return TrackerClient(
+            config,
+            self._session,
+            self._keyring,
+            self.address,
+            Failover(
+                self.address.node, config.cluster.label, self._failover_candidates, rng, now_s()
+            ),
+            self._context.spawn,
+            self._on_tracker_event,
         )
 
     async def _serve(

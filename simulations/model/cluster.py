@@ -87,9 +87,12 @@ class Cluster(Runtime):
 
     ``on_answer`` is called for each reply with the node, the request, the file version, whether it
     is cached, and the reason if not. Without it, ``run`` ends at the last reply.
+    ``failover``: the driver that finds each node a tracker.
     """
 
-    def __init__(self, settings: ClusterSettings) -> None:
+    def __init__(
+        self, settings: ClusterSettings, failover: type[FailoverDriver] = FailoverDriver
+    ) -> None:
         super().__init__(settings)
         self.unanswered = 0
         self.requests = 0
@@ -106,7 +109,7 @@ class Cluster(Runtime):
         self.writers = Writers(self)
         self.transfers = Transfers(self, self.disks, self.groups)
         self.control = ControlPlane(self, self.transfers, self.readings)
-        self.failover = FailoverDriver(self, self.control)
+        self.failover = failover(self, self.control)
         for node in self.node_list:
             self.failover.begin_daemon(node)
 

@@ -37,6 +37,7 @@ from swarmcache.core.failover import (
     UseTracker,
 )
 from swarmcache.core.node.events import TimePassed, TrackerLost
+from swarmcache.core.sharing import SharingEvent
 from swarmcache.protocol.control import StandsIn
 
 # The time until nearly all of 1,000 nodes know of a change.
@@ -48,6 +49,8 @@ POLL_S = 0.1
 
 class FailoverDriver:
     """Drives the ``Failover`` state machines of all nodes."""
+
+    _ask_s = CONNECT_S  # the timeout of ``AskNode``
 
     def __init__(self, runtime: Runtime, control: ControlPlane) -> None:
         self._control = control
@@ -91,11 +94,11 @@ class FailoverDriver:
 
     # --- the state machine ------------------------------------------------------------------------
 
-    def post(self, node: Node, event: FailoverEvent) -> None:
+    def post(self, node: Node, event: FailoverEvent | SharingEvent) -> None:
         """Deliver an event now, or when the daemon resumes."""
         self._deliver((node, node.incarnation, event))
 
-    def _deliver(self, item: tuple[Node, int, FailoverEvent]) -> None:
+    def _deliver(self, item: tuple[Node, int, FailoverEvent | SharingEvent]) -> None:
         node, incarnation, event = item
         if node.incarnation != incarnation or not node.alive:
             return
@@ -221,12 +224,12 @@ class FailoverDriver:
         name, began_s = asked
         other = self._runtime.nodes[name]
         if not other.alive and other.powered and not self._blocked(node.name, name):
-            self.post(node, NodeUnreachable(name))
+            self.post(node, NodeUnreachable(name, gone=True))
         elif other.alive and not other.stopped and not self._blocked(node.name, name):
             answer = other.failover.answer(node.name, other.clock.read(self._engine.now_s))
             # The acting tracker may have resigned by the time the reply arrives.
             self._later(0.0, self._answered, node, (name, answer))
-        elif self._engine.now_s - began_s >= CONNECT_S:
+        elif self._engine.now_s - began_s >= self._ask_s:
             self.post(node, NodeUnreachable(name))
         else:
             self._later(POLL_S, self._ask, node, asked)

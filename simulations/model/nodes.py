@@ -20,7 +20,7 @@ from simulations.model.disks import Disk
 from simulations.model.racks import Rack
 from simulations.model.settings import POLICIES, ClusterSettings
 from swarmcache.chunks import FileVersion
-from swarmcache.core.failover import Failover
+from swarmcache.core.failover import Election
 from swarmcache.core.node.state import NodeState
 from swarmcache.core.node.upload_slots import UploadSlots
 from swarmcache.protocol.control import NodeAddress
@@ -67,7 +67,7 @@ class Node:
         self.incarnation = 0
         # Armed traps, by kind.
         self.traps: dict[str, list[Trap]] = {}
-        self.failover: Failover  # set by ``FailoverDriver`` for each incarnation
+        self.failover: Election  # set by ``FailoverDriver`` for each incarnation
         self.on_trap: Callable[[Trap], None] | None = None
         self._reset()
 
@@ -83,6 +83,7 @@ class Node:
             Random(seed),
             window=self.settings.uploads_max,
             peers_max=self.settings.peers_max,
+            stall_s=self.settings.stall_s,
         )
         # When the engine will wake the state machine; never later than it asked for.
         self.armed_s = math.inf

@@ -30,6 +30,7 @@ class ClusterSettings:
     * ``policy``: a key of ``POLICIES``.
     * ``rack_nodes``, ``rack_rate``: nodes per rack (0 for no racks), and the rate of its links.
     * ``rack_labels``: daemons know their rack.
+    * ``stall_s``: the setting ``get.stall``.
     """
 
     nodes: int
@@ -54,6 +55,7 @@ class ClusterSettings:
     rack_nodes: int = 0
     rack_rate: float = math.inf
     rack_labels: bool = True
+    stall_s: float = 5.0
 
     def chunk_size_for(self, size_bytes: int) -> int:
         """The chunk size for a file of this size."""

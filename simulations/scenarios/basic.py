@@ -13,6 +13,7 @@ from typing import TypeAlias
 from simulations.model.clients import Client, Clients
 from simulations.model.cluster import Cluster
 from simulations.model.directories import DirectoryJob
+from simulations.model.failover import FailoverDriver
 from simulations.model.nodes import Node
 from simulations.model.processes import Processes
 from simulations.model.settings import USER, ClusterSettings
@@ -84,6 +85,8 @@ class Result:
     last_copy_s: float
     into_racks: float
     observed: Observed
+    elections: int = 0
+    meeting_operations: float = 0.0
 
     def as_json(self) -> dict[str, object]:
         """Plain data for ``--json``."""
@@ -148,10 +151,16 @@ class Crowd:
     """
 
     def __init__(
-        self, scenario: str, settings: ClusterSettings, size_bytes: int, *, jobs: bool = False
+        self,
+        scenario: str,
+        settings: ClusterSettings,
+        size_bytes: int,
+        *,
+        jobs: bool = False,
+        failover: type[FailoverDriver] = FailoverDriver,
     ) -> None:
         self.scenario = scenario
-        self.cluster = Cluster(settings)
+        self.cluster = Cluster(settings, failover)
         self.version = FileVersion(f"/export/{USER}/corpus.hdf".encode(), size_bytes, 0)
         self.bound_s = bound_s(size_bytes, settings)
         self.clients = Clients(self.cluster) if jobs else None

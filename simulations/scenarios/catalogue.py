@@ -9,12 +9,14 @@ from simulations.scenarios import basic as scenarios
 from simulations.scenarios import disturbed as disturbed_scenarios
 from simulations.scenarios import workloads as workload_scenarios
 from simulations.scenarios.basic import Result, Watch
+from simulations.scenarios.shared_array import shared_array
 
 Scenario = Callable[[ClusterSettings, int, Watch | None], Result]
 
 SCENARIOS: dict[str, Scenario] = {
     "flash_crowd": scenarios.flash_crowd,
     "array_job": workload_scenarios.array_job,
+    "shared_array": shared_array,
     "small_files": workload_scenarios.small_files,
     "directory": workload_scenarios.directory,
     "working_set": workload_scenarios.working_set,

@@ -32,7 +32,7 @@ from functools import lru_cache
 from heapq import nsmallest
 from itertools import dropwhile, islice, takewhile
 from random import Random
-from typing import TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from blake3 import blake3
 
@@ -111,9 +111,10 @@ class NodeReplied:
 
 @dataclass(slots=True)
 class NodeUnreachable:
-    """``AskNode`` has failed."""
+    """``AskNode`` has failed. ``gone``: no process has that address, as opposed to a timeout."""
 
     node: str
+    gone: bool = False
 
 
 @dataclass(slots=True)
@@ -202,6 +203,29 @@ FailoverEffect: TypeAlias = (
     | BeginStandingIn
     | EndStandingIn
 )
+
+
+class Election(Protocol):
+    """What the drivers need of ``Failover``, or of ``Sharing`` in its place."""
+
+    with_tracker: bool
+    session: str | None
+
+    @property
+    def standing_in(self) -> bool:
+        """Whether this node is the acting tracker."""
+
+    def handle(self, event: Any, now_s: float) -> list[Any]:
+        """Apply one event and return its effects."""
+
+    def wake_at_s(self) -> float | None:
+        """When ``TimePassed`` is next due."""
+
+    def check(self) -> None:
+        """Assert the invariants."""
+
+    def answer(self, node: str, now_s: float) -> StandsIn:
+        """The reply to another node's query."""
 
 
 @dataclass(slots=True)

@@ -7,10 +7,12 @@ other node.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from random import Random
+from typing import Any, TypeAlias
 
 import aiohttp
 import msgspec
@@ -22,12 +24,10 @@ from swarmcache.core.failover import (
     CONNECT_S,
     AskNode,
     BeginStandingIn,
-    Candidate,
     CloseConnection,
+    Election,
     EndStandingIn,
-    Failover,
     FailoverEffect,
-    FailoverEvent,
     LeaveStandIn,
     NodeReplied,
     NodeUnreachable,
@@ -51,7 +51,7 @@ from swarmcache.errors import (
     SwarmcacheError,
     TurnedAway,
 )
-from swarmcache.net.link import Link, connect, connect_to_node, node_behind, serve
+from swarmcache.net.link import Link, address_of, connect, connect_to_node, node_behind, serve
 from swarmcache.net.tracker_server import TrackerServer
 from swarmcache.protocol.auth import Keyring
 from swarmcache.protocol.control import (
@@ -80,9 +80,14 @@ log = logging.getLogger(__name__)
 LEASE_IDS_FROM = 1 << 60
 BARRIER_REQUEST_ID = 0  # the ids of real requests start at 1
 
+SessionHandler: TypeAlias = Callable[[TrackerConnected | TrackerLost | TrackerMessage], None]
+
 
 class TrackerClient:
     """One per daemon. It accepts connections from construction on; call ``start`` and ``stop``."""
+
+    _ask_s = CONNECT_S  # the timeout of ``AskNode``
+    _change_level = logging.WARNING  # of the log messages about a change of tracker
 
     def __init__(
         self,
@@ -90,12 +95,11 @@ class TrackerClient:
         session: aiohttp.ClientSession,
         keyring: Keyring,
         address: NodeAddress,
-        members: Callable[[], Iterable[Candidate]],
+        machine: Election,
         spawn: Spawn,
-        handle: Callable[[TrackerConnected | TrackerLost | TrackerMessage], None],
+        handle: SessionHandler,
     ) -> None:
-        """``members`` returns the live nodes. ``handle`` receives the session's events, in the
-        event loop."""
+        """``handle`` receives the session's events, in the event loop."""
         self._config = config
         self._http = session
         self._keyring = keyring
@@ -103,12 +107,8 @@ class TrackerClient:
         self._version = software_version()
         self._spawn = spawn
         self._handle = handle
-        self._machine = Failover(
-            address.node, config.cluster.label, members, Random(os.urandom(16)), now_s()
-        )
-        self._shell: Driver[FailoverEvent, FailoverEffect] = Driver(
-            self._machine, self._carry_out, TimePassed()
-        )
+        self._machine = machine
+        self._shell: Driver[Any, Any] = Driver(self._machine, self._carry_out, TimePassed())
         self._offered: dict[str, Link] = {}  # connections that may become the session, by node
         self._reached: Link | None = None
         self._slots = config.slots_table()  # as last sent by the tracker
@@ -204,7 +204,7 @@ class TrackerClient:
                 assert self._reached is not None, "no connection to the tracker"
                 self._begin_session(self._reached, stand_in=False)
             case UseStandIn():
-                log.warning("failover: %s is the acting tracker", effect.node)
+                log.log(self._change_level, "failover: %s is the acting tracker", effect.node)
                 self._begin_session(self._offered.pop(effect.node), stand_in=True)
             case CloseConnection():
                 self._offered.pop(effect.node).close()
@@ -216,8 +216,10 @@ class TrackerClient:
             case BeginStandingIn():
                 self._begin_standing_in(effect.grants_from_s)
             case EndStandingIn():
-                log.warning("this node is no longer the acting tracker: %s", effect.reason)
+                text = "this node is no longer the acting tracker: %s"
+                log.log(self._change_level, text, effect.reason)
                 assert self._server is not None, "ended before it began"
+                self._server.close()
                 self._spawn(self._server.wait_closed())
                 self._server = None
 
@@ -234,7 +236,7 @@ class TrackerClient:
             self._report_lost(reason)
 
     def _begin_standing_in(self, grants_from_s: float) -> None:
-        log.warning("failover: this node is the acting tracker")
+        log.log(self._change_level, "failover: this node is the acting tracker")
         collect_garbage_rarely()
         state = TrackerState(
             Random(os.urandom(16)),
@@ -273,7 +275,7 @@ class TrackerClient:
     def _report_lost(self, reason: str) -> None:
         """Log the reason unless it is a repeat, and notify the daemon if it has no session."""
         if reason != self._reason:
-            log.warning("%s", reason)
+            log.log(self._change_level, "%s", reason)
         self._reason = reason
         if self.link is None:
             self._handle(TrackerLost(reason))
@@ -288,13 +290,13 @@ class TrackerClient:
                 self._keyring,
                 "stand-in",
                 self._identity,
-                timeout_s=CONNECT_S,
+                timeout_s=self._ask_s,
             )
         except SwarmcacheError as error:
             log.info("failover query to %s failed: %s", node, error)
-            self._shell.handle(NodeUnreachable(node))
+            self._shell.handle(NodeUnreachable(node, gone=_is_gone(node, error)))
             return
-        late = asyncio.get_running_loop().call_later(CONNECT_S, link.close)
+        late = asyncio.get_running_loop().call_later(self._ask_s, link.close)
         answered = False
 
         def take(data: bytes) -> None:
@@ -354,6 +356,15 @@ async def _receive(link: Link, take: Callable[[bytes], None]) -> SwarmcacheError
         log.exception("closing a tracker connection after an internal error")
         return PeerUnavailable(f"internal error: {error}")
     return PeerUnavailable("it closed the connection")
+
+
+def _is_gone(node: str, error: SwarmcacheError) -> bool:
+    """Whether a failed connection proves that no daemon has this address."""
+    try:
+        address_of(node)
+    except BadMessage:
+        return True
+    return isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.ECONNREFUSED
 
 
 def _remedy_for(error: SwarmcacheError) -> str:

@@ -62,6 +62,9 @@ class TrackerServer:
     def status(self) -> Cluster:
         return self._state.status(now_s())
 
+    def is_idle(self, but_for: str) -> bool:
+        return self._state.is_idle(but_for)
+
     async def talk(self, link: Link) -> None:
         """Serve a node until its connection ends."""
         if self._closed:

@@ -61,9 +61,12 @@ class TrackerGroups:
         self._poll_at_s = 0.0
 
     def answer(
-        self, own: str, message: WhoHas, now_s: float, effects: list[TrackerEffect]
+        self, own: str, message: WhoHas, now_s: float, effects: list[TrackerEffect], *, new: bool
     ) -> HeldBy:
-        """Where the node ``own`` gets each file of a batch."""
+        """Where the node ``own`` gets each file of a batch.
+
+        ``new``: the tracker is in its grace period, in which holders may still announce the files.
+        """
         if message.large is None:
             return self._replicas.held_by(own, message)
         ids = message.version_ids
@@ -82,6 +85,8 @@ class TrackerGroups:
         unheld, later = self._sort_out(own, ids, named)
         if self._is_under_way(group_id(_select(ids, unheld))):
             groups.append(unheld)
+        elif new and unheld.bit_count() >= MEMBERS_MIN:
+            later |= unheld
         else:
             claimed = mask_of(place for place in chunks_in(unheld) if ids[place] in self._claimed)
             later |= claimed

@@ -358,7 +358,8 @@ class TrackerState:
                 located = self._replicas.located(node.address.node, message)
                 effects.append(SendMessage(session, located))
             case WhoHas():
-                held_by = self._groups.answer(node.address.node, message, now_s, effects)
+                own, new = node.address.node, self._handover.holding
+                held_by = self._groups.answer(own, message, now_s, effects, new=new)
                 effects.append(SendMessage(session, held_by))
 
     # --- nodes ----------------------------------------------------------------------------------
@@ -952,6 +953,11 @@ class TrackerState:
                 for node, why in self._nodes.rejected(now_s)
             ],
         }
+
+    def is_idle(self, but_for: str) -> bool:
+        """Whether no lease is outstanding, and no other node than this one is connected."""
+        leased = any(server.ledger.leases for server in self._servers.values())
+        return not leased and all(node.address.node == but_for for node in self._nodes)
 
     def view(self) -> TrackerView:
         """What the dashboard reads. Unlike ``status`` it costs nothing per node."""

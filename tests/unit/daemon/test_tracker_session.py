@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from random import Random
 
 import pytest
 from aiohttp import web
 
+from swarmcache.clock import now_s
 from swarmcache.config import load
+from swarmcache.core.failover import Failover
 from swarmcache.core.node.events import TrackerConnected, TrackerLost, TrackerMessage
 from swarmcache.daemon.tracker_session import TrackerClient
 from swarmcache.net.http import serving_http
@@ -53,9 +56,9 @@ async def test_a_session_that_ends_with_a_bug_is_followed_by_another(
         client_session() as session,
     ):
         config = load({"cluster.tracker": str(address)}, {}, Path("/dev/null"))
-        client = TrackerClient(
-            config, session, KEY, NodeAddress("127.0.0.1:1", 2), lambda: [], tasks.spawn, handle
-        )
+        own = NodeAddress("127.0.0.1:1", 2)
+        failover = Failover(own.node, "", list, Random(1), now_s())
+        client = TrackerClient(config, session, KEY, own, failover, tasks.spawn, handle)
         client.start()
         try:
             await asyncio.wait_for(heard_again.wait(), DEADLINE_S)
