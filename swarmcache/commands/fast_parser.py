@@ -76,6 +76,7 @@ CP: Options = {
 }
 START: Options = {
     "--prefetch": ("prefetch", str),
+    "--share": ("share", str),
     "--hosts": ("hosts", str),
     "--cache-dir": ("cache_dir", str),
     "--keep-cache": ("keep_cache", True),

@@ -13,6 +13,7 @@ import aiohttp
 
 from swarmcache.config import Config
 from swarmcache.core import sharing
+from swarmcache.core.failover import AskNode
 from swarmcache.core.node.events import TrackerLost
 from swarmcache.core.sharing import (
     ClaimTerm,
@@ -60,6 +61,7 @@ class SharedTrackerClient(TrackerClient):
     ) -> None:
         self._sharing = Sharing(address.node, Random(os.urandom(16)))
         self._place = place
+        self._last_asked = ""
         self._threads = ThreadPool(2, "meeting place")  # ``leave`` may overtake a visit
         self._last_visit: asyncio.Future[Term] | None = None
         super().__init__(config, session, keyring, address, self._sharing, spawn, handle)
@@ -71,10 +73,10 @@ class SharedTrackerClient(TrackerClient):
 
     async def leave(self) -> None:
         """Stop being the tracker, without waiting for any other node."""
-        self._last_visit = None
+        earlier = self._last_visit
         idle = self._server is not None and self._server.is_idle(but_for=self._sharing.node)
         self._shell.handle(Leaving(idle))
-        if self._last_visit is not None:
+        if self._last_visit is not None and self._last_visit is not earlier:
             await asyncio.wait([self._last_visit], timeout=LEAVE_MAX_S)
 
     async def stop(self) -> None:
@@ -86,7 +88,7 @@ class SharedTrackerClient(TrackerClient):
         tracker = self._sharing.session
         return {
             **super().status(),
-            "tracker": tracker or self._place.path,
+            "tracker": tracker or self._last_asked or self._place.path,
             "tracker_mend": "" if tracker else "wait for the jobs to elect one",
             "tracker_connected": tracker is not None,
             "stand_in": None,
@@ -114,6 +116,9 @@ class SharedTrackerClient(TrackerClient):
                     " that job still runs, check that the nodes reach each other (--interface)",
                     effect.node,
                 )
+            case AskNode():
+                self._last_asked = effect.node
+                super()._carry_out(effect)
             case _:
                 super()._carry_out(effect)
 

@@ -8,4 +8,7 @@ the coordinator and the ``job_processes`` on the node are gone.
 
 The job's ``inputs`` are fetched on each node (``prefetch``, ``fetch``) and get ``links`` there. The
 coordinator then decides whether the job can start (``handover``), and builds its ``invocation``.
+
+With ``--share`` the coordinator first reads the common secret (``share``), and no node forks a
+tracker.
 """

@@ -31,6 +31,14 @@ PrefetchOption = Annotated[
         help="First copy this file or directory to all nodes. May be repeated.",
     ),
 ]
+ShareOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Form one swarm with your other jobs that give this name, such as the tasks of an"
+        " array. Together they read each file once.",
+    ),
+]
 KeepCacheOption = Annotated[
     bool, typer.Option("--keep-cache", help="Keep the cache for your next job with this option.")
 ]
@@ -75,6 +83,7 @@ def run(
     data: DataOption = None,
     extract: ExtractOption = None,
     prefetch: PrefetchOption = None,
+    share: ShareOption = None,
     hosts: HostsOption = None,
     cache_dir: CacheDirOption = None,
     keep_cache: KeepCacheOption = False,
@@ -100,6 +109,7 @@ def run(
             data=data,
             extract=extract,
             prefetch=prefetch,
+            share=share,
             hosts=hosts,
             cache_dir=cache_dir,
             keep_cache=keep_cache,
@@ -112,6 +122,7 @@ def run(
 @app.command()
 def start(
     prefetch: PrefetchOption = None,
+    share: ShareOption = None,
     hosts: HostsOption = None,
     cache_dir: CacheDirOption = None,
     keep_cache: KeepCacheOption = False,
@@ -129,6 +140,7 @@ def start(
     with usage_errors():
         prepared = prepare_start(
             prefetch=prefetch,
+            share=share,
             hosts=hosts,
             cache_dir=cache_dir,
             keep_cache=keep_cache,

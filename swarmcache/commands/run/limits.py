@@ -1,4 +1,4 @@
-"""Chooses the space limits of a job's cache. Pure logic.
+"""Chooses the space limits of a job's cache, and the settings for ``--share``. Pure logic.
 
 The defaults of the settings suit a cache that lasts and that users share. A job's own cache may
 fill its disk, as ``cp -r`` may. Whatever the user has set applies as it is.
@@ -7,6 +7,8 @@ fill its disk, as ``cp -r`` may. Whatever the user has set applies as it is.
 from __future__ import annotations
 
 from collections.abc import Collection
+
+from swarmcache.core.sharing import STALL_S
 
 # A tmpfs counts against the job's memory, and the job needs the rest.
 MEMORY_SHARE = 0.5
@@ -24,3 +26,9 @@ def space_settings(
     if memory_bytes is not None:
         settings["cache.max_usage"] = f"{int(memory_bytes * MEMORY_SHARE)}B"
     return {key: value for key, value in settings.items() if key not in given}
+
+
+def shared_settings(given: Collection[str]) -> dict[str, str]:
+    """Those of a shared swarm. It needs no gossip, since the meeting place names its tracker."""
+    stall = {} if "get.stall" in given else {"get.stall": f"{STALL_S:g}s"}
+    return {"gossip.rate_max": "off", **stall}

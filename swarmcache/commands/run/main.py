@@ -24,6 +24,7 @@ from swarmcache.commands.run.link_directories import links_for_command
 from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.resolving import resolved
+from swarmcache.commands.run.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.swarm import Swarm
 from swarmcache.errors import DaemonUnavailable
 from swarmcache.locations import (
@@ -45,6 +46,7 @@ def prepare_run(
     data: list[str] | None = None,
     extract: list[str] | None = None,
     prefetch: list[str] | None = None,
+    share: str | None = None,
     hosts: str | None = None,
     cache_dir: str | None = None,
     keep_cache: bool = False,
@@ -53,13 +55,14 @@ def prepare_run(
 ) -> Callable[[], int]:
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [])
-    options = _options(inputs, cache_dir, keep_cache, interface)
+    options = _options(inputs, cache_dir, keep_cache, interface, share)
     return lambda: _run(command, hosts, options, start_timeout)
 
 
 def prepare_start(
     *,
     prefetch: list[str] | None = None,
+    share: str | None = None,
     hosts: str | None = None,
     cache_dir: str | None = None,
     keep_cache: bool = False,
@@ -67,7 +70,8 @@ def prepare_start(
     start_timeout: float = START_TIMEOUT_S,
 ) -> Callable[[], int]:
     """As ``prepare_run``."""
-    options = _options(parse_inputs(prefetch or [], [], [], []), cache_dir, keep_cache, interface)
+    inputs = parse_inputs(prefetch or [], [], [], [])
+    options = _options(inputs, cache_dir, keep_cache, interface, share)
     return lambda: _start(hosts, options, start_timeout)
 
 
@@ -82,7 +86,7 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
     if known and shutil.which(command[0]) is None and not os.path.exists(command[0]):
         report(f"cannot run {command[0]}: command not found")
         return job.EXIT_NOT_FOUND
-    swarm, ending = Swarm(plan), job.Ending(EXIT_FAILED)
+    swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)
     descriptors_max = _allow_descriptors()
     with ExitStack() as stack:
         try:
@@ -112,7 +116,7 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
 
 def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
     plan, launchers = _prepare(hosts, options)
-    swarm = Swarm(plan)
+    swarm = _swarm(plan, start_timeout_s)
     _allow_descriptors()
 
     def launch() -> bool:
@@ -159,12 +163,25 @@ def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) ->
 
 
 def _options(
-    inputs: list[Input], cache_dir: str | None, keep_cache: bool, interface: str | None
+    inputs: list[Input],
+    cache_dir: str | None,
+    keep_cache: bool,
+    interface: str | None,
+    share: str | None,
 ) -> Options:
     if interface is not None and not (interface.isascii() and interface):
         raise BadOption("--interface", "is not an interface name")
     base = None if cache_dir is None else absolute(cache_dir, "--cache-dir")
-    return Options(inputs, base, keep_cache, interface)
+    return Options(inputs, base, keep_cache, interface, checked_name(share))
+
+
+def _swarm(plan: Plan, start_timeout_s: float) -> Swarm:
+    """A daemon that is running already shares with all its peers, with or without ``--share``."""
+    if plan.options.share is None:
+        return Swarm(plan, advice_to_array(os.environ))
+    if plan.daemons:
+        plan = shared(plan, plan.options.share, os.environ, start_timeout_s)
+    return Swarm(plan)
 
 
 def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:

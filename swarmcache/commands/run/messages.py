@@ -32,6 +32,7 @@ class Options(msgspec.Struct):
     cache_dir: bytes | None
     keep_cache: bool
     interface: str | None
+    share: str | None = None
 
 
 class Plan(Message):
@@ -40,7 +41,8 @@ class Plan(Message):
     Without ``daemons``, the nodes have theirs already, and the agents only fetch the inputs.
     ``alone``: there are no other nodes. ``environ``: variables that ssh does not pass on.
     ``memory_bytes``: what Slurm allows the job on a node, if it says so. ``swarms_per_node``: how
-    many swarms share that memory.
+    many swarms share that memory. ``meeting_root``: the directory of the meeting places, if
+    ``--share`` is in effect.
     """
 
     name: str
@@ -52,6 +54,7 @@ class Plan(Message):
     memory_bytes: int | None
     swarms_per_node: int
     daemons: bool = True
+    meeting_root: bytes | None = None
 
     @property
     def hands_over(self) -> bool:
@@ -77,7 +80,10 @@ class Fetch(Message):
 
 
 class Join(Message):
-    """The tracker's address. The agent that offered it runs the tracker."""
+    """The tracker's address. The agent that offered it runs the tracker.
+
+    With ``--share`` the offers are the daemons' addresses, and this one is the job's delegate.
+    """
 
     tracker: str
 

@@ -1,4 +1,4 @@
-"""An agent's server process: the node's daemon. On one node it forks the tracker."""
+"""An agent's server process: the node's daemon. Without ``--share``, one forks the tracker."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ import asyncio
 import os
 import socket
 import tempfile
-import threading
 import time
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import chain, islice
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import msgspec
 import uvloop
@@ -20,11 +19,14 @@ import uvloop
 from swarmcache.commands.run import messages
 from swarmcache.commands.run.addresses import own_address
 from swarmcache.commands.run.directories import Directories
-from swarmcache.commands.run.limits import space_settings
+from swarmcache.commands.run.limits import shared_settings, space_settings
 from swarmcache.commands.run.messages import Plan, send, send_problem
 from swarmcache.commands.run.server_log import FirstAttempts, start_logging
+from swarmcache.commands.run.share import ALONE
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
+from swarmcache.core import sharing
+from swarmcache.daemon.sharing import SharedTrackerClient
 from swarmcache.errors import LocalError
 from swarmcache.locations import SWARM_SOCKET_NAME
 from swarmcache.net.http import serving_on
@@ -32,12 +34,16 @@ from swarmcache.peer import Daemon
 from swarmcache.procfs import memory_limit_bytes
 from swarmcache.protocol.auth import Keyring
 from swarmcache.runtime import lifecycle
+from swarmcache.runtime.executor import ThreadPool
+from swarmcache.storage.meeting_place import MeetingPlace
 from swarmcache.tracker import Tracker
 from swarmcache.units import HostPort, rounded_size
 
 _TRACKER_WAIT_MAX_S = 15.0
 # Enough to see that nodes read the same files, and few enough for one line of srun.
 _FILES_SAMPLED_MAX = 32
+
+Result = TypeVar("Result")
 
 
 def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> None:
@@ -47,16 +53,17 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     daemon has reached the tracker, or has failed to.
     """
     lifecycle.raise_descriptor_limit()
+    if plan.meeting_root is not None and (host := _address_for_other_jobs(plan)):
+        os.close(alive_fd)
+        uvloop.new_event_loop().run_until_complete(_serve_shared(plan, host, directories, ready_fd))
     host = "127.0.0.1" if plan.alone else own_address(plan.options.interface)
     listener = lifecycle.bind(HostPort(host, 0))
     offer = str(HostPort(host, listener.getsockname()[1]))
     # A node with bad settings must not offer.
     options, given = _options(plan, host, offer, directories)
     send(messages.Hello(socket.gethostname(), offer))
-    with open(0, "rb", closefd=False) as orders:
-        if not (line := orders.readline()):
-            return
-    tracker = msgspec.json.decode(line, type=messages.Join).tracker
+    if (tracker := _joined()) is None:
+        return
     config = load({**options, "cluster.tracker": tracker}, os.environ)
     keyring = Keyring(lifecycle.cluster_keys(config))
     attempts = start_logging(directories.own / "log", alone=plan.alone)
@@ -64,9 +71,43 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
         uvloop.new_event_loop().run_until_complete(_serve_tracker(config, keyring, listener))
     listener.close()
     os.close(alive_fd)
-    daemon = _JobDaemon(config, keyring)
-    serving = _serve(plan, config, daemon, directories, given, attempts, ready_fd)
-    uvloop.new_event_loop().run_until_complete(serving)
+    daemon, loop = _JobDaemon(config, keyring), uvloop.new_event_loop()
+    loop.run_until_complete(_start(config, daemon, directories, given))
+    loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
+
+
+def _address_for_other_jobs(plan: Plan) -> str | None:
+    """None if a job of one node has none, and so must run alone."""
+    try:
+        return own_address(plan.options.interface)
+    except LocalError as error:
+        if not plan.alone:
+            raise
+        send_problem(f"{ALONE}: {error}")
+        return None
+
+
+async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_fd: int) -> NoReturn:
+    """The daemon starts before it offers its address, so a refused connection means its end."""
+    assert plan.meeting_root is not None and plan.options.share is not None
+    options, given = _options(plan, host, str(HostPort(host, 1)), directories)  # never dialled
+    config = load({**options, **shared_settings(given)}, os.environ)
+    attempts = start_logging(directories.own / "log", alone=False)
+    place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share)
+    daemon = _SharedDaemon(config, Keyring(lifecycle.cluster_keys(config)), place)
+    await _start(config, daemon, directories, given)
+    send(messages.Hello(socket.gethostname(), daemon.address.node))
+    if (delegate := await _in_thread(_joined)) is None:
+        os._exit(0)
+    daemon.shared.meet(delegate)
+    await _serve(daemon, directories, attempts, ready_fd)
+
+
+def _joined() -> str | None:
+    """Wait for ``Join`` and return its address; None if stdin ends before."""
+    with open(0, "rb", closefd=False) as orders:
+        line = orders.readline()
+    return msgspec.json.decode(line, type=messages.Join).tracker if line else None
 
 
 def _options(
@@ -107,6 +148,14 @@ async def _serve_tracker(config: Config, keyring: Keyring, listener: socket.sock
 class _JobDaemon(Daemon):
     """A daemon whose cache belongs to one job."""
 
+    @property
+    def tracker_wait_max_s(self) -> float:
+        """How long the job's start waits for the first connection."""
+        return _TRACKER_WAIT_MAX_S
+
+    async def leave(self) -> None:
+        """The process is about to exit."""
+
     def keep_what_is_used(self) -> None:
         """From now on evict no copy that the job has used, and any other at once."""
         for directory in self._context.cache.all_directories:
@@ -120,23 +169,49 @@ class _JobDaemon(Daemon):
         return set()
 
 
-async def _serve(
-    plan: Plan,
-    config: Config,
-    daemon: _JobDaemon,
-    directories: Directories,
-    given: set[str],
-    attempts: FirstAttempts,
-    ready_fd: int,
-) -> NoReturn:
+class _SharedDaemon(_JobDaemon):
+    """A job's daemon that finds its tracker through a meeting place."""
+
+    def __init__(self, config: Config, keyring: Keyring, place: MeetingPlace) -> None:
+        super().__init__(config, keyring)
+        self._place = place
+
+    @property
+    def tracker_wait_max_s(self) -> float:
+        return sharing.STALL_S
+
+    async def leave(self) -> None:
+        await self.shared.leave()
+
+    def _build_tracker_client(self) -> SharedTrackerClient:
+        self.shared = SharedTrackerClient(
+            self._config,
+            self._session,
+            self._keyring,
+            self.address,
+            self._place,
+            self._context.spawn,
+            self._on_tracker_event,
+        )
+        return self.shared
+
+
+async def _start(
+    config: Config, daemon: _JobDaemon, directories: Directories, given: set[str]
+) -> None:
     await daemon.start()
     if "cache.min_age" not in given:
         daemon.keep_what_is_used()
     if directories.in_memory:
         _warn_in_memory(config, directories)
+
+
+async def _serve(
+    daemon: _JobDaemon, directories: Directories, attempts: FirstAttempts, ready_fd: int
+) -> NoReturn:
     earlier_files = daemon.sample_of_files()
     send(messages.Serving())
-    preparing = asyncio.create_task(_prepare(config, daemon, attempts, ready_fd))
+    preparing = asyncio.create_task(_prepare(daemon, attempts, ready_fd))
     await _end_of_stdin()
     preparing.cancel()
     status = daemon.status()
@@ -149,6 +224,7 @@ async def _serve(
             files=sorted(daemon.sample_of_files() - earlier_files),
         )
     )
+    await daemon.leave()
     if directories.kept:
         with suppress(TimeoutError):
             await asyncio.wait_for(daemon.stop(), lifecycle.END_S)
@@ -169,27 +245,18 @@ async def _end_of_stdin() -> None:
     await _in_thread(lambda: os.read(0, 1))  # nothing follows ``Join``
 
 
-async def _prepare(config: Config, daemon: Daemon, attempts: FirstAttempts, ready_fd: int) -> None:
+async def _prepare(daemon: _JobDaemon, attempts: FirstAttempts, ready_fd: int) -> None:
     with suppress(TimeoutError):
-        async with asyncio.timeout(_TRACKER_WAIT_MAX_S):
+        async with asyncio.timeout(daemon.tracker_wait_max_s):
             while not daemon.status()["tracker_connected"]:  # noqa: ASYNC110 (it has no event)
                 await asyncio.sleep(0.02)
-    connected = daemon.status()["tracker_connected"]
-    attempts.end(connected=connected)
-    if not connected:
-        send_problem(f"cannot reach the tracker at {config.cluster.tracker}: try --interface")
+    status = daemon.status()
+    attempts.end(connected=status["tracker_connected"])
+    if not status["tracker_connected"]:
+        send_problem(f"cannot reach the tracker at {status['tracker']}: try --interface")
     os.write(ready_fd, b"\n")
 
 
-async def _in_thread(function: Callable[[], object]) -> None:
+async def _in_thread(function: Callable[[], Result]) -> Result:
     """Like ``asyncio.to_thread``, without occupying the pool that the daemon uses."""
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
-
-    def call() -> None:
-        try:
-            function()
-        finally:
-            loop.call_soon_threadsafe(done.set)
-
-    threading.Thread(target=call, daemon=True).start()
-    await done.wait()
+    return await asyncio.wrap_future(ThreadPool(1, "stdin").submit(function))

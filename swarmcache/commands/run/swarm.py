@@ -82,11 +82,11 @@ class _Channel:
 class Swarm:
     """The agents of one job. Call ``start``, keep serving it, and call ``stop`` in the end.
 
-    ``terminated``: an agent has received SIGTERM.
+    ``terminated``: an agent has received SIGTERM. ``advice`` is added to the summary.
     """
 
-    def __init__(self, plan: messages.Plan) -> None:
-        self._plan = plan
+    def __init__(self, plan: messages.Plan, advice: str = "") -> None:
+        self._plan, self._advice = plan, advice
         self._nodes: list[_Node] = []
         self._channels: list[_Channel] = []
         self._selector = selectors.PollSelector()
@@ -226,6 +226,8 @@ class Swarm:
         for name in isolated(totals):
             self._problems.add(name, _ISOLATED)
         total = summary([node.totals for node in self._nodes if node.totals], len(self._nodes))
+        if total and self._advice:
+            total += f"; {self._advice}"
         return [*self._problems.take(), *filter(None, [total])]
 
     def _end(self, channels: Sequence[_Channel]) -> None:
