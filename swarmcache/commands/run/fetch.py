@@ -37,6 +37,7 @@ class _Fetcher:
         self._order = order
         self._clients: list[Client] = []  # their connections carry the holds
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
+        self._copies: dict[int, bytes] = {}  # by the index of their input
         self._advanced = False
         self._problems = 0
 
@@ -101,11 +102,12 @@ class _Fetcher:
             return
         for complaint in answer.complaints():
             self._warn(index, complaint)
-        if each.name and answer.cached:
+        if each.is_linked and answer.cached:
+            self._copies[index] = os.fsencode(answer)
             if self._order.hold:
                 _hold(client, answer)
             for directory in self._order.directories:
-                links.point(directory, each, os.fsencode(answer))
+                links.point_at_copy(directory, self._order.inputs, self._copies, index)
 
     def _warn(self, index: int, text: str) -> None:
         self._problems += 1

@@ -69,7 +69,7 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
     for name, node in nodes:
         for index, reason in node.unusable.items():
             problems.add(name, f"{inputs[index].option}: {reason}")
-    if any(each.name for each in inputs) and common_place(nodes) is None:
+    if any(each.is_linked for each in inputs) and common_place(nodes) is None:
         for name in without_place(nodes):
             problems.add(name, "has no links to its copies, so all nodes get the original paths")
     return problems.take()

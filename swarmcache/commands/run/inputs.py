@@ -12,6 +12,7 @@ from enum import StrEnum
 
 import msgspec
 
+from swarmcache.client.names import is_hub_name
 from swarmcache.commands import BadOption
 
 # The name of the input of --env. No variable can have it.
@@ -31,12 +32,14 @@ class Kind(StrEnum):
 class Input(msgspec.Struct, frozen=True):
     """A path that each node caches before the command starts.
 
-    ``name``: under which the job gets it; empty for ``--prefetch``. ``path`` is absolute.
+    ``name``: under which the job gets it; empty for ``--prefetch``. ``path`` is absolute, or an
+    ``hf://`` name until that is resolved. ``pinned``: the result of that, which ``hub`` encodes.
     """
 
     kind: Kind
     path: bytes
     name: str = ""
+    pinned: bytes = b""
 
     @property
     def original(self) -> bytes | None:
@@ -46,7 +49,7 @@ class Input(msgspec.Struct, frozen=True):
     @property
     def is_linked(self) -> bool:
         """Whether the job reaches it through the node's ``links``."""
-        return bool(self.name)
+        return bool(self.name or self.pinned) or is_hub_name(self.path)
 
     @property
     def is_environment(self) -> bool:
@@ -66,7 +69,7 @@ def parse_inputs(
     prefetch: Sequence[str], data: Sequence[str], extract: Sequence[str], env: Sequence[str]
 ) -> list[Input]:
     """Raises BadOption."""
-    inputs = [Input(Kind.DATA, absolute(text, "--prefetch")) for text in prefetch]
+    inputs = [Input(Kind.DATA, _source(text, "--prefetch")) for text in prefetch]
     for option, kind, texts in (("--data", Kind.DATA, data), ("--extract", Kind.ARCHIVE, extract)):
         for text in texts:
             name, equals, path = text.partition("=")
@@ -79,10 +82,16 @@ def parse_inputs(
             if not path:
                 raise BadOption(option, f"the path of {name} is empty")
             # Only bash expands a tilde after "=".
-            inputs.append(Input(kind, absolute(os.path.expanduser(path), option), name))
+            inputs.append(Input(kind, _source(os.path.expanduser(path), option), name))
     if len(env) > 1:
         raise BadOption("--env", "only one environment can be active")
+    if any(is_hub_name(os.fsencode(text)) for text in env):
+        raise BadOption("--env", "expected a directory or an archive, not an hf:// name")
     return inputs + [Input(Kind.ENVIRONMENT, absolute(text, "--env"), ENVIRONMENT) for text in env]
+
+
+def _source(text: str, option: str) -> bytes:
+    return os.fsencode(text) if is_hub_name(os.fsencode(text)) else absolute(text, option)
 
 
 def absolute(text: str, option: str) -> bytes:

@@ -8,6 +8,7 @@ import sys
 import sysconfig
 from collections.abc import Mapping, Sequence
 
+from swarmcache.client.hub.variables import RUN_VARIABLE
 from swarmcache.commands.run import links
 from swarmcache.commands.run.exports import with_exports
 from swarmcache.commands.run.inputs import ENVIRONMENT, Input, substituted
@@ -35,6 +36,10 @@ def invocation(
         from swarmcache.commands.run.activation import activated
 
         result = activated(prefix, result)
+    if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
+        from swarmcache.commands.run.hub import variables
+
+        result |= variables(inputs, directory, environ)
     result |= {**own, **paths}
     result["PATH"] = _with_own_command(result.get("PATH", os.defpath))
     changed = {name for name, value in result.items() if environ.get(name) != value}

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from collections.abc import Mapping, Sequence
 
 from swarmcache.commands.run.inputs import Input, Kind
 
@@ -28,7 +29,34 @@ def path_for_job(directory: bytes, each: Input) -> bytes:
     return os.path.join(directory, each.name.encode(), _last_part(each)) + b"/" * slash
 
 
-def point(directory: bytes, each: Input, target: bytes) -> None:
+def point_at_originals(directory: bytes, inputs: Sequence[Input]) -> None:
+    """Raises OSError."""
+    for each in inputs:
+        if each.name and each.original is not None:
+            _point(directory, each, each.original)
+    _update_hub_cache(directory, inputs, {})
+
+
+def point_at_copy(
+    directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes], index: int
+) -> None:
+    """``copies``: all that this node has so far, by the index of their input. Raises OSError."""
+    if inputs[index].name:
+        _point(directory, inputs[index], copies[index])
+    if inputs[index].pinned:
+        _update_hub_cache(directory, inputs, copies)
+
+
+def _update_hub_cache(
+    directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes]
+) -> None:
+    if any(each.pinned for each in inputs):
+        from swarmcache.commands.run.hub import update_cache
+
+        update_cache(directory, inputs, copies)
+
+
+def _point(directory: bytes, each: Input, target: bytes) -> None:
     """Make the path of an input lead to ``target``, without looking at it. Raises OSError."""
     parent, last = os.path.split(target.rstrip(b"/"))
     own = tempfile.mkdtemp(prefix=b".", dir=directory)
@@ -37,13 +65,6 @@ def point(directory: bytes, each: Input, target: bytes) -> None:
         parent = own
     os.symlink(parent, own + b".new")
     os.rename(own + b".new", os.path.join(directory, each.name.encode()))
-
-
-def point_at_originals(directory: bytes, inputs: list[Input]) -> None:
-    """Raises OSError."""
-    for each in inputs:
-        if each.name and each.original is not None:
-            point(directory, each, each.original)
 
 
 def _last_part(each: Input) -> bytes:
