@@ -3,33 +3,39 @@
 import os
 import re
 import shlex
+import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
 
 from tests.support import nfs
 from tests.support.box import REPOSITORY
-from tests.support.run_site import SSH, SSHD, copies_in, site_with, text_of, wait_for_text
+from tests.support.mock_hub import fill_cache
+from tests.support.run_site import SCRATCH, SSH, SSHD, copies_in, site_with, text_of, wait_for_text
 from tests.support.slurm import UID
 
 pytestmark = [*nfs.MARKS, pytest.mark.conda]
 
 README = (REPOSITORY / "README.md").read_text()
+EXAMPLE = re.search(r"swarmcache run --env .*\\\n.*", README)[0]
 MODEL = "/nfs/models/llama"
-RUN = re.search(rf"swarmcache run --prefetch {MODEL} -- srun \./train\.sh", README)[0]
-GET = re.search(rf"MODEL=\$\(swarmcache get {MODEL}\)", README)[0]
 SIZES = {"weights": 3 << 20, "config": 1000}
 # After SIGTERM it needs a while, and then its copy and its daemon.
-TRAIN = f"""#!/bin/bash
+TRAIN = """#!/bin/bash
 trap 'ending=1' TERM
-{GET}
-echo "$MODEL"
+realpath "$MODEL"
 echo "training $$"
 exec > "log.$(hostname)" 2>&1
 until [ $ending ]; do sleep .2; done
 sleep 5
 swarmcache cp "$MODEL/weights" "checkpoint.$(hostname)" && echo saved
+"""
+TRAIN_PY = """
+import os, sys
+print(os.path.realpath(sys.prefix), open(sys.argv[4] + "/image").read(), flush=True)
+os.execve("train.sh", ["train.sh"], {**os.environ, "MODEL": sys.argv[2]})
 """
 
 
@@ -44,22 +50,40 @@ def conda():
 
 def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(conda, tmp_path):
     with site_with(2, tmp_path) as site:
-        model, work = site.box.export / "llama", site.shared / "work"
-        model.mkdir()
-        files = [site.box.put(f"llama/{name}", os.urandom(size)) for name, size in SIZES.items()]
+        export, work = site.box.export, site.shared / "work"
+        contents = {name: os.urandom(size) for name, size in SIZES.items()}
+        snapshot = fill_cache(export / "hub", contents)
+        files = [snapshot / name for name in SIZES]
+        for file in files:  # sshfs rejects links with ".."
+            file.resolve().rename(file)
+        venv = [
+            "/usr/bin/python3",
+            "-m",
+            "venv",
+            "--without-pip",
+            "--copies",
+            export / "venvs/train",
+        ]
+        subprocess.run(venv, check=True)
+        with tarfile.open(export / "images.tar", "w") as tar:
+            tar.add(site.box.put("image", b"pixels"), "image")
         work.mkdir()
         os.chown(work, UID, UID)
-        (work / "train.sh").write_text(TRAIN.replace(MODEL, str(model)))
+        (work / "train.py").write_text(TRAIN_PY)
+        (work / "train.sh").write_text(TRAIN)
         (work / "train.sh").chmod(0o755)
-        script = f"command -v swarmcache\n{RUN.replace(MODEL, str(model))}"
-        job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:/usr/bin:/bin")
+        script = f"command -v swarmcache\n{EXAMPLE.replace('/nfs', str(export))}"
+        hub = {"HF_HUB_CACHE": str(export / "hub"), "HF_HUB_OFFLINE": "1"}
+        job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:/usr/bin:/bin", **hub)
         text = wait_for_text(output, "training", 2)
 
         site.slurm.call("scancel", job)
         site.wait_until_clean()
 
         assert text.startswith(f"{conda}/swarmcache\n")
-        assert len(copies_in(text, model)) == 2 and "swarmcache: " not in text, text
+        assert len(copies_in(text, snapshot)) == 2, text
+        assert len(re.findall(rf"(?m)^{SCRATCH}/.*/venvs/train/.* pixels$", text)) == 2, text
+        assert not re.search("swarmcache: (?!copying to 2 nodes)", text), text
         assert [site.box.file_server.bytes_read(file) for file in files] == [*SIZES.values()]
         for node in site.box.nodes:
             assert text_of(work / f"log.{node.name}") == "saved\n"
@@ -89,7 +113,8 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
         )
         start("n2", f"python -IS -c {shlex.quote(SSHD)} /local/bin/ssh.n2")
         guest.run("wait_for 60 test -S /local/bin/ssh.n2")
-        job = start("n1", RUN.replace(" run ", " run --hosts n1,n2 --start-timeout 240 "))
+        options = f"--hosts n1,n2 --start-timeout 240 --data MODEL={MODEL}"
+        job = start("n1", f"swarmcache run {options} -- srun env MODEL={{MODEL}} ./train.sh")
         guest.wait_until(lambda: job.stdout.count("training") == 2, nfs.TIMEOUT_S, "the tasks")
         served_bytes = int(guest.run("served"))
 
@@ -97,7 +122,10 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
 
         assert len(re.findall(rf"^/var/tmp/.*{MODEL}$", job.output(), re.MULTILINE)) == 2
         assert served_bytes == sum(SIZES.values())
-        assert re.fullmatch("swarmcache: 2 nodes got 3.0 MiB from the file server.*\n", job.stderr)
+        said = (
+            "(swarmcache: copying to 2 nodes: .*\n)*swarmcache: 2 nodes got 3.0 MiB from the file"
+        )
+        assert re.fullmatch(f"{said} server.*\n", job.stderr)
         for node in ("n1", "n2"):
             guest.run(f"cmp /export/models/llama/weights /export/job/checkpoint.{node}")
             assert guest.run(f"cat /export/job/log.{node}") == "saved"

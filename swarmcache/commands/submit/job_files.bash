@@ -38,14 +38,16 @@ swarmcache() {
   done
 }
 
-# The paths of --prefetch, and then the command that "run" would start.
+# The inputs, and then the command that "run" would start.
 __run() {
   while [[ ${1-} == -* ]]; do
     case $1 in
       --) shift; break ;;
-      --prefetch) shift; __want "${1-}" >&199 ;;
-      --prefetch=*) __want "${1#*=}" >&199 ;;
-      --hosts | --cache-dir | --interface) shift ;; # and its value
+      --prefetch | --env) shift; __want "${1-}" >&199 ;;
+      --prefetch=* | --env=*) __want "${1#*=}" >&199 ;;
+      --data | --extract) shift; __want "${1#*=}" >&199 ;;
+      --data=* | --extract=*) __want "${1#*=*=}" >&199 ;;
+      --hosts | --cache-dir | --interface | --start-timeout | --share) shift ;; # and its value
     esac
     shift
   done

@@ -5,7 +5,7 @@ bash (``set -r``) whose PATH holds only a few read-only programs; see ``job_file
 
 * assignments, loops, conditions, functions, arrays, ``$(...)``, ``eval`` and ``source`` work;
 * ``swarmcache get``, ``env`` and ``cf`` record their arguments and print the original path, and
-  ``run`` and ``start`` record those of ``--prefetch``;
+  ``run`` and ``start`` record their inputs;
 * ``TOOLS`` and the builtins without external effects run;
 * any other command does nothing and succeeds, or fails if its name contains a slash;
 * redirected output is discarded;

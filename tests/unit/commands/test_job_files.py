@@ -57,6 +57,7 @@ def dry_run(tmp_path: Path, data: Path) -> LookInto:
         ('source "$(swarmcache env --max-stale 1h $DATA/a)/bin/activate"; cf $DATA/b', "ab"),
         ("cd $DATA; swarmcache run --prefetch a --hosts d --prefetch=b -- srun cf c", "abc"),
         ("cd $DATA; swarmcache run -- train --prefetch a; swarmcache start --prefetch b", "b"),
+        ("cd $DATA; swarmcache run --share d --env a --data B=b --extract=C=c -- train d", "abc"),
         ("swarmcache cf -m 3 $DATA/a ignored", "a"),
         ("/usr/local/bin/cf $DATA/a; $HOME/venv/bin/swarmcache get $DATA/b", "ab"),
         ('"$HOME/bin/cf" $DATA/a; X=$(/usr/local/cache-manager/cf $DATA/b)', "ab"),
