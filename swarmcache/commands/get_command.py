@@ -75,7 +75,7 @@ def get(
     The path is that of a verified copy on this node's disk. If FILE cannot be cached, its original
     path is printed instead and the reason goes to stderr. A directory is cached with all files
     below it, and its copy is a directory. A bundle is a file with one path per line; its result is
-    a file with the paths to use, in the same order.
+    a file with the paths to use, in the same order. hf://ORG/NAME names a Hugging Face model.
 
     Exit code 0: every printed path is usable. 1: a FILE is missing or unreadable; the other paths
     are still printed. 2: usage error. 3: with --strict, a FILE was not cached.
