@@ -32,16 +32,19 @@ def test_the_unpacked_archive_is_complete(observed):
 def test_no_stored_file_is_lost_or_written_again(observed):
     old, new = observed
 
-    assert (
-        differences(_without_link_times(old["contents"]), _without_link_times(new["contents"]))
-        == []
-    )
+    assert differences(_lasting(old["contents"]), _lasting(new["contents"])) == []
 
 
-def _without_link_times(contents):
-    """A symbolic link is made again with the source's mtime, which 0.3.0 did not keep."""
+def _lasting(contents):
+    """Keep only the mode and the content of what is made again on purpose.
+
+    A symbolic link gets the source's mtime, which 0.3.0 did not keep. The relocated scripts of an
+    environment are written once per boot, and the image may be from another one.
+    """
     return {
-        name: text.rsplit(" ", 2)[0] if text.startswith("120") else text
+        name: text.rsplit(" ", 2)[0]
+        if text.startswith("120") or "/.swarmcache-env/bin/" in name
+        else text
         for name, text in contents.items()
     }
 
