@@ -83,7 +83,7 @@ def read_bundle(path: bytes) -> list[bytes]:
     source = open_source(path)
     try:
         if source.size_bytes > BUNDLE_MAX_BYTES:
-            raise NoBundle(f"it is no list of paths: it has more than {BUNDLE_MAX_BYTES} bytes")
+            raise NoBundle(f"it is no list of paths: it has more than {BUNDLE_MAX_BYTES >> 20} MiB")
         with open(source.fd, "rb", closefd=False) as file:
             data = file.read(BUNDLE_MAX_BYTES)
     except OSError as error:

@@ -11,6 +11,8 @@ from functools import partial
 
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
+from swarmcache.client.names import is_hub_name
+from swarmcache.client.source import HUB_NAME_REFUSED
 from swarmcache.commands import BadOption, report
 from swarmcache.commands.meter import Meter
 from swarmcache.commands.tally import CopyTally
@@ -40,6 +42,8 @@ def prepare_cp(
     if len(paths) < 2:
         raise BadOption("SRC... DST", "expected SRC and DST")
     *sources, destination = map(os.fsencode, paths)
+    if is_hub_name(destination):
+        raise BadOption("DST", HUB_NAME_REFUSED)
     copies = partial(
         copy_files,
         Client(socket, config_file),

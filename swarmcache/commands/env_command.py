@@ -34,11 +34,11 @@ def env(
     socket: SocketOption = None,
     config_file: ConfigOption = None,
 ) -> None:
-    """Cache a venv, uv or conda environment and print a path from which it runs.
+    """Cache a Python environment and print a path from which it runs.
 
-    Use the path in place of DIR, for example in source "$(swarmcache env DIR)/bin/activate" or
-    conda activate "$(swarmcache env DIR)". If DIR cannot be cached or relocated, its real path is
-    printed instead and the reason goes to stderr.
+    It may be a venv, uv or conda environment. Use the path in place of DIR, for example in source
+    "$(swarmcache env DIR)/bin/activate" or conda activate "$(swarmcache env DIR)". If DIR cannot be
+    cached or relocated, its real path is printed instead and the reason goes to stderr.
 
     DIR may also be an archive from conda-pack, venv-pack or tar. It is unpacked and relocated, so
     it needs no conda-unpack. If that fails, nothing is printed.

@@ -264,7 +264,7 @@ def test_an_archive_beyond_the_room_or_the_limit_is_refused(node, tmp_path):
 
     assert [(each.returncode, each.stdout) for each in (no_room, limited)] == [(1, b"")] * 2
     assert b"cache.max_usage" in no_room.stderr
-    assert b"more than 2097152 bytes: raise the limit with --extract-limit" in limited.stderr
+    assert b"more than 2.0 MiB: raise the limit with --extract-limit" in limited.stderr
     assert unpacked(node, archive) == []
 
 

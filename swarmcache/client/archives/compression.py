@@ -19,6 +19,7 @@ from swarmcache.client.archives.members import corrupt, truncated
 from swarmcache.client.archives.streams import PIECE_BYTES, Limits, Stream
 from swarmcache.errors import ArchiveRefused
 from swarmcache.lazy_imports import IMPORTING
+from swarmcache.units import rounded_size
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -131,7 +132,7 @@ def decode_zstd(source: Stream, limits: Limits) -> Iterator[bytes]:
     """
     window_bytes = _zstd_window_bytes(source.peek(18))
     if window_bytes > 1 << ZSTD_WINDOW_LOG_MAX:
-        raise ArchiveRefused(f"its Zstandard window of {window_bytes} bytes is unsupported")
+        raise ArchiveRefused(f"its Zstandard window of {rounded_size(window_bytes)} is unsupported")
     usable_bytes = min(window_bytes, 1 << (limits.window_bytes - 1).bit_length())
     while usable_bytes > ZSTD_USUAL_BYTES and not _can_allocate(usable_bytes + ZSTD_USUAL_BYTES):
         usable_bytes = 1 << (usable_bytes - 1).bit_length() - 1

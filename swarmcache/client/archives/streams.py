@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from swarmcache.client.archives.members import truncated
 from swarmcache.errors import ArchiveRefused
+from swarmcache.units import rounded_size
 
 PIECE_BYTES = 256 << 10
 # A decoder keeps its latest output in memory: its window. ``zstd`` allows this much by default.
@@ -27,14 +28,14 @@ class Limits:
         """A step, after which this much is decompressed or written. Raises ArchiveRefused."""
         self.on_step()
         if size_bytes > self.size_bytes:
-            problem = f"it unpacks to more than {self.size_bytes} bytes"
+            problem = f"it unpacks to more than {rounded_size(self.size_bytes)}"
             raise ArchiveRefused(problem, remedy=_RAISE_LIMIT)
 
     def check_window(self, window_bytes: int, output_bytes: int) -> None:
         """A window takes memory only as the output fills it. Raises ArchiveRefused."""
         if min(window_bytes, output_bytes) > self.window_bytes:
             raise ArchiveRefused(
-                f"its compression window takes {window_bytes} bytes of memory",
+                f"its compression window takes {rounded_size(window_bytes)} of memory",
                 remedy=f"{_RAISE_LIMIT} to {WINDOW_SHARE} times that",
             )
 

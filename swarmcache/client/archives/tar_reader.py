@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from swarmcache.client.archives.members import SECOND_NS, Kind, Member, corrupt, shown, truncated
 from swarmcache.client.archives.streams import Stream
 from swarmcache.errors import ArchiveRefused
+from swarmcache.units import rounded_size
 
 HEADER_BYTES = 512
 EXTENDED_MAX_BYTES = 8 << 20  # of a pax header or long name; extended attributes can be large
@@ -187,7 +188,7 @@ def _read_whole(stream: Stream, size_bytes: int) -> bytes:
 def _read_extensions(stream: Stream, header: bytes, extensions: _Extensions) -> None:
     size_bytes = _size(header[124:136])
     if size_bytes > EXTENDED_MAX_BYTES:
-        problem = f"it has a pax header or a name of more than {EXTENDED_MAX_BYTES} bytes"
+        problem = f"it has a pax header or a name of more than {rounded_size(EXTENDED_MAX_BYTES)}"
         raise ArchiveRefused(problem)
     data = _read_whole(stream, size_bytes)
     if key := _LONG_NAMES.get(header[156:157]):

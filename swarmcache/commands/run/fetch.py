@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NoReturn
@@ -16,6 +17,7 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.api import Client
+from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.client.local_socket import reason_of
 from swarmcache.commands.get import get_answers
@@ -31,10 +33,14 @@ _PROBLEMS_MAX = 5
 
 
 class _Fetcher:
-    """Gets all inputs side by side, in one thread for each request."""
+    """Gets all inputs side by side, in one thread for each request.
 
-    def __init__(self, order: Fetch) -> None:
-        self._order = order
+    Any scan of a directory will do that started after ``began_s``, the start of the agent. So the
+    nodes share one, where exact requests would cost a second one after it.
+    """
+
+    def __init__(self, order: Fetch, began_s: float) -> None:
+        self._order, self._began_s = order, began_s
         self._clients: list[Client] = []  # their connections carry the holds
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
         self._copies: dict[int, bytes] = {}  # by the index of their input
@@ -78,7 +84,8 @@ class _Fetcher:
         self._clients.append(client)
         inputs = [self._order.inputs[index] for index in indexes]
         try:
-            for answer in _answers(client, inputs, partial(self._note, indexes[0], GetTally())):
+            note = partial(self._note, indexes[0], GetTally())
+            for answer in _answers(client, inputs, time.monotonic() - self._began_s, note):
                 self._take(client, left[0], answer)
                 del left[0]
         except Exception as error:
@@ -92,7 +99,10 @@ class _Fetcher:
     def _note(self, request: int, tally: GetTally, progress: Progress) -> None:
         key, figures = (request, hasattr(progress, "unpacked_bytes")), tally.add(progress)
         before = self._figures.get(key, Figures("", 0, None))
-        self._advanced |= progress.waiting_for_slot or figures.done_bytes != before.done_bytes
+        # A scan may take any time. The daemon gives up on one that hangs.
+        scanning = getattr(progress, "files", None) == 0
+        moved = figures.done_bytes != before.done_bytes
+        self._advanced |= progress.waiting_for_slot or scanning or moved
         self._figures[key] = figures
 
     def _take(self, client: Client, index: int, answer: Answer) -> None:
@@ -130,12 +140,15 @@ def _problem_of(each: Input) -> str:
 
 
 def _answers(
-    client: Client, inputs: Sequence[Input], on_progress: Callable[[Progress], None]
+    client: Client, inputs: Sequence[Input], stale_s: float, on_progress: Callable[[Progress], None]
 ) -> Iterable[Answer]:
     first = inputs[0]
     if first.kind is Kind.DATA:
-        return get_answers(client, [each.path for each in inputs], on_progress)
-    return [(client.env if first.is_environment else client.extract)(first.path, None, on_progress)]
+        paths = [each.path for each in inputs]
+        return get_answers(client, paths, on_progress, options=DirectoryOptions(stale_s))
+    if first.is_environment:
+        return [client.env(first.path, None, on_progress, max_stale_s=stale_s)]
+    return [client.extract(first.path, None, on_progress)]
 
 
 def _hold(client: Client, answer: Answer) -> None:
@@ -150,10 +163,10 @@ def _refuse(index: int, text: str) -> None:
     send(messages.shortened(messages.Unusable(index, text)))
 
 
-def main(parent: int) -> NoReturn:
+def main(parent: int, began_s: float) -> NoReturn:
     die_with(parent)
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Fetch)
-    fetcher = _Fetcher(order)
+    fetcher = _Fetcher(order, began_s)
     fetcher.run()
     send(messages.Ready())
     if order.hold:
@@ -162,4 +175,4 @@ def main(parent: int) -> NoReturn:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(int(sys.argv[1]), float(sys.argv[2]))

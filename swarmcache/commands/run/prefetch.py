@@ -17,6 +17,8 @@ from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
 from swarmcache.commands.run.processes import python_module
 
+_CLIENT = "swarmcache.commands.run.fetch"
+
 
 class Prefetch:
     """Call ``start`` once, then ``advance`` regularly and whenever one of ``fds`` is readable.
@@ -30,7 +32,7 @@ class Prefetch:
         self._inputs: list[tuple[int, bool]] = []  # index, and whether it has a fallback
         self._received = b""
         self._output = "it exited without a message"
-        self._sent_s = 0.0
+        self._began_s, self._sent_s = time.monotonic(), 0.0
 
     @property
     def fds(self) -> list[int]:
@@ -45,7 +47,7 @@ class Prefetch:
             return
         try:
             self._client = subprocess.Popen(
-                [*python_module("swarmcache.commands.run.fetch"), str(os.getpid())],
+                [*python_module(_CLIENT), str(os.getpid()), repr(self._began_s)],
                 env=environ,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -15,6 +15,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from swarmcache.units import rounded_size
+
 
 @dataclass(frozen=True, slots=True)
 class KnownNode:
@@ -36,7 +38,7 @@ class KnownNode:
         if self.trouble or free_bytes is None or free_bytes + self.cached_bytes >= needed_bytes:
             return self
         capacity_bytes = free_bytes + self.cached_bytes
-        return replace(self, trouble=f"its cache can hold at most {capacity_bytes} bytes")
+        return replace(self, trouble=f"its cache can hold at most {rounded_size(capacity_bytes)}")
 
 
 def nodes_of_status(cluster: Mapping[str, Any]) -> list[KnownNode]:

@@ -55,15 +55,15 @@ def deflate64(data):
 
 
 BOMBS = {
-    "zeros after the end": (lambda: bomb(member("f")), "more than 2097152 bytes"),
-    "repeated directory": (lambda: gzip.compress(DIRECTORY * 600), "more than 2097152 bytes"),
-    "huge label": (lambda: bomb(header("l", b"V", 1 << 40)), "more than 2097152 bytes"),
+    "zeros after the end": (lambda: bomb(member("f")), "more than 2.0 MiB"),
+    "repeated directory": (lambda: gzip.compress(DIRECTORY * 600), "more than 2.0 MiB"),
+    "huge label": (lambda: bomb(header("l", b"V", 1 << 40)), "more than 2.0 MiB"),
     "long name": (lambda: bomb(header("x", b"L", 400 * MIB)), "name of more than"),
     "pax header": (lambda: bomb(header("x", b"x", 400 * MIB)), "pax header or a name of more"),
     "long path": (lambda: pax("path=" + "a/" * 9000) + member("f") + END, r"'\.\.\. is too long"),
     "bzip2 in a zip": (lambda: raw_zip(12, bz2.compress(bytes(8 * MIB)), 1), "not have the size"),
     "Deflate in a zip": (lambda: raw_zip(8, gzip.compress(bytes(8 * MIB))[10:], 1), "the size"),
-    "declared size": (lambda: raw_zip(8, b"", 3 * MIB), "more than 2097152 bytes"),
+    "declared size": (lambda: raw_zip(8, b"", 3 * MIB), "more than 2.0 MiB"),
 }
 
 
@@ -119,7 +119,7 @@ def test_a_long_window_is_refused_once_it_is_filled_beyond_its_share(
     top = unpack_bytes(tmp_path, data, limit_bytes=32 * MIB)
 
     assert (top / "f").stat().st_size == 3 * MIB
-    with pytest.raises(ArchiveRefused, match=r"window takes 2147483648 bytes.*--extract-limit"):
+    with pytest.raises(ArchiveRefused, match=r"window takes 2.0 GiB.*--extract-limit"):
         unpack_bytes(top, data, limit_bytes=16 * MIB)
 
 

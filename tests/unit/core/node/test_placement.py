@@ -34,7 +34,7 @@ def test_a_node_whose_cache_is_too_small_is_skipped() -> None:
     nodes = [each.lacking_room(50) for each in (full, fits, unknown)]
 
     assert names(rank(nodes, [], {})) == "bc"
-    assert nodes[0].trouble == "its cache can hold at most 49 bytes"
+    assert nodes[0].trouble == "its cache can hold at most 49 B"
 
 
 def test_an_unmeasured_disk_has_unknown_free_space() -> None:
