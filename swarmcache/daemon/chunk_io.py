@@ -199,13 +199,16 @@ class ChunkIO:
         time.sleep(version.settled_in_s(time.time_ns()))
         began_s = time.monotonic()
         context, lease_id = self._context, effect.lease_id
+        kept_bytes = 0
         try:
             partial = self._transfers.partial(effect.version_id)
             if partial is None:
                 raise errors.LeaseExpired("the download was abandoned before its range was read")
 
             def on_chunks(digests: Mapping[int, bytes]) -> None:
+                nonlocal kept_bytes
                 partial.commit_chunks(digests)
+                kept_bytes += sum(map(partial.layout.length_bytes, digests))
                 context.submit_from_thread(events.ChunksRead(effect.version_id, lease_id, digests))
 
             sink = RangeSink(
@@ -219,6 +222,9 @@ class ChunkIO:
                 file_server, source.fd, *extent, sink, source.client
             )
             return read_bytes, time.monotonic() - began_s
+        except SwarmcacheError:
+            context.traffic.read_bytes += kept_bytes  # ``_range_ended`` counts whole ranges
+            raise
         finally:
             source.release()
 

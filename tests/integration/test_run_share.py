@@ -48,13 +48,17 @@ def end(job):
 def test_jobs_on_one_node_share_and_the_tracker_ends_before_its_members(environ, tmp_path):
     file, place = tmp_path / "corpus", tmp_path / "state/swarmcache/share/sweep.swarm"
     file.write_bytes(os.urandom(1 << 20))
+    unused = place.with_name("unused.swarm")
+    place.parent.mkdir(0o700, parents=True)
+    unused.mkdir()
+    os.utime(unused, (0, 0))
     with ExitStack() as stack:
         first, second = (
             start_job(stack, environ, "--share=sweep", f"--prefetch={file}") for _ in range(2)
         )
 
         (first_line,) = end(first)
-        while os.listdir(place) != ["2"]:
+        while os.listdir(place) != ["2"] or unused.exists():
             time.sleep(0.05)
         (second_line,) = end(second)
 

@@ -13,6 +13,7 @@ from simulations.model.sharing import OPERATION_S, SharingDriver
 from simulations.model.wires import Partition
 from simulations.scenarios.shared_array import shared_array
 from swarmcache.chunks import FileVersion
+from swarmcache.core.node.events import WarnUnreachable
 from swarmcache.core.sharing import (
     ALONE_RETRY_MAX_S,
     STALL_S,
@@ -272,7 +273,7 @@ def test_a_new_tracker_forms_no_group_of_files_that_a_late_member_holds():
     jobs.processes.stop(holder)
     jobs.processes.kill(first)
     jobs.start(newcomer)
-    jobs.clients.want_together_at(2.5, newcomer, paths)
+    jobs.clients.want_together_at(2.5, newcomer, paths[1:])
     jobs.wait(1)
 
     jobs.processes.resume(holder)
@@ -280,3 +281,21 @@ def test_a_new_tracker_forms_no_group_of_files_that_a_late_member_holds():
 
     assert not jobs.clients.waiting and not jobs.cluster.originals
     assert jobs.copies_read == 1
+
+
+def test_a_peer_whose_job_has_ended_is_reported_as_lost(monkeypatch):
+    """The driver then does not blame a firewall."""
+    jobs, effects = Jobs(2, file_server_rate=100e3), []
+    carry_out = jobs.cluster.carry_out
+    monkeypatch.setattr(
+        jobs.cluster, "carry_out", lambda node, new: (effects.extend(new), carry_out(node, new))
+    )
+    jobs.start_each(jobs.nodes)
+    for node in jobs.nodes:
+        jobs.get(node)
+    jobs.wait(6)
+
+    jobs.end(jobs.the_tracker())
+    jobs.wait(30)
+
+    assert [each.lost for each in effects if isinstance(each, WarnUnreachable)] == [True]

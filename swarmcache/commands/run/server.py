@@ -26,6 +26,7 @@ from swarmcache.commands.run.share import ALONE
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
 from swarmcache.core import sharing
+from swarmcache.core.node.events import NodeEffect, WarnUnreachable
 from swarmcache.daemon.sharing import SharedTrackerClient
 from swarmcache.errors import LocalError
 from swarmcache.locations import SWARM_SOCKET_NAME
@@ -182,6 +183,11 @@ class _SharedDaemon(_JobDaemon):
 
     async def leave(self) -> None:
         await self.shared.leave()
+
+    def _carry_out(self, effect: NodeEffect) -> None:
+        """The loss of a peer is no news: its job has ended."""
+        if not (isinstance(effect, WarnUnreachable) and effect.lost):
+            super()._carry_out(effect)
 
     def _build_tracker_client(self) -> SharedTrackerClient:
         self.shared = SharedTrackerClient(

@@ -844,10 +844,14 @@ class DistrustPeer:
 
 @dataclass(slots=True)
 class WarnUnreachable:
-    """Log that a peer cannot be reached, although the tracker has introduced it."""
+    """Log that a peer cannot be reached, although the tracker has introduced it.
+
+    ``lost``: there was a connection, which has ended.
+    """
 
     node: str
     reason: str
+    lost: bool = False
 
 
 @dataclass(slots=True)

@@ -34,6 +34,7 @@ class Neighbour:
     the latest file versions whose announcements on this connection came too early to be used.
     ``dead``: gossip reports it dead, and nothing has refuted that. ``down_since_s``: since when
     there is no connection. ``error``: why the last one ended or could not be made.
+    ``was_up``: there has been one.
     """
 
     address: NodeAddress
@@ -45,6 +46,7 @@ class Neighbour:
     failures: int = 0
     down_since_s: float = 0.0
     error: str = ""
+    was_up: bool = False
 
     def ignored_have(self, version_id: bytes) -> None:
         """Remember an announcement for a file version that is not being fetched yet."""
@@ -118,7 +120,7 @@ class Neighbours:
         neighbour.address = address
         neighbour.ignored.clear()
         neighbour.dialling = False
-        neighbour.up = True
+        neighbour.up = neighbour.was_up = True
         neighbour.dead = False
         neighbour.failures = 0
         self._timers.set(address.node, None if neighbour.versions else now_s + LINGER_S)

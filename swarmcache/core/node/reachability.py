@@ -18,10 +18,11 @@ UNREACHABLE_S = 60.0
 @dataclass(frozen=True, slots=True)
 class Outage:
     """Why a peer is unreachable. ``data_port``: chunk requests fail; otherwise the control
-    connection does."""
+    connection does. ``lost``: that connection worked before."""
 
     reason: str
     data_port: bool
+    lost: bool = False
 
 
 class UnreachablePeers:
@@ -39,7 +40,7 @@ class UnreachablePeers:
         """Record and log an outage. An existing entry is not extended."""
         if node not in self._entries:
             self._entries[node] = (now_s + UNREACHABLE_S, outage)
-            effects.append(WarnUnreachable(node, outage.reason))
+            effects.append(WarnUnreachable(node, outage.reason, outage.lost))
 
     def reached(self, node: str, *, data_port: bool) -> None:
         """One of the peer's two ports has responded."""

@@ -260,7 +260,8 @@ class Swarms:
             view = views.get(node)
             if not neighbour.up and neighbour.down_since_s <= before_s:
                 error = neighbour.error or "it has not connected, or does not respond"
-                outages[node] = Outage(f"no control connection: {error}", data_port=False)
+                reason = f"no control connection: {error}"
+                outages[node] = Outage(reason, data_port=False, lost=neighbour.was_up)
             elif view is not None and view.error and view.failing_since_s <= before_s:
                 port = neighbour.address.data_port
                 outages[node] = Outage(f"data port {port}: {view.error}", data_port=True)
