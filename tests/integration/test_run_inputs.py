@@ -95,7 +95,7 @@ def test_the_daemon_of_the_node_protects_the_copies_while_the_job_runs(node, tmp
     pack(tmp_path)
     options = ["--data=F=image", "--extract=A=images.tar"]
 
-    done = run(tmp_path, *options, SWARMCACHE, "ls", "--json", socket=node.socket)
+    done = run(tmp_path, *options, "swarmcache", "ls", "--json", socket=node.socket)
 
     def in_use(listed):
         return {os.path.basename(each["path"]) for each in listed if each["in_use"]}

@@ -30,6 +30,7 @@ from swarmcache.commands.tally import Figures, GetTally
 from swarmcache.errors import SwarmcacheError
 
 _PROBLEMS_MAX = 5
+_WAIT_COLUMNS_MAX = 100
 
 
 class _Fetcher:
@@ -44,6 +45,7 @@ class _Fetcher:
         self._clients: list[Client] = []  # their connections carry the holds
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
         self._copies: dict[int, bytes] = {}  # by the index of their input
+        self._waits: dict[int, str] = {}  # by request
         self._advanced = False
         self._problems = 0
 
@@ -75,6 +77,7 @@ class _Fetcher:
                 advanced,
                 sum(each.done_bytes for each in figures),
                 None if None in totals or not totals else sum(filter(None, totals)),
+                next(filter(None, list(self._waits.values())), "")[:_WAIT_COLUMNS_MAX],
             )
         )
 
@@ -103,7 +106,7 @@ class _Fetcher:
         scanning = getattr(progress, "files", None) == 0
         moved = figures.done_bytes != before.done_bytes
         self._advanced |= progress.waiting_for_slot or scanning or moved
-        self._figures[key] = figures
+        self._figures[key], self._waits[request] = figures, progress.waiting_for
 
     def _take(self, client: Client, index: int, answer: Answer) -> None:
         each = self._order.inputs[index]

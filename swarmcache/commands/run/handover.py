@@ -5,6 +5,7 @@ Invariant: a path that the job gets is valid on each of its nodes.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -26,6 +27,7 @@ class NodeInputs:
     unusable: dict[int, str] = field(default_factory=dict)
     done_bytes: int = 0
     total_bytes: int | None = None
+    waiting_for: str = ""
     fetched: bool = False
 
 
@@ -94,9 +96,12 @@ def progress(nodes: Nodes) -> Figures:
         node.done_bytes if node.fetched else node.total_bytes or largest for _, node in nodes
     )
     ready = sum(node.fetched for _, node in nodes)
+    details = [f"{ready} of {len(nodes)} nodes ready"] if len(nodes) > 1 else []
+    waits = [node.waiting_for for _, node in nodes if node.waiting_for and not node.fetched]
+    details += [f"waiting for {Counter(waits).most_common(1)[0][0]}"] if waits else []
     return Figures(
         f"copying to {len(nodes)} node{'s' if len(nodes) > 1 else ''}",
         sum(node.done_bytes for _, node in nodes),
         total_bytes if largest else None,
-        f"{ready} of {len(nodes)} nodes ready" if len(nodes) > 1 else "",
+        ", ".join(details),
     )

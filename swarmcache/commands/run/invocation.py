@@ -46,6 +46,14 @@ def invocation(
     return with_exports(substituted(command, paths), result, {"PATH", *own, *paths, *changed})
 
 
+def is_missing(program: str, inputs: Sequence[Input], environ: Mapping[str, str]) -> bool:
+    """Whether it is clear before any copy that the job's program does not exist."""
+    if "{" in program or any(each.is_environment for each in inputs):
+        return False
+    path = _with_own_command(environ.get("PATH", os.defpath))
+    return shutil.which(program, path=path) is None and not os.path.exists(program)
+
+
 def _with_own_command(path: str) -> str:
     """Append the directory of ``swarmcache``. In front, its ``python`` would hide the user's."""
     for directory in (os.path.dirname(sys.argv[0]), sysconfig.get_path("scripts")):

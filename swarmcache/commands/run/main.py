@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -16,7 +15,7 @@ from swarmcache.client.local_socket import Connection, standing_sockets
 from swarmcache.commands import EXIT_FAILED, BadOption, report
 from swarmcache.commands.run import background, handover, job, slurm
 from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
-from swarmcache.commands.run.invocation import invocation
+from swarmcache.commands.run.invocation import invocation, is_missing
 from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.launchers import find_launchers
@@ -81,9 +80,7 @@ def prepare_stop() -> Callable[[], int]:
 
 def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
     plan, launchers = _prepare(hosts, options)
-    # With --env or {NAME}, the command is known only later.
-    known = "{" not in command[0] and not any(each.is_environment for each in options.inputs)
-    if known and shutil.which(command[0]) is None and not os.path.exists(command[0]):
+    if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return job.EXIT_NOT_FOUND
     swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)

@@ -118,12 +118,14 @@ class Serving(Message):
 class Fetching(Message):
     """The progress of the node's inputs. ``total_bytes`` is None while it is unknown.
 
-    ``advanced``: it has got bytes or has waited for a slot since the last such message.
+    ``advanced``: it has got bytes, or has waited for a slot or a scan, since the last such message.
+    ``waiting_for``: what delays it, in words.
     """
 
     advanced: bool
     done_bytes: int
     total_bytes: int | None
+    waiting_for: str
 
 
 class Unusable(Message):

@@ -370,6 +370,7 @@ class Swarm:
             case messages.Fetching():
                 node.inputs.done_bytes = message.done_bytes
                 node.inputs.total_bytes = message.total_bytes
+                node.inputs.waiting_for = message.waiting_for
                 node.advanced_s = node.heard_s if message.advanced else node.advanced_s
                 self._fetching = True
             case messages.Unusable():

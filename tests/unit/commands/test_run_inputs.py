@@ -107,11 +107,11 @@ def test_a_prefetch_path_that_only_some_nodes_have_is_a_warning():
 
 
 def test_progress_counts_a_node_that_has_not_begun():
-    reports = [NodeInputs(done_bytes=8, total_bytes=8, fetched=True), NodeInputs()]
+    reports = [NodeInputs(done_bytes=8, total_bytes=8, fetched=True), NodeInputs(waiting_for="x")]
 
     figures = handover.progress(list(zip("ab", reports, strict=True)))
 
-    assert figures == ("copying to 2 nodes", 8, 16, "1 of 2 nodes ready")
+    assert figures == ("copying to 2 nodes", 8, 16, "1 of 2 nodes ready, waiting for x")
 
 
 @pytest.fixture
