@@ -1,0 +1,185 @@
+"""``Noise_NNpsk0_25519_AESGCM_SHA256``, as in revision 34 of the Noise Protocol Framework.
+
+    -> psk, e
+    <- e, ee
+
+Names and section numbers are those of https://noiseprotocol.org/noise.html. There is no I/O here.
+``auth.py`` decides whether a connection uses this, and imports it only then.
+
+Invariant: a key encrypts at most one message with each nonce, and at most ``REKEY_MESSAGES``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import struct
+
+from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESGCMSIV
+
+from swarmcache.errors import AuthenticationFailed
+
+PROTOCOL_NAME = b"Noise_NNpsk0_25519_AESGCM_SHA256"
+KEY_BYTES = 32  # also DHLEN and HASHLEN
+TAG_BYTES = 16
+MESSAGE_MAX_BYTES = 65535
+# Section 11.3 leaves the interval to the application. This is at most 64 GiB per key, a sixth of
+# what TLS 1.3 allows for AES-GCM (RFC 8446, section 5.5).
+REKEY_MESSAGES = 1 << 20
+NONCE_MAX = (1 << 64) - 1  # reserved for REKEY
+assert len(PROTOCOL_NAME) == KEY_BYTES, "a longer name is hashed, and a shorter one padded"
+
+_nonce = struct.Struct("!4xQ").pack  # section 12.4
+
+
+def check_library() -> None:
+    """Raises ImportError if ``cryptography`` lacks what connections or gossip need."""
+    if not hasattr(AESGCM, "encrypt_into"):
+        raise ImportError("the package cryptography is too old")
+    try:
+        AESGCMSIV(bytes(KEY_BYTES))
+        X25519PrivateKey.generate()
+    except UnsupportedAlgorithm as error:  # with OpenSSL before 3.2, or in its FIPS mode
+        raise ImportError(str(error)) from error
+
+
+class CipherState:
+    """One direction of a connection (section 5.1). Not thread-safe.
+
+    Both ends rekey by the message count, so they need no signal. After a message that does not
+    decrypt, no other one does.
+    """
+
+    def __init__(self, key: bytes) -> None:
+        self._aead = AESGCM(key)
+        self._n = 0
+
+    def encrypt(self, plaintext: bytes | memoryview, ad: bytes = b"") -> bytes:
+        assert len(plaintext) + TAG_BYTES <= MESSAGE_MAX_BYTES, "too long for one message"
+        nonce = self._next_nonce()
+        return self._aead.encrypt(nonce, plaintext, ad)
+
+    def encrypt_into(self, plaintext: memoryview, into: memoryview) -> None:
+        """``into`` is ``TAG_BYTES`` longer."""
+        assert len(into) <= MESSAGE_MAX_BYTES, "too long for one message"
+        nonce = self._next_nonce()
+        self._aead.encrypt_into(nonce, plaintext, None, into)
+
+    def decrypt(self, ciphertext: bytes | memoryview, ad: bytes = b"") -> bytes:
+        """Raises AuthenticationFailed."""
+        nonce = self._next_nonce()
+        try:
+            return self._aead.decrypt(nonce, ciphertext, ad)
+        except InvalidTag as error:
+            raise self._failed() from error
+
+    def decrypt_into(self, ciphertext: memoryview, into: memoryview) -> None:
+        """``into`` is ``TAG_BYTES`` shorter. Raises AuthenticationFailed, and leaves it invalid."""
+        nonce = self._next_nonce()
+        try:
+            self._aead.decrypt_into(nonce, ciphertext, None, into)
+        except InvalidTag as error:
+            raise self._failed() from error
+
+    def _next_nonce(self) -> bytes:
+        n = self._n
+        if n == NONCE_MAX:
+            raise AuthenticationFailed("the keys of this connection can no longer be used")
+        if n and not n % REKEY_MESSAGES:  # section 4.2
+            self._aead = AESGCM(
+                self._aead.encrypt(_nonce(NONCE_MAX), bytes(KEY_BYTES), None)[:KEY_BYTES]
+            )
+        self._n = n + 1
+        return _nonce(n)
+
+    def _failed(self) -> AuthenticationFailed:
+        number, self._n = self._n - 1, NONCE_MAX
+        return AuthenticationFailed(
+            f"record {number} cannot be decrypted: altered, replayed or out of order"
+        )
+
+
+class Handshake:
+    """One side's HandshakeState with its SymmetricState (sections 5.2, 5.3 and 9).
+
+    The initiator calls ``write`` and ``read``, the responder ``read`` and ``write``, and both then
+    ``split``. ``ephemeral`` is the private key of a test vector.
+    """
+
+    def __init__(
+        self, psk: bytes, prologue: bytes, *, initiator: bool, ephemeral: bytes | None = None
+    ) -> None:
+        assert len(psk) == KEY_BYTES, "a pre-shared key has 32 bytes"
+        self._initiator = initiator
+        self._given_e = ephemeral
+        self._e: X25519PrivateKey | None = None
+        self._re = b""
+        self._steps = ["write", "read", "split"] if initiator else ["read", "write", "split"]
+        self._ck = self.hash = PROTOCOL_NAME
+        self._mix_hash(prologue)
+        # The token "psk". The key that it yields is unused, since the token "e" replaces it.
+        self._ck, temp_h, _ = _hkdf(self._ck, psk, 3)
+        self._mix_hash(temp_h)
+
+    def write(self, payload: bytes = b"") -> bytes:
+        """This side's message. Raises AuthenticationFailed for the other side's invalid key."""
+        later = self._begin("write")
+        given = self._given_e
+        self._e = (
+            X25519PrivateKey.from_private_bytes(given) if given else X25519PrivateKey.generate()
+        )
+        public = self._e.public_key().public_bytes_raw()
+        ciphertext = self._mix_ephemeral(public).encrypt(payload, self.hash)
+        self._mix_hash(ciphertext)
+        self._steps = later
+        return public + ciphertext
+
+    def read(self, message: bytes) -> bytes:
+        """The payload of the other side's message. Raises AuthenticationFailed."""
+        later = self._begin("read")
+        if not KEY_BYTES + TAG_BYTES <= len(message) <= MESSAGE_MAX_BYTES:
+            raise AuthenticationFailed(f"a handshake message of {len(message)} bytes")
+        self._re, ciphertext = message[:KEY_BYTES], message[KEY_BYTES:]
+        payload = self._mix_ephemeral(self._re).decrypt(ciphertext, self.hash)
+        self._mix_hash(ciphertext)
+        self._steps = later
+        return payload
+
+    def split(self) -> tuple[CipherState, CipherState]:
+        """The states for sending and for receiving. The handshake forgets its keys."""
+        self._begin("split")
+        first, second = map(CipherState, _hkdf(self._ck, b"", 2))
+        self._ck, self._e = b"", None
+        return (first, second) if self._initiator else (second, first)
+
+    def _begin(self, step: str) -> list[str]:
+        """The steps after this one. There are none unless it succeeds."""
+        steps, self._steps = self._steps, []
+        assert steps[:1] == [step], f"the handshake cannot {step} now"
+        return steps[1:]
+
+    def _mix_ephemeral(self, public: bytes) -> CipherState:
+        """The token "e", and in the second message "ee". Returns the state for the payload."""
+        self._mix_hash(public)
+        self._ck, key = _hkdf(self._ck, public, 2)
+        if self._e is not None and self._re:
+            try:
+                shared = self._e.exchange(X25519PublicKey.from_public_bytes(self._re))
+            except ValueError as error:  # a point of low order; section 12.1 allows the error
+                raise AuthenticationFailed("the other side's public key is invalid") from error
+            self._ck, key = _hkdf(self._ck, shared, 2)
+        return CipherState(key)
+
+    def _mix_hash(self, data: bytes) -> None:
+        self.hash = hashlib.sha256(self.hash + data).digest()
+
+
+def _hkdf(chaining_key: bytes, material: bytes, count: int) -> list[bytes]:
+    """Section 4.3."""
+    temp_key = hmac.digest(chaining_key, material, "sha256")
+    outputs = [b""]
+    for number in range(1, count + 1):
+        outputs.append(hmac.digest(temp_key, outputs[-1] + bytes([number]), "sha256"))
+    return outputs[1:]
