@@ -118,6 +118,10 @@ class TurnedAway(RemoteError):
         return cls(reason.removesuffix(f": {remedy}"), remedy=remedy)
 
 
+class EncryptionMismatch(TurnedAway):
+    """One end of a connection requires encryption, and the other does not encrypt."""
+
+
 class PeerBusy(RemoteError):
     """The peer has no free upload slot."""
 

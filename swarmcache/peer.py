@@ -90,6 +90,7 @@ class Daemon:
 
         ``settings``: the description of ``config`` for ``doctor``.
         """
+        assert keyring.encryption == config.cluster.encryption, "the keyring ignores the setting"
         self._settings = settings
         self._config = config
         self._keyring = keyring
@@ -307,7 +308,8 @@ class Daemon:
         message = event.message if isinstance(event, events.TrackerMessage) else None
         # An acting tracker knows no more about the time and the members than this node does.
         if self.gossip and self._tracker.with_tracker and isinstance(message, Registered | Renewed):
-            self.gossip.tracker_said(message)
+            link = self._tracker.link
+            self.gossip.tracker_said(message, encrypted=link is not None and link.encrypted)
         self._context.submit(event)
 
     def _carry_out(self, effect: events.NodeEffect) -> None:
@@ -368,7 +370,7 @@ async def run_daemon(
     if passed is not None:
         check_passed(passed, config.daemon.socket)
     terminated = lifecycle.stop_on_signal()
-    keyring = Keyring(lifecycle.cluster_keys(config))
+    keyring = lifecycle.cluster_keyring(config)
     if config.cluster.secret_file is None and os.geteuid() == 0:
         log.warning("without cluster.secret_file any user of this machine may take what is cached")
     daemon = Daemon(config, keyring, passed, settings)

@@ -29,7 +29,7 @@ from swarmcache.net.tracker_server import TrackerServer
 from swarmcache.protocol.auth import Keyring
 from swarmcache.protocol.status import Cluster
 from swarmcache.runtime.lifecycle import (
-    cluster_keys,
+    cluster_keyring,
     collect_garbage_rarely,
     notify_ready,
     raise_descriptor_limit,
@@ -46,6 +46,7 @@ class Tracker:
     """One tracker. It serves until the runner of its application is cleaned up."""
 
     def __init__(self, config: Config, keyring: Keyring) -> None:
+        assert keyring.encryption == config.cluster.encryption, "the keyring ignores the setting"
         self._keyring = keyring
         journal = LeaseJournal(config.tracker.state_dir)
         state = TrackerState(
@@ -82,7 +83,7 @@ class Tracker:
             await self._server.talk(link)
             log.log(level, "%s disconnected", request.remote)
 
-        return await serve(request, self._keyring, "tracker", b"tracker", talk)
+        return await serve(request, self._keyring, "tracker", b"tracker", talk, self._server.reject)
 
     async def _shut_down(self, _: web.Application) -> None:
         await self._server.wait_closed()
@@ -93,7 +94,7 @@ async def run_tracker(config: Config) -> None:
     raise_descriptor_limit()
     collect_garbage_rarely()
     stopping = stop_on_signal()
-    keyring = Keyring(cluster_keys(config))
+    keyring = cluster_keyring(config)
     reread_on_hangup(config, keyring)
     tracker = Tracker(config, keyring)
     async with AsyncExitStack() as stack:

@@ -77,6 +77,7 @@ CP: Options = {
 START: Options = {
     "--prefetch": ("prefetch", str),
     "--share": ("share", str),
+    "--encrypt": ("encrypt", True),
     "--hosts": ("hosts", str),
     "--cache-dir": ("cache_dir", str),
     "--keep-cache": ("keep_cache", True),

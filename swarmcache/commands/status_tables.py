@@ -55,6 +55,7 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         reason = status.get("reason") or "no tracker"
         yield from limits.text(f"{what} cannot be shown: {reason}", WARNING)
         cluster = {}
+    yield from _encryption(node, cluster, limits)
     yield from _fallbacks("in the cluster", cluster.get("statistics", {}), limits)
     for each in cluster.get("turned_away", []):
         yield from limits.text(f"Rejected by the tracker: {each['reason']}", ERROR)
@@ -90,6 +91,21 @@ def _this_node(node: Fields, limits: Limits) -> Iterator[Line]:
     if distrusted := ", ".join(str(peer.get("node")) for peer in peers if peer.get("distrusted")):
         text = f"Temporarily avoided after sending corrupt chunks: {distrusted}"
         yield from limits.text(text, ERROR)
+
+
+def _encryption(node: Fields | None, cluster: Fields, limits: Limits) -> Iterator[Line]:
+    """Nothing, if neither this node nor the tracker is set to encrypt."""
+    own, trackers = ((each or {}).get("encryption", "off") for each in (node, cluster))
+    if own == trackers == "off":
+        return
+    if node is not None:
+        counts = ", ".join(f"{n} {kind}" for kind, n in node.get("connections", {}).items())
+        since = f"; connections since its start: {counts}" if counts else ""
+        yield from limits.text(f"Encryption on this node: {own}{since}")
+    if cluster:
+        plain = sum(not each.get("encrypted") for each in cluster.get("nodes", []))
+        text = f"Encryption on the tracker: {trackers}; {_count(plain, 'node')} with a plain"
+        yield from limits.text(f"{text} connection", WARNING if plain else "")
 
 
 def _disk_text(disk: Fields) -> str:

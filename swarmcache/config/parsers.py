@@ -8,9 +8,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, get_args
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, CHUNK_SIZE_STEP_BYTES
+from swarmcache.protocol.status import Encryption
 from swarmcache.quantities import parse_duration, parse_size
 from swarmcache.units import HostPort, format_size, parse_rate
 
@@ -68,6 +69,15 @@ def parse_label(value: object) -> str:
     if not (name := _name(value, LABEL_MAX_BYTES)):
         raise ValueError(f"a name of at most {LABEL_MAX_BYTES} bytes, in quotes")
     return name
+
+
+def parse_encryption(value: object) -> Encryption:
+    """Raises ValueError."""
+    modes: tuple[Encryption, ...] = get_args(Encryption)
+    for mode in modes:
+        if _is_one_of(value, (mode,)):
+            return mode
+    raise ValueError('"off", "prefer" or "require"')
 
 
 def parse_rack(value: object) -> str:

@@ -23,6 +23,7 @@ from swarmcache.config.parsers import (
     parse_buffers,
     parse_chunk_size,
     parse_daemon_address,
+    parse_encryption,
     parse_gossip_rate,
     parse_label,
     parse_max_age,
@@ -35,6 +36,7 @@ from swarmcache.config.parsers import (
 )
 from swarmcache.errors import ConfigError
 from swarmcache.file_servers import file_server_of
+from swarmcache.protocol.status import Encryption
 from swarmcache.quantities import parse_duration
 from swarmcache.units import (
     DiskLimit,
@@ -56,6 +58,7 @@ class ClusterSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields
     label: Annotated[str, parse_label] = "default"
     tracker: Annotated[HostPort, parse_tracker_address] = HostPort("127.0.0.1", TRACKER_PORT)
     secret_file: Annotated[Path | None, or_none(parse_path, "none")] = None
+    encryption: Annotated[Encryption, parse_encryption] = "off"
 
 
 class TrackerSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -97,7 +97,7 @@ class TrackerGone:
 
 @dataclass(slots=True)
 class TrackerRefuses:
-    """The tracker has rejected this node and closed the connection."""
+    """The tracker has rejected this node, in the handshake or later, and closed the connection."""
 
 
 @dataclass(slots=True)
@@ -139,8 +139,8 @@ FailoverEvent: TypeAlias = (
 
 @dataclass(slots=True)
 class TryTracker:
-    """Connect to the tracker. Ends in ``TrackerReached``, ``TrackerUnreachable`` or
-    ``TrackerHangs``."""
+    """Connect to the tracker. Ends in ``TrackerReached``, ``TrackerUnreachable``,
+    ``TrackerHangs`` or ``TrackerRefuses``."""
 
 
 @dataclass(slots=True)
@@ -294,6 +294,8 @@ class Failover:
         match event:
             case TrackerReached():
                 self._reached(effects)
+                self.with_tracker = True
+                effects.append(UseTracker())
             case TrackerUnreachable() | TrackerHangs():
                 self._hangs = isinstance(event, TrackerHangs)
                 self._failed = True
@@ -306,6 +308,8 @@ class Failover:
                 self._wait_s = RETRY_S
                 self._try_again(now_s)
             case TrackerRefuses():
+                if not self.with_tracker:
+                    self._reached(effects)
                 self.with_tracker = False
                 self._lose(now_s)
                 self._failed = self._hangs = False
@@ -374,13 +378,12 @@ class Failover:
     # --- the tracker ----------------------------------------------------------------------------
 
     def _reached(self, effects: list[FailoverEffect]) -> None:
+        """The tracker runs, so no other may."""
         self._attempt_s = self._try_at_s = None
         self._end("the tracker is back", effects)
         self._leave("the tracker is back", effects)
-        self.with_tracker = True
         self._newcomer = False
         self._round = self._round_at_s = None
-        effects.append(UseTracker())
 
     def _try_again(self, now_s: float) -> None:
         self._try_at_s = now_s + self._wait_s * self._rng.uniform(0.5, 1.0)

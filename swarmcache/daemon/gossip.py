@@ -20,7 +20,6 @@ from swarmcache.clock import now_s
 from swarmcache.core.gossip.datagram_auth import (
     DATAGRAM_MAX_BYTES,
     ENVELOPE_BYTES,
-    VERSION,
     ClusterTime,
     DatagramAuth,
     Opened,
@@ -87,7 +86,7 @@ class GossipServer:
             self._time.offset_s = file.offset_s
         self._auth = DatagramAuth(keyring, profile.address.node, self._time.us(now_s()))
         self._datagrams = Datagrams(sock, self._open)
-        self._datagrams.drop_others(ENVELOPE_BYTES, DATAGRAM_MAX_BYTES, VERSION)
+        self._datagrams.drop_others(ENVELOPE_BYTES, DATAGRAM_MAX_BYTES, self._auth.versions)
         self._file = file
         self._file_thread = ThreadPool(1, "peers file")
         self._measure = measure
@@ -153,12 +152,15 @@ class GossipServer:
         """All known nodes, this one included; see ``Members.all``."""
         return self._gossip.members.all(self._gossip.hangs_since_s(now_s()))
 
-    def tracker_said(self, message: Registered | Renewed) -> None:
-        """Adopt the cluster time and the seeds from a tracker message."""
+    def tracker_said(self, message: Registered | Renewed, *, encrypted: bool) -> None:
+        """Adopt the cluster time and the seeds from a tracker message, and whether some nodes need
+        plain datagrams. ``encrypted``: whether the message was."""
         self._tracker_heard_s = now_s()
         if message.time_s:
             self._time.learn(message.time_s, now_s())
             self._file.offset_s = self._time.offset_s
+        plain_nodes = message.plain_nodes is True or not encrypted
+        self._auth.learn(plain_nodes, self._time.us(now_s()))
         if message.seeds:
             self._shell.handle(SeedsKnown(message.seeds))
 
@@ -198,8 +200,9 @@ class GossipServer:
 
     def _send(self, effect: SendDatagram) -> None:
         def send(address: Address) -> None:
-            datagram = self._auth.seal(effect.payload, effect.address, self._time.us(now_s()))
-            self._datagrams.send(datagram, address)
+            time_us = self._time.us(now_s())
+            for datagram in self._auth.datagrams(effect.payload, effect.address, time_us):
+                self._datagrams.send(datagram, address)
 
         self._resolver.resolve(effect.address, send)
 

@@ -125,6 +125,11 @@ class SharedTrackerClient(TrackerClient):
     def _claim(self, term: Term) -> Term:
         latest = self._place.claim(term)
         if latest == term and term.number == 1:
+            if self._place.has_twin():
+                log.warning(
+                    "this --share name has been used both with and without --encrypt; such jobs"
+                    " form two swarms, and each reads the data once"
+                )
             with suppress(SwarmcacheError):
                 self._threads.submit(self._place.prune)
         return latest

@@ -261,8 +261,11 @@ class TrackerClient:
         except SwarmcacheError as error:
             self._remedy = _remedy_for(error)
             self._report_lost(f"no connection to the tracker: {error}")
-            hangs = isinstance(error, PeerHangs)
-            self._shell.handle(TrackerHangs() if hangs else TrackerUnreachable())
+            if isinstance(error, TurnedAway):
+                self._shell.handle(TrackerRefuses())
+            else:
+                hangs = isinstance(error, PeerHangs)
+                self._shell.handle(TrackerHangs() if hangs else TrackerUnreachable())
             return
         self._reached = link
         self._shell.handle(TrackerReached())

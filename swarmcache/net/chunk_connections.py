@@ -16,9 +16,9 @@ from swarmcache.chunks import DIGEST_BYTES, split_digests
 from swarmcache.core.node.in_flight import STREAMS_MAX
 from swarmcache.errors import NoThread, PeerUnavailable
 from swarmcache.net.dns import Lookups
+from swarmcache.net.encrypted_data import receive_encrypted
 from swarmcache.net.rate_limit import RateLimit
 from swarmcache.protocol.auth import (
-    CHALLENGE_BYTES,
     IDENTITY_MAX_BYTES,
     MAC_BYTES,
     NONCE_BYTES,
@@ -36,6 +36,7 @@ from swarmcache.protocol.data import (
     set_timeout,
     shut_down,
 )
+from swarmcache.protocol.records import Records
 
 IDLE_MAX = 128
 IDLE_PER_PEER_MAX = STREAMS_MAX  # all streams may go to one peer
@@ -100,7 +101,7 @@ class Connection:
         self.idle_since_s = 0.0
         self.used = False
         self.key: ClusterKey | None = None
-        self._keys: SessionKeys | None = None
+        self._keys: SessionKeys | Records | None = None
         self._tick_s = 0.0
 
     def set_timeouts(self, timeout: Timeout) -> None:
@@ -113,11 +114,11 @@ class Connection:
     def handshake(self, keyring: Keyring, identity: bytes, timeout: Timeout) -> None:
         initiator = Initiator(keyring, "data", os.urandom(NONCE_BYTES), identity)
         self._send(initiator.first())
-        challenge = bytearray(CHALLENGE_BYTES)
-        self._fill(memoryview(challenge), timeout)
-        proof = initiator.handle(bytes(challenge))
-        assert proof is not None, "an initiator answers a challenge"
-        self._send(proof)
+        while not initiator.done:
+            frame = bytearray(initiator.wanted_bytes)
+            self._fill(memoryview(frame), timeout)
+            if (reply := initiator.handle(bytes(frame))) is not None:
+                self._send(reply)
         self.key = initiator.key
         self._keys = initiator.session_keys()
 
@@ -128,8 +129,11 @@ class Connection:
         """
         assert self._keys is not None, "requests come after the handshake"
         frame = self._keys.seal(request.encode())
+        if isinstance(request, FilesRequest):
+            encrypted = isinstance(self._keys, Records)
+            frame += self._keys.seal(request.ids) if encrypted else request.ids
         try:
-            self._send(frame + request.ids if isinstance(request, FilesRequest) else frame)
+            self._send(frame)
         except (OSError, PeerUnavailable):
             shut_down(self.sock)
 
@@ -155,7 +159,13 @@ class Connection:
         return split_digests(self._keys.open(bytes(frame)))
 
     def receive_data(self, into: memoryview, timeout: Timeout, rate: RateLimit) -> None:
-        """Fill the buffer, within the rate limit."""
+        """Fill the buffer with the response's data, within the rate limit."""
+        if isinstance(self._keys, Records):
+            receive_encrypted(self._keys, into, lambda part: self._fill_paced(part, timeout, rate))
+        else:
+            self._fill_paced(into, timeout, rate)
+
+    def _fill_paced(self, into: memoryview, timeout: Timeout, rate: RateLimit) -> None:
         while into:
             piece_bytes = rate.piece_bytes(len(into))
             began_s = time.monotonic()

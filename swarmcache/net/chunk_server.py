@@ -1,8 +1,8 @@
 """The data plane's server: sends chunks and small files to peers (see ``protocol/data.py``).
 
-A bounded number of threads call ``sendfile``. Idle and unauthenticated connections stay in the
-event loop, so they cannot occupy a thread. ``core/node/upload_slots.py`` decides which requests are
-served, queued or refused.
+A bounded number of threads call ``sendfile``, or read and encrypt. Idle and unauthenticated
+connections stay in the event loop, so they cannot occupy a thread. ``core/node/upload_slots.py``
+decides which requests are served, queued or refused.
 
 Invariant: a connection has one owner at a time, the event loop or one thread.
 """
@@ -22,6 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Protocol
 
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
@@ -30,10 +31,12 @@ from swarmcache.core.node.upload_slots import Upload, UploadSlots
 from swarmcache.errors import (
     AuthenticationFailed,
     DiskHangs,
+    EncryptionMismatch,
     NoThread,
     RemoteError,
     SwarmcacheError,
 )
+from swarmcache.net.encrypted_data import send_encrypted
 from swarmcache.net.rate_limit import RateLimit
 from swarmcache.net.unauthenticated import Unauthenticated
 from swarmcache.protocol.auth import NONCE_BYTES, Acceptor, Keyring, SessionKeys
@@ -57,6 +60,7 @@ from swarmcache.protocol.data import (
     set_timeout,
     shut_down,
 )
+from swarmcache.protocol.records import Records, sealed_bytes
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.runtime.lifecycle import bind
 from swarmcache.storage.chunk_sources import MemorySource
@@ -146,7 +150,7 @@ class _Inbound:
         self.sock = sock
         self.acceptor = acceptor
         self._keyring = keyring
-        self.keys: SessionKeys | None = None
+        self.keys: SessionKeys | Records | None = None
         self.timer: asyncio.TimerHandle | None = None
         self._received = b""
         self._announced: tuple[bytes, int] | None = None  # digest and count of the ids that follow
@@ -154,6 +158,11 @@ class _Inbound:
     @property
     def identity(self) -> bytes:
         return self.acceptor.peer_identity
+
+    @property
+    def records(self) -> Records | None:
+        """None unless the connection is encrypted."""
+        return self.keys if isinstance(self.keys, Records) else None
 
     def receive(self, size_bytes: int) -> bytes | None:
         """The next ``size_bytes``, or None if they have not all arrived. Never blocks."""
@@ -189,11 +198,12 @@ class _Inbound:
                 raise RemoteError(f"unknown request of kind {kind}")
             self._announced = (version_id, number)
         digest, count = self._announced
-        ids = self.receive(count * DIGEST_BYTES)
+        records, size_bytes = self.records, count * DIGEST_BYTES
+        ids = self.receive(size_bytes if records is None else sealed_bytes(size_bytes))
         if ids is None:
             return None
         self._announced = None
-        request = FilesRequest(ids)
+        request = FilesRequest(ids if records is None else records.open(ids))
         if request.digest != digest:
             raise RemoteError("the ids of small files do not match their digest")
         return request
@@ -356,11 +366,12 @@ class ChunkServer:
                 reply = acceptor.handle(frame)
                 if reply is not None:
                     connection.send_small(reply, socket.MSG_DONTWAIT)
+            connection.keys = acceptor.session_keys()
         except (OSError, RemoteError) as error:
-            _log.info("a connection to the data port was refused: %s", error)
+            level = logging.WARNING if isinstance(error, EncryptionMismatch) else logging.INFO
+            _log.log(level, "a connection to the data port was refused: %s", error)
             self._close(connection)
             return
-        connection.keys = acceptor.session_keys()
         self._loop.remove_reader(connection.sock.fileno())
         self._unauthenticated.discard(connection)
         self._watch(connection)
@@ -488,22 +499,37 @@ class ChunkServer:
         )
         connection.send_header(OK, length, socket.MSG_MORE)
         offset = source.layout.offset_bytes(request.chunk)
-        end = offset + length
+        try:
+            if (records := connection.records) is None:
+                self._send_plain(connection.sock, source, offset, offset + length)
+            else:
+                send = partial(self._send_paced, connection.sock)
+                send_encrypted(records, length, partial(_read, source, offset), send)
+        except EOFError as error:
+            _log.error("the cached copy of %s is truncated", version_id.hex())
+            raise ConnectionAbortedError("nothing left to send") from error
+        except OSError as error:
+            if error.errno == errno.EIO:  # from the disk; sockets do not return EIO
+                _log.error("cannot read the copy of %s: %s", version_id.hex(), error)
+                self._on_unreadable(version_id)
+            raise
+        self._on_uploaded(version_id, length, connection.identity)
+
+    def _send_plain(self, sock: socket.socket, source: ChunkSource, offset: int, end: int) -> None:
         while offset < end:
             piece_bytes = self._rate.piece_bytes(end - offset)
             self._rate.wait_for(piece_bytes)
-            try:
-                sent = _send(connection.sock, source, offset, piece_bytes)
-            except OSError as error:
-                if error.errno == errno.EIO:  # from the disk; sockets do not return EIO
-                    _log.error("cannot read the copy of %s: %s", version_id.hex(), error)
-                    self._on_unreadable(version_id)
-                raise
+            sent = _send(sock, source, offset, piece_bytes)
             if sent == 0:
-                _log.error("the cached copy of %s is truncated", version_id.hex())
-                raise ConnectionAbortedError("nothing left to send")
+                raise EOFError
             offset += sent
-        self._on_uploaded(version_id, length, connection.identity)
+
+    def _send_paced(self, sock: socket.socket, data: memoryview) -> None:
+        while data:
+            piece_bytes = self._rate.piece_bytes(len(data))
+            self._rate.wait_for(piece_bytes)
+            sock.sendall(data[:piece_bytes])
+            data = data[piece_bytes:]
 
     def _answer_files(self, connection: _Inbound, request: FilesRequest) -> None:
         """Send the requested small files that are cached, as many as fit into one response."""
@@ -526,11 +552,11 @@ class ChunkServer:
         connection.send_header(OK, length, socket.MSG_MORE)
         connection.sock.sendall(connection.keys.seal(b"".join(digests)), socket.MSG_MORE)
         data = memoryview(b"".join([file.data for file in sent]))
-        while data:
-            piece_bytes = self._rate.piece_bytes(len(data))
-            self._rate.wait_for(piece_bytes)
-            connection.sock.sendall(data[:piece_bytes])
-            data = data[piece_bytes:]
+        send = partial(self._send_paced, connection.sock)
+        if (records := connection.records) is None:
+            send(data)
+        else:
+            send_encrypted(records, len(data), lambda at, part: data[at : at + len(part)], send)
         self._on_uploaded(request.digest, length, connection.identity)
 
 
@@ -539,6 +565,21 @@ def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_byte
         return sock.send(source.data[offset_bytes : offset_bytes + size_bytes])
     fd, offset_bytes, following_bytes = source.extent(offset_bytes)
     return os.sendfile(sock.fileno(), fd, offset_bytes, min(size_bytes, following_bytes))
+
+
+def _read(source: ChunkSource, start_bytes: int, offset_bytes: int, into: memoryview) -> memoryview:
+    """As many bytes as ``into`` holds, at this offset from ``start_bytes``. Raises EOFError."""
+    offset_bytes += start_bytes
+    if isinstance(source, MemorySource):
+        return source.data[offset_bytes : offset_bytes + len(into)]
+    filled = 0
+    while filled < len(into):
+        fd, at_bytes, following_bytes = source.extent(offset_bytes + filled)
+        count = os.preadv(fd, [into[filled : filled + following_bytes]], at_bytes)
+        if count == 0:
+            raise EOFError
+        filled += count
+    return into
 
 
 @contextmanager

@@ -19,11 +19,10 @@ from swarmcache.errors import BadMessage, PeerHangs, PeerUnavailable
 from swarmcache.net.admin_calls import NodeReply, ask_each, remote_pages
 from swarmcache.net.link import client_session
 from swarmcache.net.rpc import Rpc
-from swarmcache.protocol.auth import Keyring
 from swarmcache.protocol.control import Status, StatusRequest, SurveyReplicas, decode_from_tracker
 from swarmcache.protocol.path_digests import path_digest
 from swarmcache.protocol.status import Cluster
-from swarmcache.runtime.lifecycle import cluster_keys
+from swarmcache.runtime.lifecycle import cluster_keyring
 from swarmcache.units import HostPort
 
 REPLY_MAX_S = 10.0  # the status of 10,000 nodes has a few megabytes
@@ -92,7 +91,7 @@ def survey_replicas(
 @asynccontextmanager
 async def direct_rpc(config: Config) -> AsyncIterator[Rpc]:
     """An RPC client for the duration of the block. Raises ConfigError."""
-    keyring = Keyring(cluster_keys(config, _secret_owner(config)))
+    keyring = cluster_keyring(config, _secret_owner(config))
     tasks: set[asyncio.Task[None]] = set()
 
     def spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

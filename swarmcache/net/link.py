@@ -1,8 +1,8 @@
 """An authenticated control connection between a node and the tracker, or between two nodes.
 
 It is a WebSocket (aiohttp) that starts with the handshake of ``protocol/auth.py``. Every later
-frame carries a MAC and a batch of all queued messages, so a burst of small messages costs one
-system call. Chunk data uses separate connections (``protocol/data.py``).
+frame carries a MAC or is encrypted. It is a batch of all queued messages, so a burst of small
+messages costs one system call. Chunk data uses separate connections (``protocol/data.py``).
 
 Limits: ``HANDSHAKE_S`` for the handshake, ``BATCH_BYTES`` plus one message per batch, and
 ``BACKLOG_MAX_BYTES`` of unsent messages, beyond which the connection is closed.
@@ -14,6 +14,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import aiohttp
 import msgspec
@@ -22,6 +23,7 @@ from aiohttp import web
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
+    EncryptionMismatch,
     PeerHangs,
     PeerUnavailable,
     SwarmcacheError,
@@ -29,7 +31,8 @@ from swarmcache.errors import (
 from swarmcache.net.http import mark_authenticated
 from swarmcache.net.keepalive import Keepalive, WebSocket
 from swarmcache.protocol.auth import NONCE_BYTES, Acceptor, Initiator, Keyring, Purpose
-from swarmcache.protocol.control import MESSAGE_MAX_BYTES, NodeAddress
+from swarmcache.protocol.control import MESSAGE_MAX_BYTES, NodeAddress, Refused, encode
+from swarmcache.protocol.records import Records
 from swarmcache.runtime.eager import run_eagerly
 from swarmcache.units import HostPort
 
@@ -49,6 +52,10 @@ BACKLOG_MAX_BYTES = 64 << 20
 _encode_batch = msgspec.msgpack.Encoder().encode
 _batch_decoder: msgspec.msgpack.Decoder[list[bytes]] = msgspec.msgpack.Decoder(list[bytes])
 
+# Called with the identity of a side that fails with EncryptionMismatch. What it returns is sent to
+# that side, because a release without encryption cannot tell the cause by itself.
+Reject = Callable[[bytes], Refused | None]
+
 _BINARY = aiohttp.WSMsgType.BINARY
 _CLOSED = (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
 
@@ -62,6 +69,7 @@ class Link:
         self._keyring = keyring
         self._key = side.key
         self._keys = side.session_keys()
+        self.encrypted = isinstance(self._keys, Records)
         self._queue: list[bytes] = []
         self._queued_bytes = 0
         self._loop = asyncio.get_running_loop()
@@ -230,7 +238,8 @@ async def connect(
     together ``timeout_s`` (default ``HANDSHAKE_S``).
 
     Raises PeerUnavailable if it is unreachable, PeerHangs if only its kernel responds,
-    AuthenticationFailed if it has another secret, and BadMessage if it speaks another protocol.
+    AuthenticationFailed if it has another secret, EncryptionMismatch, and BadMessage if it speaks
+    another protocol.
     """
     frame_max_bytes = STATE_MAX_BYTES if purpose in ("tracker", "stand-in") else FRAME_MAX_BYTES
     try:
@@ -294,15 +303,16 @@ async def serve(
     purpose: Purpose,
     identity: bytes,
     talk: Callable[[Link], Awaitable[None]],
+    reject: Reject | None = None,
 ) -> web.StreamResponse:
     """Accept a link in a request handler of ``http.py`` and run ``talk`` on it.
 
-    A protocol violation closes the connection and logs one line.
+    A protocol violation or an EncryptionMismatch closes the connection and logs one line.
     """
     socket = web.WebSocketResponse(max_msg_size=FRAME_MAX_BYTES, compress=False, timeout=1.0)
     try:
         await socket.prepare(request)
-        link = await _accept_in_time(socket, keyring, purpose, identity)
+        link = await _accept_in_time(socket, _accept(socket, keyring, purpose, identity, reject))
         mark_authenticated(request)
         await talk(link)
     except SwarmcacheError as error:
@@ -314,12 +324,10 @@ async def serve(
     return socket
 
 
-async def _accept_in_time(
-    socket: web.WebSocketResponse, keyring: Keyring, purpose: Purpose, identity: bytes
-) -> Link:
+async def _accept_in_time(socket: web.WebSocketResponse, handshake: Awaitable[Link]) -> Link:
     try:
         async with asyncio.timeout(HANDSHAKE_S):
-            return await _closing_on_error(socket, _accept(socket, keyring, purpose, identity))
+            return await _closing_on_error(socket, handshake)
     except TimeoutError as error:
         raise PeerUnavailable("the connecting side did not authenticate in time") from error
 
@@ -337,21 +345,33 @@ async def _initiate(
 ) -> Link:
     side = Initiator(keyring, purpose, os.urandom(NONCE_BYTES), identity)
     await socket.send_bytes(side.first())
-    proof = side.handle(await _receive_frame(socket))
-    assert proof is not None, "the initiator sends the last handshake frame"
-    await socket.send_bytes(proof)
+    await _exchange(socket, side)
     return Link(socket, keyring, side)
 
 
 async def _accept(
-    socket: web.WebSocketResponse, keyring: Keyring, purpose: Purpose, identity: bytes
+    socket: web.WebSocketResponse,
+    keyring: Keyring,
+    purpose: Purpose,
+    identity: bytes,
+    reject: Reject | None,
 ) -> Link:
     side = Acceptor(keyring, purpose, os.urandom(NONCE_BYTES), identity)
+    await _exchange(socket, side)
+    try:
+        return Link(socket, keyring, side)
+    except EncryptionMismatch:
+        if reject is not None and (refusal := reject(side.peer_identity)) is not None:
+            with suppress(ConnectionError):  # a release that can encrypt knows the cause, and left
+                await socket.send_bytes(side.seal_refusal(_encode_batch([encode(refusal)])))
+        raise
+
+
+async def _exchange(socket: WebSocket, side: Initiator | Acceptor) -> None:
     while not side.done:
         answer = side.handle(await _receive_frame(socket))
         if answer is not None:
             await socket.send_bytes(answer)
-    return Link(socket, keyring, side)
 
 
 async def _receive_frame(socket: WebSocket) -> bytes:

@@ -111,6 +111,7 @@ def daemon_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     )
     yield _counter("peer_sent_bytes", "Bytes sent to peers.", status["uploaded_bytes"])
     yield _counter("file_server_read_bytes", "Bytes read from file servers.", status["read_bytes"])
+    yield _connections("connections", status["connections"])
     yield _gauge("downloads", "Files being downloaded.", len(status["downloads"]))
     yield _gauge("uploads", "Chunks being uploaded.", status["uploads"])
     yield _gauge(
@@ -163,6 +164,9 @@ def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     status = cast(Cluster, document)
     statistics = status["statistics"]
     yield _gauge("nodes", "Nodes that are connected.", len(status["nodes"]))
+    plain = sum(not node.get("encrypted") for node in status["nodes"])
+    yield _gauge("plain_nodes", "Nodes whose connection to the tracker is not encrypted.", plain)
+    yield _connections("tracker_connections", status.get("connections", {}))
     yield _gauge("files", "File versions with at least one replica.", statistics["files"])
     yield _gauge("replicas", "Replicas on all nodes.", statistics["replicas"])
     yield _gauge("swarms", "File versions being downloaded.", len(status["swarms"]))
@@ -237,6 +241,12 @@ def _labelled(
 def _by_reason(name: str, text: str, counts: Mapping[str, int]) -> Metric:
     rows = [([reason], count) for reason, count in counts.items()]
     return _labelled(CounterMetricFamily, name, text, ["reason"], rows)
+
+
+def _connections(name: str, counts: Mapping[str, int]) -> Metric:
+    text = "Authenticated connections: encrypted, plain, or refused for their encryption."
+    rows = [([kind], count) for kind, count in counts.items()]
+    return _labelled(CounterMetricFamily, name, text, ["kind"], rows)
 
 
 def _counter(name: str, text: str, value: float) -> Metric:

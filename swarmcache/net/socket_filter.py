@@ -19,7 +19,6 @@ _LOAD_LENGTH = 0x80
 _LOAD_BYTE_AT = 0x30
 _IF_AT_LEAST = 0x35
 _IF_MORE_THAN = 0x25
-_IF_EQUAL = 0x15
 _RETURN = 0x06
 _INSTRUCTION = struct.Struct("=HBBI")  # code, instructions to skip if true, if false, operand
 # The filter of a UDP socket sees the UDP header first.
@@ -27,16 +26,17 @@ _UDP_HEADER_BYTES = 8
 _WHOLE = 0xFFFFFFFF
 
 
-def drop_others(sock: socket.socket, size_min: int, size_max: int, first_byte: int) -> None:
-    """Accept only payloads within this size range that start with ``first_byte``. Raises OSError if
-    the kernel refuses the filter."""
+def drop_others(sock: socket.socket, size_min: int, size_max: int, first_bytes: range) -> None:
+    """Accept only payloads within this size range that start with one of ``first_bytes``. Raises
+    OSError if the kernel refuses the filter."""
     program = b"".join(
         [
             _INSTRUCTION.pack(_LOAD_LENGTH, 0, 0, 0),
-            _INSTRUCTION.pack(_IF_AT_LEAST, 0, 4, _UDP_HEADER_BYTES + size_min),
-            _INSTRUCTION.pack(_IF_MORE_THAN, 3, 0, _UDP_HEADER_BYTES + size_max),
+            _INSTRUCTION.pack(_IF_AT_LEAST, 0, 5, _UDP_HEADER_BYTES + size_min),
+            _INSTRUCTION.pack(_IF_MORE_THAN, 4, 0, _UDP_HEADER_BYTES + size_max),
             _INSTRUCTION.pack(_LOAD_BYTE_AT, 0, 0, _UDP_HEADER_BYTES),
-            _INSTRUCTION.pack(_IF_EQUAL, 0, 1, first_byte),
+            _INSTRUCTION.pack(_IF_AT_LEAST, 0, 2, first_bytes[0]),
+            _INSTRUCTION.pack(_IF_MORE_THAN, 1, 0, first_bytes[-1]),
             _INSTRUCTION.pack(_RETURN, 0, 0, _WHOLE),
             _INSTRUCTION.pack(_RETURN, 0, 0, 0),
         ]

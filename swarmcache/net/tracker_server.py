@@ -7,6 +7,9 @@ Used by the tracker process (``tracker.py``) and by a daemon that is the acting 
 from __future__ import annotations
 
 import logging
+from typing import cast
+
+import msgspec
 
 from swarmcache.clock import now_s
 from swarmcache.core.tracker.events import (
@@ -17,6 +20,7 @@ from swarmcache.core.tracker.events import (
     MessageReceived,
     NodeConnected,
     NodeLost,
+    NodeRejected,
     ReportStatistics,
     SendMessage,
     TimePassed,
@@ -25,11 +29,16 @@ from swarmcache.core.tracker.events import (
 )
 from swarmcache.core.tracker.state import TrackerState
 from swarmcache.core.tracker.statistics import statistics_line
+from swarmcache.errors import EncryptionMismatch
 from swarmcache.net.link import Link
-from swarmcache.protocol.auth import Keyring
+from swarmcache.protocol.auth import ENCRYPT_ON_BOTH, Keyring
 from swarmcache.protocol.control import (
     Lease,
     Message,
+    NodeAddress,
+    Refused,
+    Registered,
+    Renewed,
     Status,
     WriteLease,
     decode_to_tracker,
@@ -55,12 +64,28 @@ class TrackerServer:
         )
         self._links: dict[int, Link] = {}
         self._sessions = 0
+        self._plain_nodes: set[int] = set()  # sessions; empty unless this tracker encrypts
         self._unjournalled: set[int] = set()  # leases whose journal write failed
         self._closed = False
         self._driver.handle(TimePassed())
 
     def status(self) -> Cluster:
-        return self._state.status(now_s())
+        return self._completed(self._state.status(now_s()))
+
+    def reject(self, identity: bytes) -> Refused | None:
+        """The ``Reject`` of ``link.serve``: list a daemon whose encryption does not match."""
+        try:
+            node = msgspec.msgpack.decode(identity, type=NodeAddress).node
+        except msgspec.MsgspecError:  # a command
+            return None
+        if self._keyring.encryption == "require":
+            problem = f"the tracker requires encryption, and {node} does not encrypt"
+        else:
+            problem = f"{node} requires encryption, and the tracker does not encrypt"
+        why = EncryptionMismatch(problem, remedy=ENCRYPT_ON_BOTH)
+        if not self._closed:
+            self._driver.handle(NodeRejected(node, why))
+        return Refused(str(why), remedy=why.remedy)
 
     def is_idle(self, but_for: str) -> bool:
         return self._state.is_idle(but_for)
@@ -73,6 +98,8 @@ class TrackerServer:
         self._sessions += 1
         session = self._sessions
         self._links[session] = link
+        if self._keyring.encryption != "off" and link.identity and not link.encrypted:
+            self._plain_nodes.add(session)
         self._driver.handle(NodeConnected(session, link.remote))
         try:
             await link.receive(
@@ -80,6 +107,7 @@ class TrackerServer:
             )
         finally:
             del self._links[session]
+            self._plain_nodes.discard(session)
             if not self._closed:
                 self._driver.handle(NodeLost(session))
             await link.wait_closed()
@@ -104,7 +132,9 @@ class TrackerServer:
             case SendMessage():
                 link = self._links.get(effect.session)
                 if isinstance(effect.message, Status):
-                    effect.message.cluster["key_tags"] = self._keyring.tags()
+                    self._completed(cast(Cluster, effect.message.cluster))
+                elif self._plain_nodes and isinstance(effect.message, Registered | Renewed):
+                    effect.message.plain_nodes = True
                 if link is not None:
                     self._send(link, effect.message, effect.delay_max_s)
             case CloseSession():
@@ -117,6 +147,16 @@ class TrackerServer:
             case JournalGrant() | JournalEnd() | JournalPresent():
                 if self._journal is not None:
                     self._write_journal(self._journal, effect)
+
+    def _completed(self, status: Cluster) -> Cluster:
+        """Add what only the connections know."""
+        status["key_tags"] = self._keyring.tags()
+        status["encryption"] = self._keyring.encryption
+        status["connections"] = dict(self._keyring.connections)
+        for node in status["nodes"]:
+            link = self._links.get(self._state.session_of(node["node"]))  # None after ``close``
+            node["encrypted"] = link is not None and link.encrypted
+        return status
 
     def _send(self, link: Link, message: Message, delay_max_s: float) -> None:
         if isinstance(message, (Lease, WriteLease)) and message.lease_id in self._unjournalled:

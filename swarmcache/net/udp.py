@@ -59,10 +59,10 @@ class Datagrams(Generic[Accepted]):
         """The address family of the socket."""
         return self._sock.family
 
-    def drop_others(self, size_min: int, size_max: int, first_byte: int) -> None:
+    def drop_others(self, size_min: int, size_max: int, first_bytes: range) -> None:
         """If possible, have the kernel drop datagrams of another size or first byte."""
         try:
-            socket_filter.drop_others(self._sock, size_min, size_max, first_byte)
+            socket_filter.drop_others(self._sock, size_min, size_max, first_bytes)
         except OSError as error:
             log.info("the kernel does not filter datagrams: %s", error)
 

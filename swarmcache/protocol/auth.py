@@ -1,11 +1,18 @@
-"""Mutual challenge-response authentication with the cluster secret, and per-message MACs.
+"""Mutual authentication with the cluster secret, and the choice between MACs and encryption.
 
-There is no I/O here; nonces are arguments. The three frames have fixed sizes (``HELLO_BYTES``,
-``CHALLENGE_BYTES``, ``PROOF_BYTES``), so a stream needs no other framing::
+There is no I/O here; nonces are arguments. All frames have fixed sizes (``wanted_bytes``), so a
+stream needs no other framing::
 
-    initiator -> acceptor   HELLO      purpose, identity, nonce, key id
-    acceptor  -> initiator  CHALLENGE  identity, nonce, proof of the acceptor
+    initiator -> acceptor   HELLO      purpose, identity, nonce, key id, mode
+    acceptor  -> initiator  CHALLENGE  identity, nonce with mode, proof of the acceptor
     initiator -> acceptor   PROOF      proof of the initiator
+
+If neither mode is "off", the two messages of ``noise.py`` take the place of PROOF. Their prologue
+is HELLO and CHALLENGE without its proof. The first thus proves the key over the acceptor's nonce,
+and the acceptor computes no Diffie-Hellman for a stranger or a replay.
+
+Releases that cannot encrypt send the frames of "off". They ignore the other side's mode, but their
+proof covers it, so a mode that is changed on the way fails the handshake.
 
 A proof is keyed BLAKE3 over the prover's role and the handshake transcript. It is therefore bound
 to one role, purpose, identity and connection, which defeats replay, reflection and relaying to
@@ -15,10 +22,11 @@ During key rotation a process accepts several keys, and HELLO names one. An acce
 replies with its primary key, so that both sides see the mismatch.
 
 The secret is not stretched. It must be 32 random bytes, not a passphrase, because a CHALLENGE
-allows offline guessing. Nothing is encrypted.
+allows offline guessing.
 
 Invariant: ``done`` is true exactly if the other side has proven that it knows the key, for this
-purpose, over a nonce that this side chose. A failed handshake stays failed.
+purpose, over a nonce that this side chose. A failed handshake stays failed. With "require",
+``session_keys`` returns only keys that encrypt.
 """
 
 from __future__ import annotations
@@ -27,11 +35,16 @@ import hmac
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from blake3 import blake3
 
-from swarmcache.errors import AuthenticationFailed, BadMessage
+from swarmcache.errors import AuthenticationFailed, BadMessage, EncryptionMismatch
+from swarmcache.protocol.records import TAG_BYTES, Records
+from swarmcache.protocol.status import Encryption
+
+if TYPE_CHECKING:
+    from swarmcache.protocol.noise import Handshake
 
 Purpose = Literal["tracker", "stand-in", "peer", "holder", "admin", "prefetch", "data"]
 
@@ -44,15 +57,24 @@ TAG_CHARACTERS = 8
 _PROOF_SIZE_BYTES = 32
 
 _MAGIC = b"swarmc02"
-_KIND_HELLO, _KIND_CHALLENGE, _KIND_PROOF = 1, 2, 3
-# magic, kind, purpose, identity length, identity, nonce, key id, padding to the size of CHALLENGE
-_HELLO = struct.Struct("!8sB8sB255s32s8s16x")
+_KIND_HELLO, _KIND_CHALLENGE, _KIND_PROOF, _KIND_NOISE_1, _KIND_NOISE_2 = 1, 2, 3, 4, 5
+# magic, kind, purpose, identity length, identity, nonce, key id, mode, padding to the size of
+# CHALLENGE
+_HELLO = struct.Struct("!8sB8sB255s32s8s8s8x")
 _CHALLENGE = struct.Struct("!8sBB255s32s32s")
 _PROOF = struct.Struct("!8sB32s")
+_NOISE = struct.Struct(f"!8sB{KEY_BYTES + TAG_BYTES}s")
 HELLO_BYTES = _HELLO.size
 CHALLENGE_BYTES = _CHALLENGE.size
 PROOF_BYTES = _PROOF.size
 assert CHALLENGE_BYTES <= HELLO_BYTES, "the handshake must not amplify"
+
+# CHALLENGE has no spare bytes, so its mode ends the nonce, like the downgrade marker of TLS 1.3.
+# Any other bytes mean "off".
+_MODE_BYTES = 8
+_MARKS: dict[Encryption, bytes] = {"off": b"", "prefer": b"prefer\0\1", "require": b"require\1"}
+_MODES = {mark: mode for mode, mark in _MARKS.items()}
+ENCRYPT_ON_BOTH = 'set cluster.encryption to "prefer" or "require" on both, which 0.3.0 cannot do'
 
 _LABEL_ACCEPTOR = b"acceptor proves "
 _LABEL_INITIATOR = b"initiator proves"
@@ -62,13 +84,16 @@ _LABEL_TO_INITIATOR = b"to the initiator"
 
 @dataclass(frozen=True, slots=True, repr=False)
 class ClusterKey:
-    """The keys derived from a secret: for proofs, for session keys and for datagrams. ``key_id`` is
-    public. ``equivalents`` are the keys of the same secret in files with other encodings."""
+    """The keys derived from a secret: for proofs, session keys and datagrams, and two for
+    encryption. ``key_id`` is public. ``equivalents`` are the keys of the same secret in files with
+    other encodings."""
 
     key_id: bytes
     proof_key: bytes
     session_key: bytes
     datagram_key: bytes
+    noise_key: bytes
+    datagram_cipher_key: bytes
     equivalents: tuple[ClusterKey, ...] = field(default=(), compare=False)
 
     @classmethod
@@ -90,6 +115,8 @@ class ClusterKey:
             derived("proofs"),
             derived("sessions"),
             derived("datagrams"),
+            derived("noise"),
+            derived("encrypted datagrams"),
             tuple(cls.from_secret(each, label) for each in spellings),
         )
 
@@ -103,12 +130,15 @@ class ClusterKey:
 
 
 class Keyring:
-    """The current keys of a process. May be read in any thread.
+    """The current keys of a process, and whether it encrypts. May be read in any thread.
 
     It initiates with the first key and accepts all, so a secret can be rotated node by node.
+    ``connections`` counts the authenticated handshakes by their result.
     """
 
-    def __init__(self, keys: Sequence[ClusterKey]) -> None:
+    def __init__(self, keys: Sequence[ClusterKey], encryption: Encryption = "off") -> None:
+        self.encryption = encryption
+        self.connections = {"encrypted": 0, "plain": 0, "refused": 0}
         self.replace(keys)
 
     @property
@@ -180,7 +210,11 @@ class _Side:
         self._identity = identity
         self._peer_identity = b""
         self._transcript = b""
-        self._state: Literal["new", "waiting", "done", "failed"] = "new"
+        self._state: Literal["new", "waiting", "encrypting", "done", "failed"] = "new"
+        self._mode = keys.encryption
+        self._peer_mode: Encryption = "off"
+        self._connections = keys.connections
+        self._records: Records | None = None
 
     @property
     def done(self) -> bool:
@@ -199,8 +233,40 @@ class _Side:
         assert self.done, "nothing is proven yet"
         return self._key
 
+    def session_keys(self) -> SessionKeys | Records:
+        """What protects the connection's messages. Requires ``done``; call it once.
+
+        Raises EncryptionMismatch if one side requires encryption and the other does not offer it.
+        The handshake is completed even then, so that both sides can trust this cause.
+        """
+        assert self.done, "nothing is proven yet"
+        if self._records is not None:
+            self._connections["encrypted"] += 1
+            return self._records
+        if "require" not in (self._mode, self._peer_mode):
+            self._connections["plain"] += 1
+            return self._mac_keys()
+        self._connections["refused"] += 1
+        if self._mode == "require":
+            problem = "encryption is required here, and the other side does not encrypt"
+        else:
+            problem = "the other side requires encryption, which is off here"
+        raise EncryptionMismatch(problem, remedy=ENCRYPT_ON_BOTH)
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._purpose}, {self._state}>"
+
+    def _mac_keys(self) -> SessionKeys:
+        raise NotImplementedError
+
+    @property
+    def _encrypts(self) -> bool:
+        return "off" not in (self._mode, self._peer_mode)
+
+    def _begin_noise(self, *, initiator: bool) -> Handshake:
+        from swarmcache.protocol.noise import Handshake  # noqa: PLC0415 (unless it is "off")
+
+        return Handshake(self._key.noise_key, self._transcript, initiator=initiator)
 
     def _proof(self, label: bytes) -> bytes:
         return blake3(label + self._transcript, key=self._key.proof_key).digest()
@@ -208,7 +274,7 @@ class _Side:
     def _session_key(self, label: bytes) -> bytes:
         return blake3(label + self._transcript, key=self._key.session_key).digest()
 
-    def _handled_as(self, state: Literal["new", "waiting"]) -> None:
+    def _handled_as(self, state: Literal["new", "waiting", "encrypting"]) -> None:
         """Check that a frame is expected, and mark the handshake failed until it is accepted."""
         if self._state != state:
             raise BadMessage(f"no handshake frame was expected (handshake is {self._state})")
@@ -217,6 +283,13 @@ class _Side:
 
 class Initiator(_Side):
     """The connecting side."""
+
+    _noise: Handshake
+
+    @property
+    def wanted_bytes(self) -> int:
+        """The size of the next frame, or 0 if none is expected."""
+        return {"waiting": CHALLENGE_BYTES, "encrypting": _NOISE.size}.get(self._state, 0)
 
     def first(self) -> bytes:
         """The HELLO frame. Call this once, before receiving anything."""
@@ -230,28 +303,38 @@ class Initiator(_Side):
             self._identity,
             self._nonce,
             self._key.key_id,
+            _MARKS[self._mode],
         )
         return self._transcript
 
     def handle(self, frame: bytes) -> bytes | None:
-        """Take the CHALLENGE and return the PROOF frame to send.
+        """Take the next frame, and return the frame to send, if any.
 
-        Raises AuthenticationFailed if the acceptor has another key or purpose, and BadMessage if
-        the frame is not a CHALLENGE.
+        Raises AuthenticationFailed if the acceptor has another key or purpose, and BadMessage for
+        an unexpected frame.
         """
+        if self._state == "encrypting":
+            self._handled_as("encrypting")
+            _read_noise(self._noise, frame, _KIND_NOISE_2, "accepting")
+            self._records = Records(*self._noise.split())
+            self._state = "done"
+            return None
         self._handled_as("waiting")
         _check_frame(frame, _KIND_CHALLENGE, CHALLENGE_BYTES, "accepting")
-        _, _, identity_bytes, identity, _, proof = _CHALLENGE.unpack(frame)
+        _, _, identity_bytes, identity, nonce, proof = _CHALLENGE.unpack(frame)
         self._peer_identity = _unpadded(identity, identity_bytes, "accepting")
         self._transcript += frame[:-_PROOF_SIZE_BYTES]
         if not hmac.compare_digest(self._proof(_LABEL_ACCEPTOR), proof):
             raise _not_proven("accepting")
+        self._peer_mode = _MODES.get(nonce[-_MODE_BYTES:], "off")
+        if self._encrypts:
+            self._noise = self._begin_noise(initiator=True)
+            self._state = "encrypting"
+            return _NOISE.pack(_MAGIC, _KIND_NOISE_1, self._noise.write())
         self._state = "done"
         return _PROOF.pack(_MAGIC, _KIND_PROOF, self._proof(_LABEL_INITIATOR))
 
-    def session_keys(self) -> SessionKeys:
-        """The MAC keys of the connection. Requires ``done``."""
-        assert self.done, "nothing is proven yet"
+    def _mac_keys(self) -> SessionKeys:
         return SessionKeys(
             send=self._session_key(_LABEL_TO_ACCEPTOR),
             receive=self._session_key(_LABEL_TO_INITIATOR),
@@ -264,10 +347,11 @@ class Acceptor(_Side):
     @property
     def wanted_bytes(self) -> int:
         """The size of the next frame, or 0 if none is expected."""
-        return {"new": HELLO_BYTES, "waiting": PROOF_BYTES, "done": 0, "failed": 0}[self._state]
+        sizes = {"new": HELLO_BYTES, "waiting": PROOF_BYTES, "encrypting": _NOISE.size}
+        return sizes.get(self._state, 0)
 
     def handle(self, frame: bytes) -> bytes | None:
-        """Take HELLO and return the CHALLENGE frame to send, or take PROOF and return None.
+        """Take the next frame, and return the frame to send, if any.
 
         Raises AuthenticationFailed if the initiator has another key or purpose, and BadMessage for
         an unexpected frame.
@@ -275,11 +359,16 @@ class Acceptor(_Side):
         if self._state == "waiting":
             self._handle_proof(frame)
             return None
+        if self._state == "encrypting":
+            return self._handle_noise(frame)
         return self._handle_hello(frame)
 
-    def session_keys(self) -> SessionKeys:
-        """The MAC keys of the connection. Requires ``done``."""
-        assert self.done, "nothing is proven yet"
+    def seal_refusal(self, payload: bytes) -> bytes:
+        """The only message of a refused connection, which is not encrypted. Requires ``done``."""
+        assert self.done and not self._encrypts, "it is for an initiator that does not encrypt"
+        return self._mac_keys().seal(payload)
+
+    def _mac_keys(self) -> SessionKeys:
         return SessionKeys(
             send=self._session_key(_LABEL_TO_INITIATOR),
             receive=self._session_key(_LABEL_TO_ACCEPTOR),
@@ -288,24 +377,35 @@ class Acceptor(_Side):
     def _handle_hello(self, frame: bytes) -> bytes:
         self._handled_as("new")
         _check_frame(frame, _KIND_HELLO, HELLO_BYTES, "connecting")
-        _, _, purpose, identity_bytes, identity, _, key_id = _HELLO.unpack(frame)
+        _, _, purpose, identity_bytes, identity, _, key_id, mark = _HELLO.unpack(frame)
         if purpose.rstrip(b"\0") != self._purpose.encode():
             raise AuthenticationFailed(
                 f"the connecting side wants {purpose!r}, but {self._purpose!r} is served here"
             )
         self._key = next((key for key in self._accepted if key.key_id == key_id), self._key)
         self._peer_identity = _unpadded(identity, identity_bytes, "connecting")
+        self._peer_mode = _MODES.get(mark, "off")
+        own_mark = _MARKS[self._mode]
         body = _CHALLENGE.pack(
             _MAGIC,
             _KIND_CHALLENGE,
             len(self._identity),
             self._identity,
-            self._nonce,
+            self._nonce[: NONCE_BYTES - len(own_mark)] + own_mark,
             bytes(_PROOF_SIZE_BYTES),
         )[:-_PROOF_SIZE_BYTES]
         self._transcript = frame + body
-        self._state = "waiting"
+        self._state = "encrypting" if self._encrypts else "waiting"
         return body + self._proof(_LABEL_ACCEPTOR)
+
+    def _handle_noise(self, frame: bytes) -> bytes:
+        self._handled_as("encrypting")
+        noise = self._begin_noise(initiator=False)
+        _read_noise(noise, frame, _KIND_NOISE_1, "connecting")
+        reply = _NOISE.pack(_MAGIC, _KIND_NOISE_2, noise.write())
+        self._records = Records(*noise.split())
+        self._state = "done"
+        return reply
 
     def _handle_proof(self, frame: bytes) -> None:
         self._handled_as("waiting")
@@ -314,6 +414,14 @@ class Acceptor(_Side):
         if not hmac.compare_digest(self._proof(_LABEL_INITIATOR), proof):
             raise _not_proven("connecting")
         self._state = "done"
+
+
+def _read_noise(noise: Handshake, frame: bytes, kind: int, sender: str) -> None:
+    _check_frame(frame, kind, _NOISE.size, sender)
+    try:
+        noise.read(_NOISE.unpack(frame)[2])
+    except AuthenticationFailed as error:
+        raise _not_proven(sender) from error
 
 
 def _not_proven(sender: str) -> AuthenticationFailed:

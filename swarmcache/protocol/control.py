@@ -405,6 +405,7 @@ class Registered(Message, tag="registered"):
     ``seeds``: the addresses of some other nodes, for gossip. ``time_s``: the tracker's wall clock,
     which is the cluster's reference, or 0. ``slots_max``: the configured limit per file server, and
     under ``default`` for all others, in case the node becomes the acting tracker.
+    ``plain_nodes``: a tracker that encrypts has a node that does not, and so needs plain gossip.
     """
 
     lease_s: float
@@ -414,6 +415,7 @@ class Registered(Message, tag="registered"):
     time_s: float = 0.0
     slots_max: SlotsMax = {}
     coordinates_scans: bool = False  # the tracker knows ``WantScan``
+    plain_nodes: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Joined(Message, tag="joined"):
@@ -460,7 +462,8 @@ class Renewed(Message, tag="renewed"):
     writes whose time slice has ended; the node must release their leases and request new ones.
     ``seeds`` and ``time_s`` are as in ``Registered``; only some replies have seeds. ``period_s``:
     the tracker of a large cluster asks for this time between heartbeats that renew no lease.
-    ``slow``: the node's swarms that wait for a slow or hung file server.
+    ``slow``: the node's swarms that wait for a slow or hung file server. ``plain_nodes``: as in
+    ``Registered``.
     """
 
     until_s: float
@@ -472,6 +475,7 @@ class Renewed(Message, tag="renewed"):
     slow: Annotated[list[VersionId], Meta(max_length=WAITING_MAX)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
+    plain_nodes: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Query(Message, tag="query"):

@@ -1,4 +1,4 @@
-"""The wire format of the data plane: chunk requests and response headers on plain TCP.
+"""The wire format of the data plane: chunk requests and response headers on TCP.
 
 After the handshake of ``auth.py`` (purpose ``data``), the client sends fixed-size requests. The
 server answers them in order, each with a fixed-size header and, if the status is OK, the chunk.
@@ -19,6 +19,9 @@ Kind 3 requests a run of chunks, and is sent only to a node that has announced `
 response has all of them or none::
 
     request   MAC 16 B, kind u8, version id 32 B, first chunk u32, chunks held u24, count u8
+
+On an encrypted connection (``records.py``) a tag of the same size takes the place of each MAC, and
+the version ids and the ``length`` bytes are messages of their own.
 
 The two ends are ``net/chunk_server.py`` and ``net/chunk_client.py``.
 """

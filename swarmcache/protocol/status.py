@@ -6,7 +6,9 @@ a key that an older daemon or tracker lacks.
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import Literal, NotRequired, TypedDict
+
+Encryption = Literal["off", "prefer", "require"]  # the values of ``cluster.encryption``
 
 
 class Disk(TypedDict):
@@ -118,6 +120,8 @@ class Node(TrackerSession):
     directory_downloads: list[DirectoryDownload]
     hung: list[HungMount]
     key_tags: list[str]
+    encryption: Encryption
+    connections: dict[str, int]  # since its start: "encrypted", "plain" and "refused"
     gossip: Gossip | None
     disk: Disk
     directories: list[Directory]
@@ -153,6 +157,7 @@ class ConnectedNode(Disk):
     replicas: int
     leases: int
     key_tags: list[str]
+    encrypted: NotRequired[bool]  # its connection; added by the tracker's server
 
 
 class LeaseScope(TypedDict):
@@ -249,7 +254,10 @@ class Cluster(TypedDict):
     swarms: list[Swarm]
     corrupt: list[CorruptNode]
     turned_away: list[RejectedNode]
-    key_tags: NotRequired[list[str]]  # added by the tracker's server
+    # Added by the tracker's server; as in ``Node``.
+    key_tags: NotRequired[list[str]]
+    encryption: NotRequired[Encryption]
+    connections: NotRequired[dict[str, int]]
 
 
 class Document(TypedDict):

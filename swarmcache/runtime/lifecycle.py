@@ -33,6 +33,31 @@ def cluster_keys(config: Config, uid: int | None = None) -> list[ClusterKey]:
     return [ClusterKey.from_secret(it, label, other_spellings(it)) for it in load_secrets(file)]
 
 
+def cluster_keyring(config: Config, uid: int | None = None) -> Keyring:
+    """The keyring for all of a process's connections. Raises ConfigError."""
+    check_encryption_usable(config)
+    return Keyring(cluster_keys(config, uid), config.cluster.encryption)
+
+
+def check_encryption_usable(config: Config) -> None:
+    """Raises ConfigError. Loading the settings does not, because ``run`` brings its own secret."""
+    setting = f'cluster.encryption = "{config.cluster.encryption}"'
+    if config.cluster.encryption == "off":
+        return
+    if config.cluster.secret_file is None:
+        raise ConfigError(
+            f"{setting} protects nothing without a secret", remedy="set cluster.secret_file"
+        )
+    try:
+        from swarmcache.protocol.noise import check_library  # noqa: PLC0415 (unless it is "off")
+
+        check_library()
+    except ImportError as error:
+        raise ConfigError(
+            f"{setting} cannot be used: {error}", remedy="pip install --upgrade cryptography"
+        ) from error
+
+
 def reread_on_hangup(
     config: Config, keyring: Keyring, on_change: Callable[[], None] = lambda: None
 ) -> None:

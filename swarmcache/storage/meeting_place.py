@@ -3,6 +3,9 @@
     ROOT/secret          random, and the same for all of the user's names
     ROOT/NAME.swarm/N    term N: a symbolic link whose text is its tracker's address, or "vacant"
 
+Jobs that require encryption cannot exchange anything with the others, so they meet in
+``NAME@encrypted.swarm``.
+
 ``core/sharing.py`` decides what to do with the terms. A symbolic link is created together with its
 text in one exclusive operation, so there are no locks and no partial entries. Only the server can
 answer that operation, and it makes the client discard what it has cached of that name.
@@ -60,10 +63,16 @@ def read_secret(root: str) -> bytes:
 class MeetingPlace:
     """The terms of one name."""
 
-    def __init__(self, root: str, name: str) -> None:
+    def __init__(self, root: str, name: str, *, encrypted: bool = False) -> None:
         assert NAME.fullmatch(name), "the name was not checked"
         self.root = root
-        self.path = f"{root}/{name}{_SUFFIX}"
+        plain_path, encrypted_path = (f"{root}/{name}{it}{_SUFFIX}" for it in ("", "@encrypted"))
+        self.path = encrypted_path if encrypted else plain_path
+        self._twin = plain_path if encrypted else encrypted_path
+
+    def has_twin(self) -> bool:
+        """Whether jobs have used this name with the other choice of encryption."""
+        return os.path.lexists(self._twin)
 
     def latest(self) -> Term:
         """Carry out ``ReadTerm``."""

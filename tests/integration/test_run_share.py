@@ -67,6 +67,22 @@ def test_jobs_on_one_node_share_and_the_tracker_ends_before_its_members(environ,
 
 
 @pytest.mark.slow
+def test_jobs_that_encrypt_share_only_with_each_other(environ, tmp_path):
+    file = tmp_path / "corpus"
+    file.write_bytes(os.urandom(1 << 20))
+    with ExitStack() as stack:
+        jobs = [
+            start_job(stack, environ, "--share=sweep", f"--prefetch={file}", *option)
+            for option in ([], ["--encrypt"], ["--encrypt"])
+        ]
+        (second,), (warning, first), (_,) = map(end, reversed(jobs))
+
+    assert "used both with and without --encrypt" in warning
+    assert "got 1.0 MiB from the file server, 0 B from peers" in first
+    assert "got 0 B from the file server, 1.0 MiB from peers" in second
+
+
+@pytest.mark.slow
 def test_a_job_that_cannot_claim_a_term_runs_alone_and_says_so(environ, tmp_path):
     file, root = tmp_path / "corpus", tmp_path / "state/swarmcache/share"
     file.write_bytes(b"data")

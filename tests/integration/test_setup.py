@@ -184,6 +184,17 @@ def test_force_keeps_the_secret_in_use_wherever_it_is(setup, image):
     assert not (image / SECRET).exists()
 
 
+def test_force_keeps_the_encryption(setup, image):
+    setup("--head")
+    text = (image / SETTINGS).read_text()
+    (image / SETTINGS).write_text(text.replace("[cluster]", '[cluster]\nencryption = "require"'))
+
+    setup("--head", "--force", host="other")
+
+    cluster = load({}, {}, image / SETTINGS).cluster
+    assert (cluster.tracker.host, cluster.encryption) == ("other", "require")
+
+
 def test_a_secret_that_the_servers_would_refuse_is_reported_and_left_alone(setup, image):
     setup("--head")
     (image / SECRET).chmod(0o644)

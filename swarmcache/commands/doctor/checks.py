@@ -24,6 +24,7 @@ from swarmcache.commands.doctor.cluster_checks import (
     check_secret,
     check_tracker,
 )
+from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
 from swarmcache.commands.doctor.findings import (
     Finding,
     Note,
@@ -96,6 +97,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         report.add(check_mounts(config, status))
         report.add(check_members(status))
         report.add(check_ports(status))
+        report.add(check_connections(status["node"], status.get("cluster")))
         if listens_at.parent.name.startswith(swarm_prefix(listener_uid)):
             what = "this is the swarm of a job, which sets its own secret, addresses and cache"
             report.add([Note(what, str(listens_at))])
@@ -106,6 +108,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     # Another user's daemon has its own settings.
     own = status if os.geteuid() in (0, daemon_uid) else None
     report.add(check_secret(config, own, own.get("cluster") if own else None))
+    report.add(check_encryption_setting(config))
     report.add(check_file_servers(config))
     report.add(check_directories(config, status, daemon_uid))
     return report

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from swarmcache.commands.doctor.cluster_checks import check_rejected, check_secret, connect_error
+from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.commands.doctor.mount_checks import check_hung_nodes
 from swarmcache.config import Config
@@ -36,7 +37,7 @@ def check_head(config: Config) -> Found:
         try:
             cluster = tracker_status(config)
         except ConfigError:
-            pass  # ``check_secret`` says why this user cannot use the secret
+            pass  # ``check_secret`` or ``check_encryption_setting`` says why
         except AuthenticationFailed as error:
             remedy = "restart it, so that it reads the secret and cluster.label again"
             yield Finding(f"the tracker refuses these settings: {error.problem}", address, remedy)
@@ -45,6 +46,7 @@ def check_head(config: Config) -> Found:
         else:
             yield from _check_cluster(config, cluster)
     yield from check_secret(config, None, cluster)
+    yield from check_encryption_setting(config)
 
 
 def _check_cluster(config: Config, cluster: Cluster) -> Found:
@@ -53,6 +55,7 @@ def _check_cluster(config: Config, cluster: Cluster) -> Found:
     else:
         yield Note("no node is connected to the tracker yet", str(config.cluster.tracker))
     yield from check_rejected(cluster)
+    yield from check_connections(None, cluster)
     yield from check_hung_nodes(cluster)
     for server in cluster["file_servers"]:
         if server["slots_max"] != (configured := config.slots_max(server["name"])):

@@ -10,5 +10,6 @@ The job's ``inputs`` are fetched on each node (``prefetch``, ``fetch``) and get 
 coordinator then decides whether the job can start (``handover``), and builds its ``invocation``.
 
 With ``--share`` the coordinator first reads the common secret (``share``), and no node forks a
-tracker.
+tracker. A ``running_daemon`` takes the place of the job's own, and must then meet
+``--encrypt``.
 """

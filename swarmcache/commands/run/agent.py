@@ -28,6 +28,7 @@ from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.running_daemon import UNCOVERED, has_permanent_daemon
 from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
 from swarmcache.locations import SWARM_SOCKET_NAME
@@ -110,6 +111,8 @@ class _Node:
         send(messages.Linked([os.fsdecode(os.path.dirname(each)) for each in self._links]))
         self.server: _Server | None = None
         if plan.daemons:
+            if plan.options.encrypt and has_permanent_daemon():
+                send_problem(UNCOVERED)
             try:
                 directories = make_directories(plan, os.environ, stack)
                 self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)

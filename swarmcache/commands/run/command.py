@@ -39,6 +39,14 @@ ShareOption = Annotated[
         " array. Together they read each file once.",
     ),
 ]
+EncryptOption = Annotated[
+    bool,
+    typer.Option(
+        "--encrypt",
+        help="Encrypt the traffic between the nodes. A daemon that is running already must require"
+        " that.",
+    ),
+]
 KeepCacheOption = Annotated[
     bool, typer.Option("--keep-cache", help="Keep the cache for your next job with this option.")
 ]
@@ -84,6 +92,7 @@ def run(
     extract: ExtractOption = None,
     prefetch: PrefetchOption = None,
     share: ShareOption = None,
+    encrypt: EncryptOption = False,
     hosts: HostsOption = None,
     cache_dir: CacheDirOption = None,
     keep_cache: KeepCacheOption = False,
@@ -99,8 +108,9 @@ def run(
     Each path that COMMAND gets is valid on every node. On a node that cannot cache it, it leads to
     the original. Problems are reported on stderr.
 
-    The exit code is COMMAND's, or 1: a path does not exist or an archive cannot be unpacked, so
-    COMMAND was not started, 2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
+    The exit code is COMMAND's, or 1: a path does not exist, an archive cannot be unpacked or
+    --encrypt cannot be met, so COMMAND was not started, 2: usage error, 126: COMMAND cannot be
+    executed, 127: it was not found.
     """
     with usage_errors():
         prepared = prepare_run(
@@ -110,6 +120,7 @@ def run(
             extract=extract,
             prefetch=prefetch,
             share=share,
+            encrypt=encrypt,
             hosts=hosts,
             cache_dir=cache_dir,
             keep_cache=keep_cache,
@@ -123,6 +134,7 @@ def run(
 def start(
     prefetch: PrefetchOption = None,
     share: ShareOption = None,
+    encrypt: EncryptOption = False,
     hosts: HostsOption = None,
     cache_dir: CacheDirOption = None,
     keep_cache: KeepCacheOption = False,
@@ -134,13 +146,14 @@ def start(
     It serves the following commands, until "stop" or the end of the job. If a daemon is running
     already, only --prefetch has an effect.
 
-    Exit code 0: at least one node is ready. 1: none is, or a --prefetch path does not exist. 2:
-    usage error.
+    Exit code 0: at least one node is ready. 1: none is, a --prefetch path does not exist, or
+    --encrypt cannot be met. 2: usage error.
     """
     with usage_errors():
         prepared = prepare_start(
             prefetch=prefetch,
             share=share,
+            encrypt=encrypt,
             hosts=hosts,
             cache_dir=cache_dir,
             keep_cache=keep_cache,

@@ -11,7 +11,6 @@ from contextlib import ExitStack
 import msgspec
 
 from swarmcache.client import prefetched
-from swarmcache.client.local_socket import Connection, standing_sockets
 from swarmcache.commands import EXIT_FAILED, BadOption, report
 from swarmcache.commands.run import background, handover, job, slurm
 from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
@@ -23,9 +22,9 @@ from swarmcache.commands.run.link_directories import links_for_command
 from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.resolving import resolved
+from swarmcache.commands.run.running_daemon import has_permanent_daemon, refusal_to_encrypt
 from swarmcache.commands.run.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.swarm import Swarm
-from swarmcache.errors import DaemonUnavailable
 from swarmcache.locations import (
     SWARM_SOCKET_NAME,
     SWARMS_DIRS,
@@ -46,6 +45,7 @@ def prepare_run(
     extract: list[str] | None = None,
     prefetch: list[str] | None = None,
     share: str | None = None,
+    encrypt: bool = False,
     hosts: str | None = None,
     cache_dir: str | None = None,
     keep_cache: bool = False,
@@ -54,7 +54,7 @@ def prepare_run(
 ) -> Callable[[], int]:
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [])
-    options = _options(inputs, cache_dir, keep_cache, interface, share)
+    options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
     return lambda: _run(command, hosts, options, start_timeout)
 
 
@@ -62,6 +62,7 @@ def prepare_start(
     *,
     prefetch: list[str] | None = None,
     share: str | None = None,
+    encrypt: bool = False,
     hosts: str | None = None,
     cache_dir: str | None = None,
     keep_cache: bool = False,
@@ -70,7 +71,7 @@ def prepare_start(
 ) -> Callable[[], int]:
     """As ``prepare_run``."""
     inputs = parse_inputs(prefetch or [], [], [], [])
-    options = _options(inputs, cache_dir, keep_cache, interface, share)
+    options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
     return lambda: _start(hosts, options, start_timeout)
 
 
@@ -80,6 +81,8 @@ def prepare_stop() -> Callable[[], int]:
 
 def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
     plan, launchers = _prepare(hosts, options)
+    if not _encrypts_if_asked(plan):
+        return EXIT_FAILED
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return job.EXIT_NOT_FOUND
@@ -113,6 +116,8 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
 
 def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
     plan, launchers = _prepare(hosts, options)
+    if not _encrypts_if_asked(plan):
+        return EXIT_FAILED
     swarm = _swarm(plan, start_timeout_s)
     _allow_descriptors()
 
@@ -140,6 +145,14 @@ def _stop() -> int:
     return 0
 
 
+def _encrypts_if_asked(plan: Plan) -> bool:
+    """Report if the job would use a daemon that may not encrypt."""
+    refusal = refusal_to_encrypt() if plan.options.encrypt and not plan.daemons else ""
+    if refusal:
+        report(refusal)
+    return not refusal
+
+
 def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> bool:
     """Report what is wrong with the inputs."""
     refusals = handover.refusals(inputs, nodes)
@@ -165,11 +178,12 @@ def _options(
     keep_cache: bool,
     interface: str | None,
     share: str | None,
+    encrypt: bool,
 ) -> Options:
     if interface is not None and not (interface.isascii() and interface):
         raise BadOption("--interface", "is not an interface name")
     base = None if cache_dir is None else absolute(cache_dir, "--cache-dir")
-    return Options(inputs, base, keep_cache, interface, checked_name(share))
+    return Options(inputs, base, keep_cache, interface, checked_name(share), encrypt)
 
 
 def _swarm(plan: Plan, start_timeout_s: float) -> Swarm:
@@ -231,14 +245,4 @@ def _has_daemon() -> bool:
     if (coordinator := background.connect()) is not None:
         coordinator.close()
         return True
-    try:
-        paths = standing_sockets(None, None)
-    except DaemonUnavailable:  # invalid settings, which the agents report
-        return False
-    for path in paths:
-        try:
-            Connection(path).close()
-        except DaemonUnavailable:
-            continue
-        return True
-    return False
+    return has_permanent_daemon()

@@ -33,6 +33,7 @@ class Options(msgspec.Struct):
     keep_cache: bool
     interface: str | None
     share: str | None = None
+    encrypt: bool = False
 
 
 class Plan(Message):

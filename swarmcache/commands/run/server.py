@@ -66,7 +66,7 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     if (tracker := _joined()) is None:
         return
     config = load({**options, "cluster.tracker": tracker}, os.environ)
-    keyring = Keyring(lifecycle.cluster_keys(config))
+    keyring = lifecycle.cluster_keyring(config)
     attempts = start_logging(directories.own / "log", alone=plan.alone)
     if tracker == offer and os.fork() == 0:
         uvloop.new_event_loop().run_until_complete(_serve_tracker(config, keyring, listener))
@@ -94,8 +94,9 @@ async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_f
     options, given = _options(plan, host, str(HostPort(host, 1)), directories)  # never dialled
     config = load({**options, **shared_settings(given)}, os.environ)
     attempts = start_logging(directories.own / "log", alone=False)
-    place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share)
-    daemon = _SharedDaemon(config, Keyring(lifecycle.cluster_keys(config)), place)
+    encrypted = config.cluster.encryption == "require"
+    place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share, encrypted=encrypted)
+    daemon = _SharedDaemon(config, lifecycle.cluster_keyring(config), place)
     await _start(config, daemon, directories, given)
     send(messages.Hello(socket.gethostname(), daemon.address.node))
     if (delegate := await _in_thread(_joined)) is None:
@@ -128,6 +129,8 @@ def _options(
         "daemon.socket": directories.own / SWARM_SOCKET_NAME,
         "cache.dir": directories.cache,
     }
+    if plan.options.encrypt:
+        options["cluster.encryption"] = "require"
     given = {".".join(key) for key in load_with_origins(options, os.environ).given}
     memory_bytes = None
     if directories.in_memory:

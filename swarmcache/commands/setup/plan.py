@@ -113,7 +113,7 @@ def _settings(machine: Machine, request: Request) -> tuple[Config, File]:
     problems = disagreements(old, new, request)
     if not problems:
         return old, File(path, "keep")
-    new = new_settings(machine, request, old.cluster.secret_file)  # the secret stays in use
+    new = new_settings(machine, request, old)
     return new, File(path, "replace", settings_text(new, request), f"{path}: {'; '.join(problems)}")
 
 

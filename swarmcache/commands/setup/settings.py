@@ -32,7 +32,7 @@ TEXT = """\
 [cluster]
 tracker = {tracker}
 secret_file = {secret_file}
-
+{encryption}
 [tracker]
 listen = {tracker_listen}
 # The dashboard and the Prometheus metrics. They need no password, and name no file or user.
@@ -66,14 +66,19 @@ class Request:
         return self.join is None
 
 
-def new_settings(machine: Machine, request: Request, secret_file: Path | None = None) -> Config:
-    """The settings that the request stands for. Raises ConfigError."""
+def new_settings(machine: Machine, request: Request, old: Config | None = None) -> Config:
+    """The settings that the request stands for. Raises ConfigError.
+
+    The secret and the encryption of ``old`` stay in use.
+    """
+    secret_file = old.cluster.secret_file if old else None
     tracker = _tracker_address(machine, request)
     wildcard = "::" if ":" in tracker.host else "0.0.0.0"  # noqa: S104 (peers must authenticate)
     metrics_port = SYSTEM_METRICS_PORT if tracker.port == TRACKER_PORT else tracker.port + 3
     options = {
         "cluster.tracker": str(tracker),
         "cluster.secret_file": secret_file or machine.settings_file.with_name("secret"),
+        "cluster.encryption": old.cluster.encryption if old else None,
         "tracker.listen": str(HostPort(wildcard, tracker.port)),
         "tracker.metrics": request.metrics or f"127.0.0.1:{metrics_port}",
         "daemon.listen": str(HostPort(wildcard, tracker.port + 1)),
@@ -114,7 +119,9 @@ def disagreements(old: Config, new: Config, request: Request) -> list[str]:
 
 def settings_text(config: Config, request: Request) -> str:
     """The file for the result of ``new_settings``."""
+    mode = config.cluster.encryption
     return TEXT.format(
+        encryption="" if mode == "off" else f"encryption = {_toml(mode)}\n",
         tracker=_toml(config.cluster.tracker),
         secret_file=_toml(config.cluster.secret_file),
         tracker_listen=_toml(config.tracker.listen),

@@ -1,4 +1,4 @@
-"""Authentication and replay protection for gossip datagrams.
+"""Authentication, encryption and replay protection for gossip datagrams.
 
 Each payload has an envelope of ``ENVELOPE_BYTES``::
 
@@ -8,6 +8,16 @@ The MAC is keyed BLAKE3 over all of that and the receiver's id, which is not tra
 modified, redirected or reflected datagram is rejected. The key id, derived from the secret and the
 cluster label, is checked first, then the MAC, before anything else is parsed. A rejected datagram
 gets no reply.
+
+In version 2, the ciphertext and tag of AES-256-GCM-SIV (RFC 8452) replace MAC and payload.
+The associated data is the receiver's id and the header. All nodes share the key, so the cipher's
+nonce is the sender's id followed by the low 48 bits of the nonce. If one repeats after the cluster
+time was set back, this cipher reveals at most that two datagrams are equal.
+
+Datagrams cannot negotiate. With "prefer" a node accepts both versions, and adds a plain copy to
+each datagram only while it has authenticated evidence of a node that does not encrypt: the
+tracker's word, or a plain datagram that is not such a copy. A copy's nonce is a multiple of
+``COPY_STEP_US``, so dropping datagrams on the way cannot make two such nodes send plain ones.
 
 The nonce is the *cluster time* in microseconds, or the previous nonce plus one if that is greater.
 A restarted sender is therefore accepted immediately, without persistent state. A nonce more than
@@ -30,6 +40,7 @@ Invariant: no nonce of a sender is accepted twice, or after ``WINDOW`` later one
 from __future__ import annotations
 
 import hmac
+import math
 import struct
 from collections import Counter, OrderedDict
 from itertools import pairwise
@@ -41,7 +52,7 @@ from swarmcache.core.gossip.payloads import PAYLOAD_MAX_BYTES
 from swarmcache.core.gossip.records import ID_BYTES, node_id
 from swarmcache.protocol.auth import KEY_ID_BYTES, ClusterKey, Keyring
 
-VERSION = 1
+VERSION, VERSION_ENCRYPTED = 1, 2
 MAC_BYTES = 16  # 128 bits, and a forger gets no reply that would confirm a guess
 KEY_TAG_BYTES = 4
 _HEAD = struct.Struct(f">B{KEY_TAG_BYTES}s{ID_BYTES}sQ")
@@ -59,6 +70,10 @@ WINDOW = 8
 # Senders with a replay window; more than any cluster has. Only authenticated senders get one, and
 # evicting one raises the floor, so its datagrams cannot be replayed.
 SENDERS_MAX = 16_384
+# One in this many datagrams of a node that does not encrypt looks like a copy, and is no evidence.
+COPY_STEP_US = 256
+# Plain copies outlast the evidence by this long, in which all nodes reach a restarted tracker.
+COPIES_LINGER_US = 60_000_000
 
 
 class Opened(NamedTuple):
@@ -93,52 +108,89 @@ class DatagramAuth:
         self._keyring = keyring
         self._own_id = node_id(node)
         self._senders: OrderedDict[bytes, tuple[int, ...]] = OrderedDict()  # oldest first
+        self._mode = keyring.encryption
+        # The first bytes of the datagrams that this node can check.
+        self.versions = range(VERSION, (VERSION if self._mode == "off" else VERSION_ENCRYPTED) + 1)
+        self._copies_until_us: float
         self._begin(time_us)
 
+    def learn(self, plain_nodes: bool, time_us: int) -> None:
+        """Take the tracker's word on whether any node does not encrypt. It holds until the next."""
+        self._observe_time(time_us)
+        linger_us = min(self._copies_until_us, time_us + COPIES_LINGER_US)
+        self._copies_until_us = math.inf if plain_nodes else linger_us
+
     def _begin(self, time_us: int) -> None:
+        self._copies_until_us = 0
         self._latest_us = time_us
         self._sealed = 0
         self._floor = time_us
         self._senders.clear()
 
+    def datagrams(self, payload: bytes, node: str, time_us: int) -> list[bytes]:
+        """What to send to the node with this advertised address: ``seal``, and any plain copy."""
+        sealed = self.seal(payload, node, time_us)
+        if self._mode == "prefer" and time_us < self._copies_until_us:
+            return [sealed, self._envelope(VERSION, payload, node)]
+        return [sealed]
+
     def seal(self, payload: bytes, node: str, time_us: int) -> bytes:
-        """The datagram to send to the node with this advertised address."""
+        """The next datagram, which is encrypted unless that is off."""
         assert len(payload) <= PAYLOAD_MAX_BYTES, "it would not fit a datagram"
         self._observe_time(time_us)
         self._sealed = max(self._sealed + 1, time_us)
+        if self._mode == "off":
+            return self._envelope(VERSION, payload, node)
+        self._sealed += -self._sealed % COPY_STEP_US
+        return self._envelope(VERSION_ENCRYPTED, payload, node)
+
+    def _envelope(self, version: int, payload: bytes, node: str) -> bytes:
         key = self._keyring.primary
-        head = _HEAD.pack(VERSION, key.key_id[:KEY_TAG_BYTES], self._own_id, self._sealed)
-        return head + _mac(key, node_id(node), head, payload) + payload
+        head = _HEAD.pack(version, key.key_id[:KEY_TAG_BYTES], self._own_id, self._sealed)
+        if version == VERSION:
+            return head + _mac(key, node_id(node), head, payload) + payload
+        return head + _encrypt(key, node_id(node), head, payload)
 
     def open(self, datagram: bytes, time_us: int) -> Opened | None:
         """The contents, or None for a forged or replayed datagram. Never raises."""
         opened = self._open(datagram, time_us)
         if isinstance(opened, Opened):
             return opened
-        self.refused[opened] += 1
+        if opened:
+            self.refused[opened] += 1
         return None
 
     def _open(self, datagram: bytes, time_us: int) -> Opened | str:
-        """The contents, or the reason for rejecting the datagram."""
+        """The contents, or the reason for rejecting the datagram: none for an unneeded copy."""
         key = self._key(datagram)
         if key is None:
             return "foreign"
         head = datagram[: _HEAD.size]
-        payload = datagram[ENVELOPE_BYTES:]
-        mac = _mac(key, self._own_id, head, payload)
-        if not hmac.compare_digest(mac, datagram[_HEAD.size : ENVELOPE_BYTES]):
+        version, _, sender_id, nonce = _HEAD.unpack(head)
+        plain = version == VERSION
+        payload = (_verify if plain else _decrypt)(key, self._own_id, head, datagram[_HEAD.size :])
+        if payload is None:
             return "forged"
-        _, _, sender_id, nonce = _HEAD.unpack(head)
+        is_copy = plain and self._mode != "off" and not nonce % COPY_STEP_US
+        if plain and self._mode == "require":
+            return "" if is_copy else "plain"
         self._observe_time(time_us)
         if sender_id == self._own_id:
             return "own"
         if abs(nonce - time_us) > SKEW_US:
             return "untimely"
-        return Opened(sender_id, payload) if self._is_new(sender_id, nonce) else "repeated"
+        if not self._is_new(sender_id, nonce):
+            return "" if is_copy else "repeated"
+        if plain and not is_copy:
+            self._copies_until_us = max(self._copies_until_us, time_us + COPIES_LINGER_US)
+        return Opened(sender_id, payload)
 
     def _key(self, datagram: bytes) -> ClusterKey | None:
         """The accepted key that the header names, if size and version are valid."""
-        if not ENVELOPE_BYTES <= len(datagram) <= DATAGRAM_MAX_BYTES or datagram[0] != VERSION:
+        if (
+            not ENVELOPE_BYTES <= len(datagram) <= DATAGRAM_MAX_BYTES
+            or datagram[0] not in self.versions
+        ):
             return None
         tag = datagram[_TAG]
         for key in self._keyring.accepted:
@@ -169,6 +221,33 @@ class DatagramAuth:
         for recent in self._senders.values():
             assert 1 < len(recent) <= WINDOW, "a sender without a nonce"
             assert all(a < b for a, b in pairwise(recent)), "a duplicate nonce"
+
+
+def _encrypt(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes) -> bytes:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # noqa: PLC0415
+
+    return AESGCMSIV(key.datagram_cipher_key).encrypt(_nonce(head), payload, receiver_id + head)
+
+
+def _decrypt(key: ClusterKey, receiver_id: bytes, head: bytes, body: bytes) -> bytes | None:
+    from cryptography.exceptions import InvalidTag  # noqa: PLC0415
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # noqa: PLC0415
+
+    try:
+        return AESGCMSIV(key.datagram_cipher_key).decrypt(_nonce(head), body, receiver_id + head)
+    except InvalidTag:
+        return None
+
+
+def _nonce(head: bytes) -> bytes:
+    """The cipher's nonce of 12 bytes."""
+    return head[_TAG.stop : _TAG.stop + ID_BYTES] + head[ID_BYTES - 12 :]
+
+
+def _verify(key: ClusterKey, receiver_id: bytes, head: bytes, body: bytes) -> bytes | None:
+    payload = body[MAC_BYTES:]
+    valid = hmac.compare_digest(_mac(key, receiver_id, head, payload), body[:MAC_BYTES])
+    return payload if valid else None
 
 
 def _mac(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes) -> bytes:

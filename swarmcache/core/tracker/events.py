@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from swarmcache.errors import TurnedAway
 from swarmcache.protocol.control import FromTracker, ToTracker
 from swarmcache.protocol.status import Statistics
 
@@ -16,6 +17,14 @@ class NodeConnected:
 
     session: int
     remote: str = ""
+
+
+@dataclass(slots=True)
+class NodeRejected:
+    """The handshake has authenticated the daemon with this address, but refused its connection."""
+
+    node: str
+    why: TurnedAway
 
 
 @dataclass(slots=True)
@@ -38,7 +47,7 @@ class TimePassed:
     """The timer set for ``wake_at_s`` has fired."""
 
 
-TrackerEvent: TypeAlias = NodeConnected | MessageReceived | NodeLost | TimePassed
+TrackerEvent: TypeAlias = NodeConnected | NodeRejected | MessageReceived | NodeLost | TimePassed
 
 
 @dataclass(slots=True)

@@ -156,12 +156,16 @@ class TrackerNodes:
     ) -> None:
         """Reject a daemon whose installation needs fixing, and close its session."""
         self.disconnect(session)
+        self.remember_rejected(name, why, now_s)
+        refused = Refused(str(why), remedy=why.remedy)
+        effects += (SendMessage(session, refused), CloseSession(session, refused.reason))
+
+    def remember_rejected(self, name: str, why: TurnedAway, now_s: float) -> None:
+        """List a daemon in ``rejected``."""
         self._rejected.pop(name, None)
         self._rejected[name] = why, now_s
         if len(self._rejected) > REJECTED_MAX:
             del self._rejected[next(iter(self._rejected))]
-        refused = Refused(str(why), remedy=why.remedy)
-        effects += (SendMessage(session, refused), CloseSession(session, refused.reason))
 
     def rejected(self, now_s: float) -> Iterator[tuple[str, TurnedAway]]:
         """The addresses of recently rejected daemons, with the reasons."""

@@ -39,6 +39,7 @@ from swarmcache.core.tracker.events import (
     MessageReceived,
     NodeConnected,
     NodeLost,
+    NodeRejected,
     ReportStatistics,
     SendMessage,
     TimePassed,
@@ -230,6 +231,8 @@ class TrackerState:
                     self._admission.charge(message, len(effects))
             case NodeConnected():
                 self._nodes.connect(event.session, event.remote, now_s)
+            case NodeRejected():
+                self._nodes.remember_rejected(event.node, event.why, now_s)
             case NodeLost():
                 self._admission.discard(event.session)
                 node = self._nodes.disconnect(event.session)
@@ -953,6 +956,10 @@ class TrackerState:
                 for node, why in self._nodes.rejected(now_s)
             ],
         }
+
+    def session_of(self, node: str) -> int:
+        """The session of a connected node."""
+        return self._nodes[node].session
 
     def is_idle(self, but_for: str) -> bool:
         """Whether no lease is outstanding, and no other node than this one is connected."""

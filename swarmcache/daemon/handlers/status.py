@@ -124,6 +124,8 @@ class StatusHandler:
             "directory_downloads": self._directory_downloads(None),
             "hung": msgspec.to_builtins(context.state.hung_mounts(now_s())),
             "key_tags": context.keyring.tags(),
+            "encryption": context.keyring.encryption,
+            "connections": dict(context.keyring.connections),
             "gossip": None if context.gossip is None else context.gossip.status(),
             "disk": msgspec.to_builtins(together(directories)),
             "directories": msgspec.to_builtins(directories),

@@ -493,6 +493,15 @@ def test_a_rejected_node_retries_slowly_and_does_not_take_over() -> None:
     assert not machine.answer("b", 200.0).able
 
 
+def test_an_acting_tracker_that_the_trackers_handshake_refuses_steps_down() -> None:
+    machine, _, _ = standing_in_second()
+    effects = machine.handle(TrackerRefuses(), 100.0)
+    machine.check()
+    assert not machine.standing_in
+    assert UseTracker() not in effects
+    assert not machine.answer("b", 200.0).able
+
+
 def standing_in_second() -> tuple[Failover, str, str]:
     """A node that took over because the higher-ranked one was unreachable, and the two others."""
     first, second, third = sorted("abc", key=lambda name: order_of("label", name))

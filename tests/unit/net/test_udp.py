@@ -113,7 +113,7 @@ async def test_the_kernel_drops_and_counts_foreign_datagrams() -> None:
     others = [b"short", b"?" * 10, b"!" * 21]
     ours = [b"!" * 10, b"!" * 20]
     async with open_datagrams() as (one, _), open_datagrams(accept=accept) as (other, address):
-        other.drop_others(10, 20, ord("!"))
+        other.drop_others(10, 20, range(ord("!"), ord("!") + 1))
         for data in [*others, *ours]:
             one.send(data, address)
 
@@ -129,7 +129,7 @@ async def test_without_a_filter_all_datagrams_reach_accept(
     sock = Unfiltered(socket.AF_INET, socket.SOCK_DGRAM)
     sock.bind(("127.0.0.1", 0))
     async with open_datagrams() as (one, _), open_datagrams(sock) as (other, address):
-        other.drop_others(10, 20, ord("!"))
+        other.drop_others(10, 20, range(ord("!"), ord("!") + 1))
         one.send(b"short", address)
 
         assert await other.receive() == b"short"

@@ -1,0 +1,58 @@
+"""A daemon that runs on the node already: is there one, and does it meet ``--encrypt``?"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from swarmcache.client.local_socket import Connection, standing_sockets
+from swarmcache.errors import DaemonUnavailable, SwarmcacheError
+
+UNCOVERED = (
+    "--encrypt does not cover the permanent daemon there, which commands use unless they have the"
+    " SWARMCACHE_SOCKET of run"
+)
+
+
+def has_permanent_daemon() -> bool:
+    """Whether the site's or the user's daemon listens. Clients prefer it to a job's."""
+    try:
+        paths = standing_sockets(None, None)
+    except DaemonUnavailable:  # invalid settings, which the agents report
+        return False
+    for path in paths:
+        try:
+            Connection(path).close()
+        except DaemonUnavailable:
+            continue
+        return True
+    return False
+
+
+def refusal_to_encrypt() -> str:
+    """Why a job with ``--encrypt`` must not use this node's daemon; empty if it may."""
+    from swarmcache.client.daemon_client import Client
+
+    try:
+        with Client() as client:
+            return refusal(client.status())
+    except SwarmcacheError as error:
+        return f"--encrypt: cannot ask this node's daemon whether it encrypts: {error}"
+
+
+def refusal(status: Mapping[str, Any]) -> str:
+    """A tracker that requires encryption admits only nodes that encrypt, so it vouches for the
+    job's other nodes."""
+    cluster = status.get("cluster")
+    if status["node"].get("encryption") != "require":
+        who = "the daemon that is running on this node"
+    elif cluster is None:
+        return f"--encrypt: cannot ask the tracker whether all nodes encrypt: {status['reason']}"
+    elif cluster.get("encryption") != "require":
+        who = "the tracker of this node's daemon"
+    else:
+        return ""
+    return (
+        f"--encrypt: {who} does not require encryption: it needs cluster.encryption ="
+        ' "require" or, if "start" has started it, that command needs --encrypt'
+    )

@@ -1,0 +1,237 @@
+"""``cluster.encryption`` with real servers on loopback."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from swarmcache.commands.run.running_daemon import refusal
+from tests.support import fork_server
+from tests.support.box import wait_until
+from tests.support.local_daemons import (
+    COMMAND,
+    PATIENCE_S,
+    EndedEarly,
+    LocalDaemons,
+    LocalNode,
+    Server,
+)
+from tests.support.relay import DAMAGES
+
+pytestmark = pytest.mark.slow
+
+SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))
+
+# A daemon that damages the first two records of one response, as the file argv[1] says.
+DAMAGING = f"""
+import pathlib, sys
+sys.path.insert(0, {str(fork_server.REPOSITORY)!r})
+from swarmcache.cli import main
+from swarmcache.net.chunk_server import ChunkServer
+from tests.support.relay import DAMAGES
+order, send = pathlib.Path(sys.argv.pop(1)), ChunkServer._send_paced
+
+def send_damaged(self, sock, data):
+    try:
+        name = order.rename(order.with_suffix(".done")).read_text()
+    except FileNotFoundError:
+        return send(self, sock, data)
+    data, size = bytes(data), 65535
+    send(self, sock, DAMAGES[name](data[:size], data[size : 2 * size]))
+    if name == "closed":
+        raise ConnectionAbortedError
+    send(self, sock, data[2 * size :])
+
+ChunkServer._send_paced = send_damaged
+sys.exit(main())
+"""
+
+
+class Site(LocalDaemons):
+    """Servers with a secret, and a directory that counts as a file server."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.directory, self.export = directory, directory / "export"
+        self.export.mkdir()
+        (directory / "secret").touch(mode=0o600)
+        (directory / "secret").write_text(os.urandom(32).hex())
+
+    def settings(self, mode):
+        return (
+            f'[cluster]\nsecret_file = "{self.directory}/secret"\nencryption = "{mode}"\n'
+            f'[file_servers.nfs]\npaths = ["{self.export}"]\n'
+        )
+
+    def restart_tracker(self, mode):
+        self.tracker.end()
+        config = self.directory / "config-tracker.toml"
+        config.write_text(self.settings(mode))
+        options = ["--listen", self.tracker.address, "--state-dir", self.directory / "state"]
+        self.tracker = Server(self.directory / "again.log", "tracker", "--config", config, *options)
+        self._stack.callback(self.tracker.kill)
+
+    def start_refused(self, name, mode):
+        tracker, settings = self.tracker.address, self.settings(mode)
+        node = LocalNode(self.directory, name, tracker, settings, None, COMMAND, None)
+        self._stack.callback(node.kill)
+        return node
+
+    def transfer(self, first, second, between=lambda: None):
+        """Returns how many bytes the second node read from the file server."""
+        file = self.export / os.urandom(4).hex()
+        file.write_bytes(os.urandom(600_000))
+        first.get(file)
+        before_bytes = second.status()["node"]["read_bytes"]
+        between()
+        (copy,) = second.get(file)
+        assert Path(os.fsdecode(copy)).read_bytes() == file.read_bytes()
+        return second.status()["node"]["read_bytes"] - before_bytes
+
+
+@pytest.fixture
+def site(tmp_path):
+    with Site(tmp_path) as site:
+        yield site
+
+
+def sees(node, other):
+    members = {each["node"]: each["state"] for each in node.status()["members"]}
+    return members.get(other.address) == "alive"
+
+
+def doctor(node, site, name):
+    done = node.run("doctor", "--json", "--config", site.directory / f"config-{name}.toml")
+    return json.loads(done.stdout)
+
+
+def test_a_cluster_moves_from_off_to_require_and_its_nodes_share_at_every_step(site):
+    site.start_tracker(site.settings("off"))
+    nodes = {name: site.start_daemon(name, site.settings("off")) for name in "ab"}
+    for mode in ("prefer", "require"):
+        site.restart_tracker(mode)
+        for name in "ab":
+            nodes[name].end()
+            nodes[name] = site.start_daemon(name, site.settings(mode))
+            a, b = nodes.values()
+            wait_until(lambda a=a, b=b: sees(a, b) and sees(b, a), PATIENCE_S, "gossip")
+            b.wait_for_tracker()
+            assert site.transfer(a, b) == 0
+            if (mode, name) == ("prefer", "a"):
+                said = a.run("status").stdout.decode()
+                assert "on the tracker: prefer; 1 node with a plain connection" in said
+                note = {"what": "nodes that do not encrypt: 1", "where": b.address}
+                assert note in doctor(a, site, "a")["notes"]
+                assert a.status()["node"]["connections"]["plain"] >= 2
+
+    status = b.status()
+    assert [each["encrypted"] for each in status["cluster"]["nodes"]] == [True, True]
+    assert status["node"]["connections"]["plain"] == status["cluster"]["connections"]["plain"] == 0
+    assert not any(status["cluster"]["statistics"]["fallbacks"].values())
+
+
+def test_a_plain_node_is_refused_with_the_cause_on_both_sides(site):
+    tracker = site.start_tracker(site.settings("require"))
+    member = site.start_daemon("a", site.settings("require"))
+    plain = site.start_refused("b", "off")
+
+    wait_until(
+        lambda: "the other side requires encryption" in plain.said(), PATIENCE_S, "the cause"
+    )
+    wait_until(lambda: "encryption is required here" in tracker.said(), PATIENCE_S, "the cause")
+    (rejected,) = member.status()["cluster"]["turned_away"]
+    assert rejected["node"] == plain.address
+    for node, name in ((member, "a"), (plain, "b")):
+        assert any("cluster.encryption" in it["do"] for it in doctor(node, site, name)["wrong"])
+
+
+@pytest.mark.parametrize(("mode", "works"), [("prefer", True), ("off", False)])
+def test_a_command_without_a_daemon_follows_the_setting(site, mode, works):
+    tracker = site.start_tracker(site.settings("require"))
+    config = site.directory / "head.toml"
+    settings = site.settings(mode).replace("]\n", f']\ntracker = "{tracker.address}"\n', 1)
+    config.write_text(f'{settings}[daemon]\nsocket = "{site.directory}/none"\n')
+
+    done = fork_server.run(
+        [*COMMAND, "status", "--config", config], capture_output=True, text=True, env={}
+    )
+
+    assert ("Encryption on the tracker: require" in done.stdout) == works, done.stderr
+    assert ("requires encryption" in done.stderr) != works
+
+
+def test_a_file_arrives_whole_after_a_damaged_record(site):
+    site.start_tracker(site.settings("require"))
+    order = site.directory / "damage"
+    command = [sys.executable, "-c", DAMAGING, order]
+    holder = site.start_daemon("holder", site.settings("require"), command=command)
+    for name in DAMAGES:
+        receiver = site.start_daemon(name, site.settings("require"))
+        site.transfer(holder, receiver, lambda name=name: order.write_text(name))
+        assert not order.exists()
+        assert not any(peer["distrusted"] for peer in receiver.status()["node"]["peers"])
+        receiver.kill()
+
+
+def test_with_off_no_process_loads_cryptography(site):
+    servers = [
+        site.start_tracker(site.settings("off"), command=[*COMMAND]),
+        site.start_daemon("a", site.settings("off"), command=[*COMMAND]),
+    ]
+    other = site.start_daemon("b", site.settings("prefer"))
+    assert site.transfer(servers[1], other) == site.transfer(other, servers[1]) == 0
+
+    maps = [Path(f"/proc/{each.process.pid}/maps").read_text() for each in (*servers, other)]
+    assert ["/cryptography/" in each for each in maps] == [False, False, True]
+
+
+def test_encryption_without_a_secret_is_refused(site):
+    with pytest.raises(EndedEarly, match="protects nothing without a secret"):
+        site.start_daemon("a", '[cluster]\nencryption = "prefer"\n')
+
+
+def run_encrypted(socket):
+    command = [SWARMCACHE, "run", "--encrypt", "--", SWARMCACHE, "status", "--json"]
+    environ = {"PATH": "/usr/bin:/bin", "SWARMCACHE_SOCKET": str(socket)}
+    environ["SWARMCACHE_CLUSTER__ENCRYPTION"] = "off"  # the option overrides it
+    return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+
+
+def test_the_swarm_of_run_requires_encryption(tmp_path):
+    done = run_encrypted(tmp_path / "no-daemon")
+
+    assert done.returncode == 0, done.stderr
+    status = json.loads(done.stdout)
+    assert status["node"]["encryption"] == status["cluster"]["encryption"] == "require"
+    assert [each["encrypted"] for each in status["cluster"]["nodes"]] == [True]
+
+
+@pytest.mark.parametrize("mode", ["prefer", "require"])
+def test_run_uses_a_permanent_daemon_only_if_it_requires_encryption(site, mode):
+    site.start_tracker(site.settings("require"))
+    node = site.start_daemon("a", site.settings(mode))
+
+    done = run_encrypted(node.socket)
+
+    if mode == "require":
+        assert json.loads(done.stdout)["node"]["address"] == node.address
+    else:
+        assert (done.returncode, done.stdout) == (1, "")
+        assert "running on this node does not require encryption" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("node", "cluster", "cause"),
+    [
+        ({}, {}, "the daemon that is running"),  # 0.3.0
+        ({"encryption": "require"}, {"encryption": "prefer"}, "the tracker of this node's daemon"),
+        ({"encryption": "require"}, None, "cannot ask the tracker whether all nodes encrypt: down"),
+    ],
+)
+def test_run_trusts_no_cluster_that_may_have_a_plain_node(node, cluster, cause):
+    assert cause in refusal({"node": node, "cluster": cluster, "reason": "down"})

@@ -1,0 +1,101 @@
+"""Encrypted gossip datagrams, and the plain copies for nodes that cannot read them."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
+
+from swarmcache.core.gossip.datagram_auth import (
+    COPIES_LINGER_US,
+    ENVELOPE_BYTES,
+    DatagramAuth,
+    Opened,
+)
+from swarmcache.core.gossip.records import node_id
+from swarmcache.protocol.auth import ClusterKey, Keyring
+
+OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
+A, B, C = "node-a:7381", "node-b:7381", "node-c:7381"
+NOW_US = 1_800_000_000_000_001
+MODES = ("off", "prefer", "require")
+MARKER = b"a marker"
+
+
+def node(address, mode, keys=(OLD,)):
+    return DatagramAuth(Keyring(keys, mode), address, NOW_US - 1)
+
+
+def sends_plain(sender, time_us):
+    return any(MARKER in each for each in sender.datagrams(MARKER, C, time_us))
+
+
+@pytest.mark.parametrize("modes", [*product(MODES, MODES)])
+def test_in_a_mixed_cluster_a_payload_arrives_once_unless_off_meets_require(modes):
+    a, b = node(A, modes[0]), node(B, modes[1])
+    a.learn(True, NOW_US)
+    opened = [b.open(each, NOW_US) for each in a.datagrams(MARKER, B, NOW_US)]
+    expected = [] if set(modes) == {"off", "require"} else [Opened(node_id(A), MARKER)]
+    assert [*filter(None, opened)] == expected
+    if modes[1] != "off":
+        assert b.refused == ({} if expected else {"plain": 1})
+
+
+@pytest.mark.parametrize("payload", [b"", MARKER])
+def test_the_format_has_a_nonce_of_the_sender_and_the_size_of_a_plain_datagram(payload):
+    datagram = node(A, "require").seal(payload, B, NOW_US)
+    head, cipher = datagram[:19], AESGCMSIV(OLD.datagram_cipher_key)
+    assert len(datagram) == ENVELOPE_BYTES + len(payload)
+    assert cipher.decrypt(node_id(A) + head[-6:], datagram[19:], node_id(B) + head) == payload
+
+
+def test_a_changed_cut_redirected_or_repeated_datagram_is_rejected():
+    datagram, b = node(A, "require").seal(MARKER, B, NOW_US), node(B, "prefer")
+    for at in range(len(datagram)):
+        assert (
+            b.open(datagram[:at] + bytes([datagram[at] ^ 3]) + datagram[at + 1 :], NOW_US) is None
+        )
+        assert b.open(datagram[:at], NOW_US) is None
+    assert node(C, "require").open(datagram, NOW_US) is None
+    assert b.open(datagram, NOW_US) is not None
+    assert b.open(datagram, NOW_US) is None
+
+
+def test_any_accepted_secret_opens_a_datagram():
+    datagram = node(A, "require", [NEW, OLD]).seal(MARKER, B, NOW_US)
+    assert node(B, "require", [OLD, NEW]).open(datagram, NOW_US).payload == MARKER
+    assert node(B, "require", [OLD]).open(datagram, NOW_US) is None
+
+
+def test_plain_copies_follow_the_trackers_word():
+    a, later_us = node(A, "prefer"), NOW_US + 10 * COPIES_LINGER_US
+    assert not sends_plain(a, NOW_US)
+    a.learn(True, NOW_US)
+    assert sends_plain(a, later_us)
+    a.learn(False, later_us)
+    a.learn(False, later_us + COPIES_LINGER_US - 1)
+    assert sends_plain(a, later_us + COPIES_LINGER_US - 1)
+    assert not sends_plain(a, later_us + COPIES_LINGER_US)
+
+
+def test_require_sends_no_plain_copy():
+    a = node(A, "require")
+    a.learn(True, NOW_US)
+    assert not sends_plain(a, NOW_US)
+
+
+def test_a_datagram_of_a_plain_node_starts_the_copies_and_its_replay_does_not_extend_them():
+    b, datagram = node(B, "prefer"), node(A, "off").seal(b"", B, NOW_US)
+    b.open(datagram, NOW_US)
+    assert sends_plain(b, NOW_US)
+    b.open(datagram, NOW_US + 1000)
+    assert not sends_plain(b, NOW_US + COPIES_LINGER_US)
+
+
+def test_dropping_the_encrypted_datagrams_does_not_spread_plain_ones():
+    a, b = node(A, "prefer"), node(B, "prefer")
+    a.learn(True, NOW_US)
+    _, copy = a.datagrams(MARKER, B, NOW_US)
+    assert b.open(copy, NOW_US) is not None
+    assert not sends_plain(b, NOW_US)

@@ -1,0 +1,227 @@
+"""Encrypted chunk and control connections on loopback, through a relay that records or damages."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from types import SimpleNamespace
+
+import pytest
+from blake3 import blake3
+
+from swarmcache.chunks import ChunkLayout, SmallFile
+from swarmcache.errors import AuthenticationFailed, EncryptionMismatch, PeerUnavailable
+from swarmcache.net.encrypted_data import PART_BYTES
+from swarmcache.net.link import client_session
+from swarmcache.protocol.auth import CHALLENGE_BYTES, HELLO_BYTES, ClusterKey, Keyring
+from swarmcache.protocol.data import RESPONSE_BYTES, ChunkRequest
+from swarmcache.protocol.records import RECORD_BYTES, SEALED_RECORD_BYTES
+from swarmcache.storage.chunk_sources import MemorySource
+from swarmcache.units import HostPort
+from tests.support.relay import DAMAGES, Relay
+from tests.unit.net import test_link
+from tests.unit.net.test_data_plane import (
+    DATA,
+    LAYOUT,
+    VERSION,
+    Source,
+    chunk_bytes,
+    fetch,
+    fetching,
+    serving,
+)
+
+OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
+FIRST_RECORD = CHALLENGE_BYTES + 57 + RESPONSE_BYTES  # in the server's stream
+
+
+def keys(mode="require"):
+    return Keyring([OLD], mode)
+
+
+def served(tmp_path):
+    (tmp_path / "source").write_bytes(DATA)
+    return lambda _: Source(tmp_path / "source", LAYOUT)
+
+
+async def fetched(fetcher, peer, chunk=0):
+    written = []
+    await asyncio.wrap_future(fetch(fetcher, peer, chunk, into=written, stream=0))
+    return b"".join(written)
+
+
+class Scattered(Source):
+    """Its extents are short, like those of a group of files."""
+
+    def extent(self, offset_bytes):
+        return self.fd, offset_bytes, 10_000 - offset_bytes % 10_000
+
+
+@pytest.mark.parametrize("kind", [Source, Scattered, MemorySource])
+async def test_data_of_every_size_arrives_from_every_kind_of_source(kind, tmp_path):
+    served(tmp_path)
+    sizes = [1, RECORD_BYTES, PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES]
+
+    def open_source(version_id):
+        size = int.from_bytes(version_id)
+        layout = ChunkLayout(size, 1 << 20)
+        if kind is MemorySource:
+            return MemorySource(memoryview(DATA)[:size], layout)
+        return kind(tmp_path / "source", layout)
+
+    written = []
+    async with serving(open_source, keyring=keys()) as peer:
+        with fetching(keys()) as fetcher:
+            for size in sizes:
+                request, digest = (
+                    ChunkRequest(size.to_bytes(32), 0, 0),
+                    blake3(DATA[:size]).digest(),
+                )
+                future = fetcher.fetch(
+                    peer, 0, request, size, digest, lambda it: written.append(bytes(it)), 30, 30
+                )
+                await asyncio.wrap_future(future)
+
+    assert written == [DATA[:size] for size in sizes]
+
+
+@pytest.mark.parametrize("mode", ["off", "require"])
+async def test_chunks_small_files_and_their_ids_are_readable_only_with_off(mode, tmp_path):
+    content, version_id = b"the content of a small file", b"the id of a small file".ljust(32)
+    file, taken = SmallFile(version_id, blake3(content).digest(), memoryview(content)), []
+
+    def read_files(version_ids):
+        return [file] if version_id in version_ids else []
+
+    def take(files):
+        taken.append([bytes(each.data) for each in files])
+
+    async with serving(served(tmp_path), keyring=keys(mode), read_files=read_files, rate=1e9) as to:
+        with Relay(to) as relay, fetching(keys(mode), rate=1e9) as fetcher:
+            assert await fetched(fetcher, relay.address, 1) == chunk_bytes(1)
+            for wanted in (bytes(32), version_id):
+                files = [(wanted, len(content))]
+                await asyncio.to_thread(fetcher.fetch_files, relay.address, files, take, 30, 30)
+
+    assert taken == [[], [content]]
+    markers = [chunk_bytes(1)[:32], VERSION, content, version_id, file.digest]
+    assert [relay.saw(marker) for marker in markers] == [mode == "off"] * len(markers)
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_a_damaged_record_ends_the_connection_and_the_next_one_works(damage, tmp_path):
+    written, client = [], keys()
+    async with serving(served(tmp_path), keyring=keys()) as peer:
+        with Relay(peer) as relay, fetching(client) as fetcher:
+            relay.damage(damage, FIRST_RECORD, SEALED_RECORD_BYTES)
+            with pytest.raises(PeerUnavailable, match=r"cannot be decrypted|closed"):
+                await asyncio.wrap_future(fetch(fetcher, relay.address, into=written))
+            assert await fetched(fetcher, relay.address) == chunk_bytes(0)
+
+    assert written == []
+    assert client.connections == {"encrypted": 2, "plain": 0, "refused": 0}
+
+
+async def test_a_failed_attempt_is_not_repeated_in_plain(tmp_path):
+    client, server = keys("prefer"), keys("prefer")
+    async with serving(served(tmp_path), keyring=server) as peer:
+        with Relay(peer) as relay, fetching(client) as fetcher:
+            for offset in (0, HELLO_BYTES):  # the challenge, and the last frame
+                for damage in ("closed", "flipped"):
+                    relay.damage(damage, offset, 20)
+                    with pytest.raises(PeerUnavailable):
+                        await fetched(fetcher, relay.address)
+            assert await fetched(fetcher, relay.address) == chunk_bytes(0)
+
+    assert client.connections["plain"] == server.connections["plain"] == 0
+    assert not relay.saw(DATA[:32])
+
+
+@pytest.mark.parametrize("modes", [("off", "require"), ("require", "off")])
+async def test_both_ends_of_a_refused_connection_name_the_cause(modes, tmp_path, caplog):
+    client, server = map(keys, modes)
+    async with serving(served(tmp_path), keyring=server) as peer:
+        with (
+            fetching(client) as fetcher,
+            pytest.raises(PeerUnavailable, match=r"cluster\.encryption"),
+        ):
+            await fetched(fetcher, peer)
+        while not server.connections["refused"]:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    async with test_link.serving(server) as control, client_session() as session:
+        with pytest.raises(EncryptionMismatch, match=r"cluster\.encryption"):
+            await test_link.dial(session, control.address, client)
+        async with control.changed:
+            await control.changed.wait_for(lambda: control.finished)
+
+    assert not control.links
+    assert caplog.text.count("cluster.encryption") == 2
+    assert client.connections == server.connections == {"encrypted": 0, "plain": 0, "refused": 2}
+
+
+async def test_a_withdrawn_secret_ends_its_encrypted_connections(tmp_path):
+    server = keys()
+    async with serving(served(tmp_path), keyring=server) as peer:
+        with fetching(keys()) as old, fetching(Keyring([NEW, OLD], "require")) as new:
+            await fetched(old, peer)
+            server.replace([NEW])
+            with pytest.raises(PeerUnavailable, match="secret"):
+                await fetched(old, peer)
+            assert await fetched(new, peer) == chunk_bytes(0)
+
+
+@pytest.mark.parametrize("fault", ["truncated", "unreadable"])
+async def test_a_bad_copy_ends_the_connection_and_is_reported(fault, tmp_path, monkeypatch, caplog):
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    open_source, unreadable = served(tmp_path), []
+    if fault == "truncated":
+        os.truncate(tmp_path / "source", 1000)
+    else:
+        monkeypatch.setattr(os, "preadv", fail)
+    async with serving(open_source, keyring=keys(), unreadable=unreadable) as peer:
+        with fetching(keys()) as fetcher, pytest.raises(PeerUnavailable):
+            await fetched(fetcher, peer)
+
+    assert unreadable == ([VERSION] if fault == "unreadable" else [])
+    assert ("is truncated" in caplog.text) == (fault == "truncated")
+
+
+async def control_messages(mode, messages, damage=None):
+    """What a client gets of a server's messages, each in a frame of its own."""
+    result = SimpleNamespace(received=[], error=None)
+    async with test_link.serving(keys(mode)) as server, client_session() as session:
+        with Relay(("127.0.0.1", server.port)) as result.relay:
+            link = await test_link.dial(session, HostPort(*result.relay.address), keys(mode))
+            async with server.changed:
+                await server.changed.wait_for(lambda: server.links)
+            if damage:  # the frame's header, the batch's, and the tag
+                result.relay.damage(damage, 0, 2 + 3 + len(messages[0]) + 16)
+            for message in messages:
+                server.links[0].send(message)
+                await server.links[0].drained()
+            server.links[0].finish()
+            try:
+                await link.receive(result.received.append)
+            except AuthenticationFailed as error:
+                result.error = error
+            await link.wait_closed()
+    return result
+
+
+@pytest.mark.parametrize("mode", ["off", "require"])
+async def test_control_messages_of_any_size_are_readable_only_with_off(mode):
+    messages = [b"a short marker", b"a long marker" * 50_000]
+    result = await control_messages(mode, messages)
+    assert (result.received, result.error) == (messages, None)
+    assert [result.relay.saw(each[:26]) for each in messages] == [mode == "off"] * 2
+
+
+@pytest.mark.parametrize("damage", ["flipped", "repeated", "reordered", "dropped", "cut"])
+async def test_a_damaged_control_frame_ends_the_connection(damage):
+    messages = [b"message %d" % number for number in range(4)]
+    result = await control_messages("require", messages, damage)
+    assert result.error is not None
+    assert result.received == (messages[:1] if damage == "repeated" else [])
