@@ -96,12 +96,12 @@ class BareLink(asyncio.Protocol):
         self._buffer = data
 
     def _authenticate(self, frame: bytes) -> None:
-        proof = self._side.handle(frame)
-        assert proof is not None
-        self._write(BINARY, proof)
-        self._keys = self._side.session_keys()
-        self._on_frame = self._deliver
-        self._ready.set()
+        if (reply := self._side.handle(frame)) is not None:
+            self._write(BINARY, reply)
+        if self._side.done:
+            self._keys = self._side.session_keys()
+            self._on_frame = self._deliver
+            self._ready.set()
 
     def _deliver(self, frame: bytes) -> None:
         for message in msgspec.msgpack.decode(self._keys.open(frame)):

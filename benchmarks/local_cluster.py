@@ -142,8 +142,13 @@ class LocalCluster:
     """
 
     def __init__(
-        self, directory: Path, nodes: int = 1, settings: Mapping[str, str] | None = None
+        self,
+        directory: Path,
+        nodes: int = 1,
+        settings: Mapping[str, str] | None = None,
+        encryption: str = "off",
     ) -> None:
+        self._encryption = encryption
         self.nodes: list[Node] = []
         self._settings = {"min_free": "0%", "max_usage": "100%", **(settings or {})}
         self._directory = directory
@@ -172,7 +177,8 @@ class LocalCluster:
         config = self._directory / "config.toml"
         # A JSON string is also a TOML string.
         cache = "".join(f"{key} = {json.dumps(value)}\n" for key, value in self._settings.items())
-        config.write_text(f"[cluster]\nsecret_file = {json.dumps(str(secret))}\n[cache]\n{cache}")
+        cluster = f'secret_file = {json.dumps(str(secret))}\nencryption = "{self._encryption}"\n'
+        config.write_text(f"[cluster]\n{cluster}[cache]\n{cache}")
         self._common = ["--config", str(config), "--log-level", "warning", "--listen"]
         self._common += ["127.0.0.1:0"]
         state_dir = ["--state-dir", str(self._directory / "tracker")]

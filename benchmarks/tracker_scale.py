@@ -45,7 +45,6 @@ from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.runtime.lifecycle import raise_descriptor_limit
 from swarmcache.units import HostPort
 
-KEYS = Keyring([ClusterKey.from_secret(None, "default")])
 ANNOUNCE_BATCH = 1000
 DEADLINE_S = 60.0
 STEADY_CORES_MAX = 0.5
@@ -55,9 +54,9 @@ PERIOD_MAX_S = HEARTBEAT_STALL_FRACTION * 5.0  # of a daemon with the default ge
 class Server:
     """A process of the measured installation."""
 
-    def __init__(self, command: Path, *arguments: str | Path) -> None:
+    def __init__(self, command: Path, settings: dict[str, str], *arguments: str | Path) -> None:
         # Without gossip the daemon never contacts the simulated nodes' addresses.
-        environment = {**os.environ, "SWARMCACHE_GOSSIP__RATE_MAX": "off"}
+        environment = {**os.environ, **settings, "SWARMCACHE_GOSSIP__RATE_MAX": "off"}
         environment |= {"SWARMCACHE_CACHE__MIN_FREE": "0%", "SWARMCACHE_CACHE__MAX_USAGE": "100%"}
         environment.pop("PYTHONPATH", None)
         words = [command, *arguments, "--log-level", "error"]
@@ -84,7 +83,18 @@ class Server:
 class Cluster:
     """A tracker and its simulated nodes. ``failures`` counts failed connections by reason."""
 
-    def __init__(self, command: Path, directory: Path, http: aiohttp.ClientSession) -> None:
+    def __init__(
+        self, command: Path, directory: Path, http: aiohttp.ClientSession, encrypt: bool
+    ) -> None:
+        secret = os.urandom(32).hex().encode() if encrypt else None
+        key = ClusterKey.from_secret(secret, "default")
+        self.keyring = Keyring([key], "require" if encrypt else "off")
+        self.settings: dict[str, str] = {}  # the servers' environment
+        if secret is not None:
+            (directory / "secret").touch(mode=0o600)
+            (directory / "secret").write_bytes(secret)
+            self.settings["SWARMCACHE_CLUSTER__SECRET_FILE"] = str(directory / "secret")
+            self.settings["SWARMCACHE_CLUSTER__ENCRYPTION"] = "require"
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.address = HostPort(*probe.getsockname())
         self.command, self.directory, self.http = command, directory, http
@@ -96,8 +106,8 @@ class Cluster:
         self.ended = False
 
     def start_tracker(self) -> Server:
-        state = self.directory / "tracker"
-        return Server(self.command, "tracker", "--listen", str(self.address), "--state-dir", state)
+        options = ["--listen", str(self.address), "--state-dir", str(self.directory / "tracker")]
+        return Server(self.command, self.settings, "tracker", *options)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for the condition, at most ``DEADLINE_S``. The figures show a timeout."""
@@ -127,9 +137,9 @@ class Node:
         while self.link is None:
             try:
                 self.link = await (
-                    BareLink.connect(cluster.address, KEYS)
+                    BareLink.connect(cluster.address, cluster.keyring)
                     if bare
-                    else connect(cluster.http, cluster.address, KEYS, "tracker", b"node")
+                    else connect(cluster.http, cluster.address, cluster.keyring, "tracker", b"node")
                 )
             except SwarmcacheError as error:
                 cluster.failures[f"cannot connect: {error}"] += 1
@@ -195,9 +205,9 @@ class Node:
 
 
 @asynccontextmanager
-async def _cluster(command: Path, directory: Path) -> AsyncIterator[Cluster]:
+async def _cluster(command: Path, directory: Path, encrypt: bool) -> AsyncIterator[Cluster]:
     async with client_session() as http:
-        cluster = Cluster(command, directory, http)
+        cluster = Cluster(command, directory, http, encrypt)
         try:
             yield cluster
         finally:
@@ -207,16 +217,20 @@ async def _cluster(command: Path, directory: Path) -> AsyncIterator[Cluster]:
             cluster.tracker.kill()
 
 
-async def _restart(command: Path, directory: Path, count: int, replicas: int) -> list[Figure]:
+async def _restart(
+    command: Path, directory: Path, encrypt: bool, count: int, replicas: int
+) -> list[Figure]:
     """All nodes hold the same files."""
     batches = [
         control.encode(control.Replicas([os.urandom(32) for _ in range(ANNOUNCE_BATCH)], True))
         for _ in range(replicas // ANNOUNCE_BATCH)
     ]
-    async with _cluster(command, directory) as cluster:
+    async with _cluster(command, directory, encrypt) as cluster:
         where = ["--cache-dir", str(directory / "cache"), "--socket", str(directory / "run/socket")]
         tracker = ["--tracker", str(cluster.address)]
-        daemon = Server(command, "daemon", "--listen", "127.0.0.1:0", *tracker, *where)
+        daemon = Server(
+            command, cluster.settings, "daemon", "--listen", "127.0.0.1:0", *tracker, *where
+        )
         try:
             await _get(cluster)
             cluster.tracker.kill()
@@ -259,9 +273,9 @@ async def _get(cluster: Cluster) -> tuple[bool, float]:
 
 
 async def _crowd(
-    command: Path, directory: Path, count: int, steady_s: float, paced: bool
+    command: Path, directory: Path, encrypt: bool, count: int, steady_s: float, paced: bool
 ) -> list[Figure]:
-    async with _cluster(command, directory) as cluster:
+    async with _cluster(command, directory, encrypt) as cluster:
         nodes = [Node(cluster, number) for number in range(count)]
         cluster.busy, cluster.paced = False, paced
         for start in range(0, count, 100):
@@ -314,7 +328,9 @@ def _without_garbage_collection() -> Iterator[None]:
         gc.enable()
 
 
-def _run(scenario: Callable[..., Any], command: Path | None, *sizes: float) -> list[Figure]:
+def _run(
+    scenario: Callable[..., Any], command: Path | None, *sizes: float, encrypt: bool = False
+) -> list[Figure]:
     raise_descriptor_limit()
     if resource.getrlimit(resource.RLIMIT_NOFILE)[0] < sizes[0] + 100:
         raise Skipped(f"the file descriptor limit is too low for {sizes[0]} connections")
@@ -322,7 +338,9 @@ def _run(scenario: Callable[..., Any], command: Path | None, *sizes: float) -> l
         directory = Path(name).resolve()
         with _without_garbage_collection():
             return list(
-                uvloop.run(scenario(command or console_script(directory), directory, *sizes))
+                uvloop.run(
+                    scenario(command or console_script(directory), directory, encrypt, *sizes)
+                )
             )
 
 
@@ -341,14 +359,23 @@ def main() -> None:
     parser.add_argument(
         "--paced", action="store_true", help="the crowd slows its heartbeats as a daemon does"
     )
+    parser.add_argument("--encrypt", action="store_true", help='with cluster.encryption "require"')
     arguments = parser.parse_args()
     if not arguments.restart and not arguments.crowd:
         parser.error("give --restart or --crowd")
     clean_environment()
     if arguments.restart:
-        print(table(_run(_restart, arguments.command, *arguments.restart)), flush=True)
+        figures = _run(_restart, arguments.command, *arguments.restart, encrypt=arguments.encrypt)
+        print(table(figures), flush=True)
     if arguments.crowd:
-        figures = _run(_crowd, arguments.command, arguments.crowd, 10.0, arguments.paced)
+        figures = _run(
+            _crowd,
+            arguments.command,
+            arguments.crowd,
+            10.0,
+            arguments.paced,
+            encrypt=arguments.encrypt,
+        )
         print(table(figures), flush=True)
 
 

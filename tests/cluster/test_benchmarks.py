@@ -31,6 +31,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
     ("name", "count"),
     [
         pytest.param("pair", 2, marks=pytest.mark.box),
+        ("encryption", 2),
         ("single", 2),
         ("hit", 6),
         ("api", 4),
