@@ -10,7 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.commands.run.messages import Options, Plan, Stop, encode
 from swarmcache.commands.run.running_daemon import refusal
+from swarmcache.config import load
+from swarmcache.errors import ConfigError
+from swarmcache.locations import swarm_prefix
+from swarmcache.net.metrics import daemon_metrics, tracker_metrics
 from tests.support import fork_server
 from tests.support.box import wait_until
 from tests.support.local_daemons import (
@@ -105,6 +110,12 @@ def sees(node, other):
     return members.get(other.address) == "alive"
 
 
+def sample(metrics, name, **labels):
+    wanted = f"swarmcache_{name}", labels
+    (value,) = (it.value for metric in metrics for it in metric.samples if it[:2] == wanted)
+    return value
+
+
 def doctor(node, site, name):
     done = node.run("doctor", "--json", "--config", site.directory / f"config-{name}.toml")
     return json.loads(done.stdout)
@@ -127,7 +138,10 @@ def test_a_cluster_moves_from_off_to_require_and_its_nodes_share_at_every_step(s
                 assert "on the tracker: prefer; 1 node with a plain connection" in said
                 note = {"what": "nodes that do not encrypt: 1", "where": b.address}
                 assert note in doctor(a, site, "a")["notes"]
-                assert a.status()["node"]["connections"]["plain"] >= 2
+                status = a.status()
+                assert sample(tracker_metrics(status["cluster"]), "plain_nodes") == 1
+                counted = sample(daemon_metrics(status["node"]), "connections_total", kind="plain")
+                assert counted == status["node"]["connections"]["plain"] >= 2
 
     status = b.status()
     assert [each["encrypted"] for each in status["cluster"]["nodes"]] == [True, True]
@@ -235,3 +249,35 @@ def test_run_uses_a_permanent_daemon_only_if_it_requires_encryption(site, mode):
 )
 def test_run_trusts_no_cluster_that_may_have_a_plain_node(node, cluster, cause):
     assert cause in refusal({"node": node, "cluster": cluster, "reason": "down"})
+
+
+def test_a_job_is_told_of_a_permanent_daemon_on_another_of_its_nodes(site):
+    node = site.start_daemon("a")
+    options = Options([], bytes(site.export), False, None, encrypt=True)
+    plan = Plan(
+        f"{swarm_prefix(os.geteuid())}test-{os.urandom(4).hex()}",
+        "7",
+        bytes(32).hex().encode(),
+        options,
+        True,
+        [],
+        None,
+        1,
+    )
+
+    done = subprocess.run(
+        [sys.executable, "-m", "swarmcache.commands.run.agent"],
+        input=encode(plan) + encode(Stop()),
+        env={"SWARMCACHE_SOCKET": str(node.socket)},
+        capture_output=True,
+        check=True,
+    )
+
+    assert b"--encrypt does not cover the permanent daemon" in done.stdout
+
+
+@pytest.mark.parametrize("value", ["true", '"on"', '"required"'])
+def test_an_unclear_setting_is_refused(value, tmp_path):
+    (tmp_path / "config.toml").write_text(f"[cluster]\nencryption = {value}\n")
+    with pytest.raises(ConfigError, match='expected "off", "prefer" or "require"'):
+        load({}, {}, tmp_path / "config.toml")

@@ -117,11 +117,11 @@ class DatagramAuth:
     def learn(self, plain_nodes: bool, time_us: int) -> None:
         """Take the tracker's word on whether any node does not encrypt. It holds until the next."""
         self._observe_time(time_us)
-        linger_us = min(self._copies_until_us, time_us + COPIES_LINGER_US)
+        linger_us = min(self._copies_until_us, float(time_us + COPIES_LINGER_US))
         self._copies_until_us = math.inf if plain_nodes else linger_us
 
     def _begin(self, time_us: int) -> None:
-        self._copies_until_us = 0
+        self._copies_until_us = 0.0
         self._latest_us = time_us
         self._sealed = 0
         self._floor = time_us
@@ -182,7 +182,7 @@ class DatagramAuth:
         if not self._is_new(sender_id, nonce):
             return "" if is_copy else "repeated"
         if plain and not is_copy:
-            self._copies_until_us = max(self._copies_until_us, time_us + COPIES_LINGER_US)
+            self._copies_until_us = max(self._copies_until_us, float(time_us + COPIES_LINGER_US))
         return Opened(sender_id, payload)
 
     def _key(self, datagram: bytes) -> ClusterKey | None:
