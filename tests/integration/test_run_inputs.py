@@ -55,7 +55,9 @@ def pack(directory):
 def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     (tmp_path / "train.hdf").write_text("rows")
-    fill_cache(tmp_path / "hub", model := {"weights": b"floats"})
+    fill_cache(tmp_path / "project", model := {"weights": b"floats"})
+    with open(tmp_path / "venv/bin/activate", "a") as script:
+        script.write(f"export HF_HUB_CACHE={tmp_path}/project")
     pack(tmp_path)
     options = ["--env=venv", "--data=D=train.hdf", "--data=M=hf://org/model"]
 

@@ -22,18 +22,21 @@ for swarmcache_script in "${swarmcache_scripts[@]}"; do . "$swarmcache_script" 9
 _OF_THE_SHELL = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "PS1"})
 
 
-def activated(prefix: str, environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables of a process in the environment at ``prefix``. Raises LocalError."""
+def activated(prefix: str, environ: Mapping[str, str], *, quiet: bool = False) -> dict[str, str]:
+    """The variables of a process in the environment at ``prefix``. Raises LocalError.
+
+    ``quiet``: discard the output of its scripts.
+    """
     result = {name: value for name, value in environ.items() if name != "PYTHONHOME"}
     bin_path = os.pathsep.join([f"{prefix}/bin", result.get("PATH", os.defpath)])
     if os.path.isdir(f"{prefix}/conda-meta"):
         result.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
         result |= {"PATH": bin_path, "CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix}
         result |= _conda_variables(prefix)
-        result = _sourced(sorted(_files(prefix, "etc/conda/activate.d/*.sh")), result)
+        result = _sourced(sorted(_files(prefix, "etc/conda/activate.d/*.sh")), result, quiet)
         names = [os.path.realpath(prefix)]
     else:
-        result = _sourced(_files(prefix, "bin/activate"), result)
+        result = _sourced(_files(prefix, "bin/activate"), result, quiet)
         # A script names the place where the venv was made, even if it has been moved since.
         named = result.get("VIRTUAL_ENV", "")
         names = [
@@ -79,7 +82,7 @@ def _conda_variables(prefix: str) -> dict[str, str]:
     return {name: value for name, value in found.items() if value != "***unset***"}
 
 
-def _sourced(scripts: list[str], environ: dict[str, str]) -> dict[str, str]:
+def _sourced(scripts: list[str], environ: dict[str, str], quiet: bool) -> dict[str, str]:
     if not scripts:
         return environ
     try:
@@ -88,6 +91,7 @@ def _sourced(scripts: list[str], environ: dict[str, str]) -> dict[str, str]:
             env=environ,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL if quiet else None,
             check=False,
         )
     except OSError as error:

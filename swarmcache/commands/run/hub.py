@@ -16,11 +16,11 @@ from swarmcache.commands.tally import Figures
 _CACHE = b"hub-cache"  # in a node's directory of links; no variable can have this name
 
 
-def pinned(each: Input) -> Input:
+def pinned(each: Input, environ: Mapping[str, str]) -> Input:
     """Resolve the commit, and download what is missing. Raises SourceUnreadable."""
     meter, what = Meter(), f"downloading {os.fsdecode(each.path)}"
     try:
-        found = pin(each.path, os.environ, lambda *counts: meter.show(Figures(what, *counts)))
+        found = pin(each.path, environ, lambda *counts: meter.show(Figures(what, *counts)))
     finally:
         meter.clear()
     if found.warning:

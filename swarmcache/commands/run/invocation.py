@@ -31,19 +31,33 @@ def invocation(
         for each in inputs
         if each.name
     }
-    prefix, result = paths.pop(ENVIRONMENT, None), dict(environ)
-    if prefix is not None:
-        from swarmcache.commands.run.activation import activated
-
-        result = activated(prefix, result)
+    result = _with_paths(environ, paths)
+    paths.pop(ENVIRONMENT, None)
     if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
         from swarmcache.commands.run.hub import variables
 
-        result |= variables(inputs, directory, environ)
-    result |= {**own, **paths}
+        result |= variables(inputs, directory, result)
+    result |= own
     result["PATH"] = _with_own_command(result.get("PATH", os.defpath))
     changed = {name for name, value in result.items() if environ.get(name) != value}
     return with_exports(substituted(command, paths), result, {"PATH", *own, *paths, *changed})
+
+
+def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables of a job that gets the original paths of its inputs. Raises LocalError."""
+    paths = {each.name: os.fsdecode(each.path) for each in inputs if each.name and each.original}
+    return _with_paths(environ, paths, quiet=True)
+
+
+def _with_paths(
+    environ: Mapping[str, str], paths: Mapping[str, str], *, quiet: bool = False
+) -> dict[str, str]:
+    variables = dict(paths)
+    if (prefix := variables.pop(ENVIRONMENT, None)) is not None:
+        from swarmcache.commands.run.activation import activated
+
+        environ = activated(prefix, environ, quiet=quiet)
+    return {**environ, **variables}
 
 
 def is_missing(program: str, inputs: Sequence[Input], environ: Mapping[str, str]) -> bool:

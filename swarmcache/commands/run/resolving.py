@@ -9,18 +9,21 @@ from msgspec.structs import replace
 
 from swarmcache.client.names import is_hub_name
 from swarmcache.commands.run.inputs import Input, Kind
+from swarmcache.commands.run.invocation import variables_with_originals
 
 
 def resolved(inputs: Sequence[Input]) -> list[Input]:
-    """Raises SourceUnreadable."""
-    return [_resolved(each) for each in inputs]
+    """Raises SourceUnreadable, LocalError."""
+    result = [
+        replace(each, kind=Kind.PACKED_ENVIRONMENT)
+        if each.kind is Kind.ENVIRONMENT and os.path.isfile(each.path)
+        else each
+        for each in inputs
+    ]
+    if not any(is_hub_name(each.path) for each in result):
+        return result
+    from swarmcache.commands.run.hub import pinned
 
-
-def _resolved(each: Input) -> Input:
-    if is_hub_name(each.path):
-        from swarmcache.commands.run.hub import pinned
-
-        return pinned(each)
-    if each.kind is Kind.ENVIRONMENT and os.path.isfile(each.path):
-        return replace(each, kind=Kind.PACKED_ENVIRONMENT)
-    return each
+    # The job's environment may set HF_HOME or a token when it is activated.
+    environ = variables_with_originals([e for e in result if not is_hub_name(e.path)], os.environ)
+    return [pinned(each, environ) if is_hub_name(each.path) else each for each in result]
