@@ -35,6 +35,7 @@ GRACE_S = 2.0  # how long after ``timeout_s`` the daemon's reply may arrive
 CLEANUP_S = 0.5
 SLOW_S = 2.0  # see ``Call``; at most ``GRACE_S``, so that it precedes every timeout
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
+LISTEN_S = 1.0  # the most that a suspension of the client adds to the silence of a daemon
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
 EXITING_MAX = 32  # more than the threads of one ``get_many``
@@ -393,6 +394,16 @@ def check_cancelled() -> None:
     own = _running.get(_thread.get_ident())
     if own is not None and own.cancelled:
         raise Cancelled
+
+
+def listen_for_daemon(arrivals: poll, silence_s: float) -> list[tuple[int, int]]:
+    """``await_daemon`` for a time that passes only while this process runs.
+
+    A suspended job's daemon may be suspended with it, and cannot have answered meanwhile.
+    """
+    while not (ready := await_daemon(arrivals, min(silence_s, LISTEN_S))) and silence_s > LISTEN_S:
+        silence_s -= LISTEN_S
+    return ready
 
 
 def await_daemon(arrivals: poll, wait_s: float) -> list[tuple[int, int]]:

@@ -27,7 +27,7 @@ import stat
 import time
 from itertools import chain
 
-from swarmcache.client.calls import GRACE_S, await_daemon, current_names, is_in_branch
+from swarmcache.client.calls import GRACE_S, LISTEN_S, await_daemon, current_names, is_in_branch
 from swarmcache.client.local_socket import (
     FOUND_MAX_BYTES,
     SILENCE_MAX_S,
@@ -379,6 +379,7 @@ class Exchanges:
         self._deferred: list[tuple[int, bytes]] = []
         self._on_progress = on_progress
         self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+        self._listened_s = time.monotonic()
         self._sources: set[Source] = set()  # all open sources, so that ``close`` finds them
         self._missed: list[Exchange] = []  # open, not cached, not yet requested
         self._in_flight: dict[int, Exchange] = {}  # by the connection's file descriptor
@@ -457,11 +458,12 @@ class Exchanges:
         wake_at_s = self._resume_at_s or min(each.silent_at_s for each in self._unanswered())
         if self._deadline_s is not None:
             wake_at_s = min(wake_at_s, self._deadline_s + GRACE_S)
-        return max(0.0, wake_at_s - time.monotonic()) + 0.001
+        return min(max(0.0, wake_at_s - time.monotonic()), LISTEN_S) + 0.001
 
     def receive(self, wait_s: float = 0.0) -> None:
         """Handle the replies that have arrived, and timeouts."""
         self._poll(wait_s)
+        self._discount_absence()
         if self._resume_at_s is not None and time.monotonic() >= self._resume_at_s:
             self._resume_at_s = None
         if self._timed_out():
@@ -470,6 +472,13 @@ class Exchanges:
             self._poll(0.0)
             for each, fault in self._timed_out():
                 self._time_out(each, fault)
+
+    def _discount_absence(self) -> None:
+        """A suspension of this process is no silence of the daemon; see ``listen_for_daemon``."""
+        now_s = time.monotonic()
+        absent_s, self._listened_s = now_s - self._listened_s - 2 * LISTEN_S, now_s
+        for each in self._unanswered() if absent_s > 0 else ():
+            each.silent_at_s = min(each.silent_at_s + absent_s, now_s + SILENCE_MAX_S)
 
     def _poll(self, wait_s: float) -> None:
         arrivals = select.poll()  # unlike epoll, gevent provides a cooperative poll

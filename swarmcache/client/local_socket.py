@@ -33,7 +33,7 @@ from _socket import (
 from binascii import Error as Base64Error
 from binascii import a2b_base64, b2a_base64
 
-from swarmcache.client.calls import await_daemon
+from swarmcache.client.calls import listen_for_daemon
 from swarmcache.errors import (
     BadMessage,
     ConfigError,
@@ -215,7 +215,7 @@ class Connection:
         arrival = select.poll()
         arrival.register(self.fileno(), select.POLLIN)
         while True:
-            if not await_daemon(arrival, silence_max_s):
+            if not listen_for_daemon(arrival, silence_max_s):
                 raise DaemonUnavailable(f"the daemon did not respond for {silence_max_s:.0f} s")
             yield from self.receive(max_bytes)
 

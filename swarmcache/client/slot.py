@@ -20,6 +20,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from swarmcache.client.calls import listen_for_daemon
 from swarmcache.client.local_socket import SILENCE_MAX_S, Connection, Connections, parse_answer
 from swarmcache.clock import now_s
 from swarmcache.errors import BadMessage, DaemonUnavailable
@@ -168,7 +169,7 @@ class Slot:
         arrival = select.poll()
         arrival.register(connection.fileno(), select.POLLIN)
         while True:
-            if not arrival.poll(SILENCE_MAX_S * 1000):
+            if not listen_for_daemon(arrival, SILENCE_MAX_S):
                 self.silent = True
                 self._proceed_without_slot(f"the daemon did not respond for {SILENCE_MAX_S:.0f} s")
                 return

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from swarmcache.client.calls import GRACE_S, await_daemon
+from swarmcache.client.calls import GRACE_S, listen_for_daemon
 from swarmcache.client.directories.root import Root
 from swarmcache.client.exchanges import Progress
 from swarmcache.client.local_socket import (
@@ -174,8 +174,8 @@ class Session:
         arrival = select.poll()
         arrival.register(self._socket, select.POLLIN)
         while size_bytes:
-            # The second poll is for a process that was suspended during the first.
-            if not (await_daemon(arrival, self._silence_s()) or arrival.poll(0)):
+            # The second poll is for a process that was suspended at the end of the first.
+            if not (listen_for_daemon(arrival, self._silence_s()) or arrival.poll(0)):
                 raise DaemonUnavailable("the daemon did not answer in time")
             try:
                 parts.append(self._socket.recv(min(size_bytes, 1 << 20)))

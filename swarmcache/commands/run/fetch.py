@@ -45,21 +45,24 @@ class _Fetcher:
         self._clients: list[Client] = []  # their connections carry the holds
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
         self._copies: dict[int, bytes] = {}  # by the index of their input
+        self._linking = threading.Lock()
         self._waits: dict[int, str] = {}  # by request
         self._advanced = False
         self._problems = 0
 
     def run(self) -> None:
-        plain, threads = [], []
+        # A request gets its files before its directories, and would tell their size too late.
+        files: list[int] = []
+        directories: list[int] = []
+        requests = [files, directories]
         for index, each in enumerate(self._order.inputs):
             if problem := _problem_of(each):
                 _refuse(index, f"{os.fsdecode(each.path)!r}: {problem}")
             elif each.kind is Kind.DATA:
-                plain.append(index)
+                (directories if os.path.isdir(each.path) else files).append(index)
             else:
-                threads.append(threading.Thread(target=self._get, args=([index],)))
-        if plain:
-            threads.append(threading.Thread(target=self._get, args=(plain,)))
+                requests.append([index])
+        threads = [threading.Thread(target=self._get, args=(each,)) for each in requests if each]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -116,11 +119,12 @@ class _Fetcher:
         for complaint in answer.complaints():
             self._warn(index, complaint)
         if each.is_linked and answer.cached:
-            self._copies[index] = os.fsencode(answer)
             if self._order.hold:
                 _hold(client, answer)
-            for directory in self._order.directories:
-                links.point_at_copy(directory, self._order.inputs, self._copies, index)
+            with self._linking:
+                self._copies[index] = os.fsencode(answer)
+                for directory in self._order.directories:
+                    links.point_at_copy(directory, self._order.inputs, self._copies, index)
 
     def _warn(self, index: int, text: str) -> None:
         self._problems += 1

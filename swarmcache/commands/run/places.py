@@ -16,6 +16,8 @@ from swarmcache.storage.own_directory import checked_path
 
 _DEFAULTS = ("/tmp", "/var/tmp")  # noqa: S108 (the owner of each directory in them is checked)
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
+# With less, a daemon can hardly start.
+_FREE_MIN_BYTES, _FREE_INODES_MIN = 16 << 20, 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +25,7 @@ class Place:
     """A directory. ``problem``: why it cannot be used, or empty.
 
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
+    ``full``: it has hardly any space or inodes left.
     """
 
     path: Path
@@ -30,6 +33,7 @@ class Place:
     in_memory: bool = False
     per_job: bool = False
     has_kept: bool = False
+    full: bool = False
 
 
 def kept_name() -> str:
@@ -38,8 +42,9 @@ def kept_name() -> str:
 
 
 def socket_places() -> list[Place]:
-    """Those of ``SWARMS_DIRS`` that are local and writable."""
-    return [place for path in SWARMS_DIRS if not (place := examine(path, NO_JOB, {})).problem]
+    """Those of ``SWARMS_DIRS`` that are local and writable, with the full ones last."""
+    places = (examine(path, NO_JOB, {}) for path in SWARMS_DIRS)
+    return sorted((place for place in places if not place.problem), key=lambda place: place.full)
 
 
 def cache_candidates(job: str, environ: Mapping[str, str]) -> list[Place]:
@@ -50,10 +55,11 @@ def cache_candidates(job: str, environ: Mapping[str, str]) -> list[Place]:
 
 
 def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
-    """Disks come before memory; with ``keep``, then the places that outlast the job."""
+    """Full places come last, and disks before memory; with ``keep``, then lasting places."""
 
     def drawbacks(place: Place) -> tuple[bool, ...]:
-        return (place.in_memory, keep and place.per_job, keep and not place.has_kept)
+        full = place.full and not (keep and place.has_kept)  # a kept cache can evict
+        return (full, place.in_memory, keep and place.per_job, keep and not place.has_kept)
 
     return sorted(candidates, key=drawbacks)
 
@@ -77,7 +83,16 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
     named = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
     per_job = named or path == environ.get("SLURM_TMPDIR")
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
-    return Place(Path(path), "", mount.fs_type in _IN_MEMORY, per_job, has_kept)
+    return Place(Path(path), "", mount.fs_type in _IN_MEMORY, per_job, has_kept, _is_full(path))
+
+
+def _is_full(path: str) -> bool:
+    try:
+        disk = os.statvfs(path)
+    except OSError:
+        return True
+    few_inodes = disk.f_files > 0 and disk.f_favail < _FREE_INODES_MIN
+    return few_inodes or (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < _FREE_MIN_BYTES)
 
 
 def names_job(path: str, job: str) -> bool:

@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -852,6 +853,31 @@ def test_replies_that_arrive_during_a_suspension_are_not_late(
         connections.close()
 
     assert answer.cached, answer.reason
+
+
+def test_a_daemon_that_was_suspended_with_its_client_gets_time_to_answer(
+    run_dir: Path, tmp_path: Path, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resumed, cache, monotonic = threading.Event(), caching_in(tmp_path / "cache"), time.monotonic
+
+    def answer(asked: Asked) -> Iterable[DaemonAnswer | bytes]:
+        resumed.wait(30)
+        yield from cache(asked)
+
+    with ScriptedDaemon(run_dir, answer) as daemon:
+        connections = Connections(bytes(daemon.path))
+        call = Exchanges(connections, [bytes(source)])
+        while call.start():
+            pass
+        monkeypatch.setattr(time, "monotonic", lambda: monotonic() + 3600)
+        call.receive()
+        resumed.set()
+        while not (answers := list(call.take())):
+            call.receive(call.poll_timeout_s())
+        call.close()
+        connections.close()
+
+    assert answers[0].cached, answers[0].reason
 
 
 def test_progress_resets_the_silence_timeout(

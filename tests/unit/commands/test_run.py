@@ -225,10 +225,11 @@ def test_a_deep_and_closed_tree_is_removed_without_following_its_links(tmp_path)
 def test_a_disk_comes_before_memory_and_a_kept_cache_avoids_the_jobs_own_directory():
     memory, per_job = Place(Path("/a"), in_memory=True), Place(Path("/b"), per_job=True)
     lasting, earlier = Place(Path("/c")), Place(Path("/d"), has_kept=True)
-    places = [memory, per_job, lasting, earlier]
+    full = Place(Path("/e"), full=True)
+    places = [full, memory, per_job, lasting, earlier]
 
-    assert best_first(places, keep=False) == [per_job, lasting, earlier, memory]
-    assert best_first(places, keep=True) == [earlier, lasting, per_job, memory]
+    assert best_first(places, keep=False) == [per_job, lasting, earlier, memory, full]
+    assert best_first(places, keep=True) == [earlier, lasting, per_job, memory, full]
 
 
 @pytest.mark.parametrize(
