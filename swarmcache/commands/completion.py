@@ -8,9 +8,12 @@ paths to a fallback that is slow in bash and missing in fish.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from enum import Enum
+from pathlib import Path
+from typing import Any, Literal, get_args, get_type_hints
 
 import typer.main
 
@@ -60,12 +63,12 @@ def complete(words: list[str]) -> Completion:
             options = {}
         elif word in options and not options[word].is_flag:
             if next(rest, None) is None:
-                return _values(options[word], typed)
+                return _values(command, options[word], typed)
         elif runs_program and not (options and word.startswith("-")):
             return Completion("files")  # the arguments of that program
     name, equals, value = typed.partition("=")
     if equals and name in options:
-        return _values(options[name], value)
+        return _values(command, options[name], value)
     arguments = any(each.param_type_name == "argument" for each in command.params)
     if options and (typed.startswith("-") or (before and not arguments)):
         return _matching(((name, each.help) for name, each in options.items()), typed)
@@ -75,11 +78,14 @@ def complete(words: list[str]) -> Completion:
     return Completion("programs" if runs_program else "files")
 
 
-def _values(option: Any, typed: str) -> Completion:
-    if choices := getattr(option.type, "choices", None):
-        return _matching(((str(choice), "") for choice in choices), typed)
-    is_path = option.type.name.upper() in PATH_METAVARS or option.metavar in PATH_METAVARS
-    return Completion("files" if is_path else "words")
+def _values(command: Any, option: Any, typed: str) -> Completion:
+    """The type comes from the command's annotation, since each version of typer has other types."""
+    kind = get_type_hints(inspect.unwrap(command.callback))[option.name]
+    while get_args(kind):  # a list, or a union with None
+        kind = get_args(kind)[0]
+    if issubclass(kind, Enum):
+        return _matching(((each.value, "") for each in kind), typed)
+    return Completion("files" if kind is Path or option.metavar in PATH_METAVARS else "words")
 
 
 def _matching(candidates: Iterable[tuple[str, str | None]], typed: str) -> Completion:

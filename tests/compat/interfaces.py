@@ -1,6 +1,7 @@
 """Describes commands, settings and the Python API as nested dictionaries."""
 
 import dataclasses
+import enum
 import importlib
 import inspect
 import os
@@ -58,9 +59,16 @@ def _command(command):
             arguments[str(len(arguments))] = {"variadic": each.nargs == -1}
             continue
         for name in (*each.opts, *each.secondary_opts):
-            choices = present(map(str, getattr(each.type, "choices", ())))
+            choices = present(map(str, _choices(each)))
             options[name] = {"flag": each.is_flag, "choices": choices}
     return {"options": options, "arguments": arguments}
+
+
+def _choices(option):
+    if hasattr(option, "type"):  # before typer 0.29
+        return getattr(option.type, "choices", ())
+    kind = option.type_descriptor.annotation
+    return [each.value for each in kind] if isinstance(kind, enum.EnumType) else ()
 
 
 def simulate(*arguments):

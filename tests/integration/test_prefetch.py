@@ -184,7 +184,7 @@ def test_a_full_node_is_replaced_by_another(cluster: Cluster, prefetch: Prefetch
     assert code == 3
     assert cluster.holders(big) == "ab"
     assert [line["node"] for line in lines if not line["placed"]] == [cluster.id_of("c")]
-    assert "full" in err or "bytes" in err  # known from gossip, or from the node's reply
+    assert "full" in err or "not enough free space" in err  # from gossip, or from the node
 
     code, lines, err = prefetch("--nodes", "3", big)
     assert code == 3
