@@ -95,12 +95,13 @@ def test_an_unusable_path_stops_the_job_before_it_starts(option, text, node, tmp
 
 def test_the_daemon_of_the_node_protects_the_copies_while_the_job_runs(node, tmp_path):
     pack(tmp_path)
-    options = ["--data=F=image", "--extract=A=images.tar"]
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    options = ["--data=F=image", "--extract=A=images.tar", "--env=venv"]
 
-    done = run(tmp_path, *options, "swarmcache", "ls", "--json", socket=node.socket)
+    done = run(tmp_path, *options, "swarmcache", "ls", "-d", "--json", socket=node.socket)
 
     def in_use(listed):
         return {os.path.basename(each["path"]) for each in listed if each["in_use"]}
 
-    assert in_use(json.loads(done.stdout)) == {"image", "images.tar"}, done.stdout
-    wait_until(lambda: not in_use(node.listed()), 30, "the end of the holds")
+    assert in_use(json.loads(done.stdout)) >= {"image", "images.tar", "venv"}, done.stdout
+    wait_until(lambda: not in_use(node.listed("-d")), 30, "the end of the job's use")

@@ -1,7 +1,7 @@
 """The program that brings a job's inputs to one node; see ``prefetch``, which starts it.
 
-It reads ``Fetch`` from stdin and writes reports to stdout. Afterwards it holds the copies that the
-job was given, until stdin ends.
+It reads ``Fetch`` from stdin and writes reports to stdout. Afterwards it keeps the copies that the
+job was given open, until stdin ends.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ class _Fetcher:
 
     def __init__(self, order: Fetch, began_s: float) -> None:
         self._order, self._began_s = order, began_s
-        self._clients: list[Client] = []  # their connections carry the holds
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
         self._copies: dict[int, bytes] = {}  # by the index of their input
         self._linking = threading.Lock()
@@ -87,13 +86,13 @@ class _Fetcher:
     def _get(self, indexes: Sequence[int]) -> None:
         """One request. Whatever goes wrong, the coordinator hears of each of its inputs."""
         client, left = Client(), list(indexes)
-        self._clients.append(client)
         inputs = [self._order.inputs[index] for index in indexes]
         try:
             note = partial(self._note, indexes[0], GetTally())
             for answer in _answers(client, inputs, time.monotonic() - self._began_s, note):
-                self._take(client, left[0], answer)
+                self._take(left[0], answer)
                 del left[0]
+            client.close()
         except Exception as error:
             text = str(error) if isinstance(error, SwarmcacheError) else repr(error)
             for index in left:
@@ -111,7 +110,7 @@ class _Fetcher:
         self._advanced |= progress.waiting_for_slot or scanning or moved
         self._figures[key], self._waits[request] = figures, progress.waiting_for
 
-    def _take(self, client: Client, index: int, answer: Answer) -> None:
+    def _take(self, index: int, answer: Answer) -> None:
         each = self._order.inputs[index]
         if not answer.usable:
             _refuse(index, "; ".join(answer.complaints()))
@@ -120,7 +119,8 @@ class _Fetcher:
             self._warn(index, complaint)
         if each.is_linked and answer.cached:
             if self._order.hold:
-                _hold(client, answer)
+                # The job names only a link. A copy that is open stays, also if the daemon restarts.
+                os.open(answer, os.O_RDONLY)
             with self._linking:
                 self._copies[index] = os.fsencode(answer)
                 for directory in self._order.directories:
@@ -156,14 +156,6 @@ def _answers(
     if first.is_environment:
         return [client.env(first.path, None, on_progress, max_stale_s=stale_s)]
     return [client.extract(first.path, None, on_progress)]
-
-
-def _hold(client: Client, answer: Answer) -> None:
-    """The job names only a link, so the daemon cannot see that it needs the copy."""
-    if os.path.isdir(answer):
-        client.holder().take_all(answer)
-    else:
-        client.holder().take(os.fsencode(answer.asked))
 
 
 def _refuse(index: int, text: str) -> None:

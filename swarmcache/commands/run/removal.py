@@ -11,12 +11,17 @@ from swarmcache.storage.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32
+_LARGE_BYTES = 1 << 20
 
 
 def remove_tree(path: Path) -> None:
-    """Remove as much as possible. Follows no links, and enters no other file system."""
+    """Remove as much as possible. Follows no links, and enters no other file system.
+
+    The large files go first, since the scheduler may kill a long removal.
+    """
     with suppress(OSError):
         path.chmod(0o700)
+        _remove_large_files(path)
         top_fd = os.open(path, OPEN_DIRECTORY)
         try:
             names = os.listdir(top_fd)
@@ -25,6 +30,19 @@ def remove_tree(path: Path) -> None:
         finally:
             os.close(top_fd)
         path.rmdir()
+
+
+def _remove_large_files(top: Path) -> None:
+    """What this cannot reach by its path, or may not remove yet, is left to ``_remove``."""
+    device, directories = top.lstat().st_dev, [str(top)]
+    while directories:
+        with suppress(OSError), os.scandir(directories.pop()) as entries:
+            for entry in entries:
+                status = entry.stat(follow_symlinks=False)
+                if stat.S_ISDIR(status.st_mode):
+                    directories += [entry.path] if status.st_dev == device else []
+                elif status.st_size > _LARGE_BYTES:
+                    os.unlink(entry.path)
 
 
 def _remove(name: str, parent_fd: int, depth: int, top_fd: int, top_names: list[str]) -> None:

@@ -219,6 +219,25 @@ def test_a_deep_and_closed_tree_is_removed_without_following_its_links(tmp_path)
     assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
 
 
+def test_a_removal_that_is_cut_short_has_freed_the_large_files(tmp_path, monkeypatch):
+    for name in "abc":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "small").write_bytes(b"x")
+        (tmp_path / name / "large").write_bytes(bytes(2 * MIB))
+    unlink = os.unlink
+
+    def killed_at_a_small_file(name, **options):
+        if name.endswith("small"):
+            raise KeyboardInterrupt
+        unlink(name, **options)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(os, "unlink", killed_at_a_small_file)
+        remove_tree(tmp_path)
+
+    assert [each.name for each in tmp_path.glob("*/*")] == ["small"] * 3
+
+
 # --- space ----------------------------------------------------------------------------------------
 
 
