@@ -269,6 +269,7 @@ def test_an_archive_that_one_host_lacks_stops_the_job(site):
     good, bad = site.shell(f"{run} node2 {task}"), site.shell(f"{run} node2,nowhere {task}")
 
     assert (good.returncode, good.stdout) == (0, "pixels"), good.stderr
+    assert "--extract IMAGES: this host is not one of the job's nodes" in good.stderr
     assert (bad.returncode, bad.stdout) == (1, "")
     assert "nowhere: --extract IMAGES: the archive is not unpacked there" in bad.stderr
     assert site.leftovers() == []

@@ -1,7 +1,8 @@
 """Activates a venv or conda environment for the command of ``run``.
 
-The environment's own scripts run once, in bash on this host, as they would at the top of a job
-script. The variables that they set are then made valid on all nodes.
+The environment's own scripts run in bash on this host, as they would at the top of a job
+script. The job gets their limits and umask, and their variables in a form that is valid on all
+nodes.
 """
 
 from __future__ import annotations
@@ -9,49 +10,54 @@ from __future__ import annotations
 import glob
 import json
 import os
+import re
+import resource
 import subprocess
-from collections.abc import Mapping
+import tempfile
 from contextlib import suppress
 
+from swarmcache.commands.run.job import Context
 from swarmcache.errors import LocalError
 
-# The output of the scripts goes to stderr. Their variables come back on the former stdout.
-_SOURCE = """exec 9>&1 >&2; swarmcache_scripts=("$@"); set --
+# The output of the scripts goes to stderr. The shell's state comes back on the former stdout.
+_SOURCE = """exec 9>&1 >&2; ulimit -Sn "$1"; swarmcache_scripts=("${@:2}"); set --
 for swarmcache_script in "${swarmcache_scripts[@]}"; do . "$swarmcache_script" 9>&-; done
-/usr/bin/env -0 >&9"""
+{ printf '%s\\0' "$(umask)" "$(</proc/self/limits)"; /usr/bin/env -0; } >&9"""
 _OF_THE_SHELL = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "PS1"})
+_LIMITS = re.compile(rb"^Max \D+? (\d+|unlimited) +(\d+|unlimited)", re.MULTILINE)
 
 
-def activated(prefix: str, environ: Mapping[str, str], *, quiet: bool = False) -> dict[str, str]:
-    """The variables of a process in the environment at ``prefix``. Raises LocalError.
+def activated(prefix: str, context: Context, *, quiet: bool = False) -> Context:
+    """What a process inherits in the environment at ``prefix``. Raises LocalError.
 
     ``quiet``: discard the output of its scripts.
     """
-    result = {name: value for name, value in environ.items() if name != "PYTHONHOME"}
-    bin_path = os.pathsep.join([f"{prefix}/bin", result.get("PATH", os.defpath)])
-    if os.path.isdir(f"{prefix}/conda-meta"):
-        result.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
-        result |= {"PATH": bin_path, "CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix}
-        result |= _conda_variables(prefix)
-        result = _sourced(sorted(_files(prefix, "etc/conda/activate.d/*.sh")), result, quiet)
-        names = [os.path.realpath(prefix)]
-    else:
-        result = _sourced(_files(prefix, "bin/activate"), result, quiet)
-        # A script names the place where the venv was made, even if it has been moved since.
-        named = result.get("VIRTUAL_ENV", "")
-        names = [
-            os.path.realpath(prefix),
-            *([named] if named != environ.get("VIRTUAL_ENV") else []),
-        ]
-        result["VIRTUAL_ENV"] = prefix
-    for name, value in result.items():
-        if value != environ.get(name):
-            result[name] = os.pathsep.join(
-                _below(prefix, names, part) for part in value.split(os.pathsep)
-            )
-    if f"{prefix}/bin" not in result.get("PATH", "").split(os.pathsep):
-        result["PATH"] = os.pathsep.join([f"{prefix}/bin", result.get("PATH", os.defpath)])
-    return result
+    before = context.environ
+    environ = {name: value for name, value in before.items() if name != "PYTHONHOME"}
+    if is_conda := os.path.isdir(f"{prefix}/conda-meta"):
+        environ.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
+        environ |= {"CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix, **_conda_variables(prefix)}
+        _put_on_path(prefix, environ)
+    scripts = sorted(_files(prefix, "etc/conda/activate.d/*.sh" if is_conda else "bin/activate"))
+    context = _sourced(scripts, context._replace(environ=environ), quiet)
+    environ, names = dict(context.environ), [os.path.realpath(prefix)]
+    if not is_conda:
+        # The script names the place where the venv was made, even if it has been moved since.
+        if environ.get("VIRTUAL_ENV") != before.get("VIRTUAL_ENV"):
+            names.append(environ.get("VIRTUAL_ENV", ""))
+        environ["VIRTUAL_ENV"] = prefix
+    for name, value in environ.items():
+        if value != before.get(name):
+            parts = (_below(prefix, names, part) for part in value.split(os.pathsep))
+            environ[name] = os.pathsep.join(parts)
+    _put_on_path(prefix, environ)
+    return context._replace(environ=environ)
+
+
+def _put_on_path(prefix: str, environ: dict[str, str]) -> None:
+    path = environ.get("PATH", os.defpath)
+    if f"{prefix}/bin" not in path.split(os.pathsep):
+        environ["PATH"] = os.pathsep.join([f"{prefix}/bin", path])
 
 
 def _below(prefix: str, names: list[str], text: str) -> str:
@@ -82,22 +88,37 @@ def _conda_variables(prefix: str) -> dict[str, str]:
     return {name: value for name, value in found.items() if value != "***unset***"}
 
 
-def _sourced(scripts: list[str], environ: dict[str, str], quiet: bool) -> dict[str, str]:
+def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
     if not scripts:
-        return environ
+        return context
+    kind = resource.RLIMIT_NOFILE
+    descriptors_max = (context.limits.get(kind) or resource.getrlimit(kind))[0]
     try:
-        done = subprocess.run(
-            ["/bin/bash", "--norc", "-c", _SOURCE, "swarmcache", *scripts],
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL if quiet else None,
-            check=False,
-        )
+        # Not a pipe, which a process that a script leaves in the background would keep open.
+        with tempfile.TemporaryFile() as state:
+            status = subprocess.call(
+                ["/bin/bash", "--norc", "-c", _SOURCE, "bash", str(descriptors_max), *scripts],
+                env=context.environ,
+                stdin=subprocess.DEVNULL,
+                stdout=state,
+                stderr=subprocess.DEVNULL if quiet else None,
+            )
+            state.seek(0)
+            fields = state.read().split(b"\0")
     except OSError as error:
         raise LocalError(f"--env: cannot run bash to activate it: {error.strerror}") from error
-    if done.returncode or not done.stdout:
-        raise LocalError(f"--env: an activation script has exited with status {done.returncode}")
-    pairs = (os.fsdecode(entry).partition("=") for entry in done.stdout.split(b"\0") if entry)
-    found = {name: value for name, _, value in pairs if name not in _OF_THE_SHELL}
-    return found | {name: environ[name] for name in _OF_THE_SHELL & environ.keys()}
+    if status or len(fields) < 3:
+        raise LocalError(f"--env: an activation script has exited with status {status}")
+    pairs = (os.fsdecode(entry).partition("=") for entry in fields[2:] if entry)
+    environ = {name: value for name, _, value in pairs if name not in _OF_THE_SHELL}
+    environ |= {name: context.environ[name] for name in _OF_THE_SHELL & context.environ.keys()}
+    # The kernel lists the limits in the order of their numbers.
+    limits = {
+        number: (_limit(soft), _limit(hard))
+        for number, (soft, hard) in enumerate(_LIMITS.findall(fields[1]))
+    }
+    return Context(environ, {**context.limits, **limits}, int(fields[0], 8))
+
+
+def _limit(text: bytes) -> int:
+    return int(text) if text.isdigit() else resource.RLIM_INFINITY

@@ -12,16 +12,17 @@ from swarmcache.client.hub.variables import RUN_VARIABLE
 from swarmcache.commands.run import links
 from swarmcache.commands.run.exports import with_exports
 from swarmcache.commands.run.inputs import ENVIRONMENT, Input, substituted
+from swarmcache.commands.run.job import Context
 
 
 def invocation(
     command: Sequence[str],
     inputs: Sequence[Input],
     directory: bytes | None,
-    environ: Mapping[str, str],
+    context: Context,
     own: Mapping[str, str],
-) -> tuple[list[str], dict[str, str]]:
-    """Return the command and all its variables. Raises LocalError.
+) -> tuple[list[str], Context]:
+    """Return the command and what it inherits. Raises LocalError.
 
     ``directory``: that of the links on all nodes; without one, the job gets the original paths.
     ``own``: further variables of the swarm.
@@ -31,7 +32,8 @@ def invocation(
         for each in inputs
         if each.name
     }
-    result = _with_paths(environ, paths)
+    environ, context = context.environ, _with_paths(context, paths)
+    result = dict(context.environ)
     paths.pop(ENVIRONMENT, None)
     if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
         from swarmcache.commands.run.hub import variables
@@ -40,24 +42,25 @@ def invocation(
     result |= own
     result["PATH"] = _with_own_command(result.get("PATH", os.defpath))
     changed = {name for name, value in result.items() if environ.get(name) != value}
-    return with_exports(substituted(command, paths), result, {"PATH", *own, *paths, *changed})
+    words, result = with_exports(
+        substituted(command, paths), result, {"PATH", *own, *paths, *changed}
+    )
+    return words, context._replace(environ=result)
 
 
 def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:
     """The variables of a job that gets the original paths of its inputs. Raises LocalError."""
     paths = {each.name: os.fsdecode(each.path) for each in inputs if each.name and each.original}
-    return _with_paths(environ, paths, quiet=True)
+    return dict(_with_paths(Context(environ, {}), paths, quiet=True).environ)
 
 
-def _with_paths(
-    environ: Mapping[str, str], paths: Mapping[str, str], *, quiet: bool = False
-) -> dict[str, str]:
+def _with_paths(context: Context, paths: Mapping[str, str], *, quiet: bool = False) -> Context:
     variables = dict(paths)
     if (prefix := variables.pop(ENVIRONMENT, None)) is not None:
         from swarmcache.commands.run.activation import activated
 
-        environ = activated(prefix, environ, quiet=quiet)
-    return {**environ, **variables}
+        context = activated(prefix, context, quiet=quiet)
+    return context._replace(environ={**context.environ, **variables})
 
 
 def is_missing(program: str, inputs: Sequence[Input], environ: Mapping[str, str]) -> bool:

@@ -28,13 +28,18 @@ class Ending(NamedTuple):
     terminated: bool = False
 
 
+class Context(NamedTuple):
+    """What a process inherits. ``limits``, by resource, and ``umask`` replace those of ``run``."""
+
+    environ: Mapping[str, str]
+    limits: Mapping[int, tuple[int, int]]
+    umask: int | None = None
+
+
 def run_job(
-    command: Sequence[str],
-    environ: Mapping[str, str],
-    descriptors_max: tuple[int, int],
-    meanwhile: Callable[[], AbstractContextManager[None]],
+    command: Sequence[str], context: Context, meanwhile: Callable[[], AbstractContextManager[None]]
 ) -> Ending:
-    """Run the command with this ``RLIMIT_NOFILE``, and wait for it within ``meanwhile``.
+    """Run the command, and wait for it within ``meanwhile``.
 
     The forwarded signals stay blocked afterwards, so that they cannot interrupt the cleanup.
     """
@@ -43,13 +48,16 @@ def run_job(
 
     def prepare() -> None:
         die_with(parent)
-        resource.setrlimit(resource.RLIMIT_NOFILE, descriptors_max)
+        for kind, limits in context.limits.items():
+            resource.setrlimit(kind, limits)
+        if context.umask is not None:
+            os.umask(context.umask)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     try:
         child = subprocess.Popen(
             command,
-            env=environ,
+            env=context.environ,
             close_fds=False,
             preexec_fn=prepare,  # noqa: PLW1509 (no threads)
         )

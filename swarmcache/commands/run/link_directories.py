@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 
+from swarmcache.commands import report
 from swarmcache.commands.run import links
 from swarmcache.commands.run.directories import remove_stale, temporary_directory
 from swarmcache.commands.run.messages import Plan
@@ -32,5 +33,12 @@ def links_for_command(plan: Plan, parent: str | None, stack: ExitStack) -> bytes
         return None
     directory = f"{parent}/{plan.name}{links.SUFFIX}"
     if not os.path.exists(directory):
+        for each in plan.options.inputs:
+            if each.original is None:
+                skipped = ", and its activation scripts are not run" if each.is_environment else ""
+                report(
+                    f"{each.option}: this host is not one of the job's nodes, so the archive is"
+                    f" unpacked only for the tasks of srun or ssh{skipped}"
+                )
         make_links(plan, (each for each in socket_places() if str(each.path) == parent), stack)
     return os.fsencode(directory)

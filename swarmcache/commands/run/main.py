@@ -87,7 +87,7 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
         report(f"cannot run {command[0]}: command not found")
         return job.EXIT_NOT_FOUND
     swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)
-    descriptors_max = _allow_descriptors()
+    context = job.Context(os.environ, {resource.RLIMIT_NOFILE: _allow_descriptors()})
     with ExitStack() as stack:
         try:
             began_s = time.time()
@@ -96,12 +96,10 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
                 directory = links_for_command(plan, handover.common_place(swarm.inputs), stack)
                 own = _own_variables(plan, launchers, began_s)
                 with swarm.served_in_thread(report):  # activation scripts can take long
-                    words, environ = invocation(
-                        command, plan.options.inputs, directory, os.environ, own
+                    words, context = invocation(
+                        command, plan.options.inputs, directory, context, own
                     )
-                ending = job.run_job(
-                    words, environ, descriptors_max, lambda: swarm.served_in_thread(report)
-                )
+                ending = job.run_job(words, context, lambda: swarm.served_in_thread(report))
         finally:
             # The scheduler ends what the command has left behind only once this process has exited.
             left_behind = (

@@ -2,6 +2,7 @@
 
 import json
 import os
+import resource
 import subprocess
 import sys
 
@@ -14,6 +15,7 @@ from swarmcache.commands.run.activation import activated
 from swarmcache.commands.run.exports import with_exports
 from swarmcache.commands.run.handover import NodeInputs
 from swarmcache.commands.run.inputs import Input, Kind, substituted
+from swarmcache.commands.run.job import Context
 from swarmcache.errors import LocalError
 from swarmcache.locations import SWARMS_DIRS
 
@@ -122,6 +124,22 @@ def prefix(tmp_path):
     return tmp_path / "link"
 
 
+def activate(prefix, **environ):
+    return activated(str(prefix), Context(environ, {}))
+
+
+def test_the_job_gets_the_limits_of_a_script_that_leaves_a_process_behind(prefix):
+    os.mkfifo(fifo := prefix / "fifo")
+    (prefix / "bin/activate").write_text(f"umask 7; ulimit -Sn 99; ulimit -St 77; read <{fifo} &")
+
+    context = activate(prefix)
+
+    fifo.write_text("\n")
+    soft = [context.limits[each][0] for each in (resource.RLIMIT_NOFILE, resource.RLIMIT_CPU)]
+    assert (context.umask, soft) == (0o007, [99, 77])
+    assert context.limits[resource.RLIMIT_STACK] == resource.getrlimit(resource.RLIMIT_STACK)
+
+
 def test_conda_activation_runs_the_scripts_and_names_no_path_of_this_node(prefix):
     real = prefix.resolve()
     for name in ("conda-meta", "etc/conda/activate.d"):
@@ -132,7 +150,7 @@ def test_conda_activation_runs_the_scripts_and_names_no_path_of_this_node(prefix
         "; false"
     )
 
-    environ = activated(str(prefix), {"PATH": "/usr/bin", "PYTHONHOME": "/x", "KEPT": str(real)})
+    environ = activate(prefix, PATH="/usr/bin", PYTHONHOME="/x", KEPT=str(real)).environ
 
     assert environ == {
         "PATH": f"{prefix}/bin:/usr/bin",
@@ -150,7 +168,7 @@ def test_a_venv_that_was_moved_is_activated_where_it_is(prefix, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "old"], check=True)
     (tmp_path / "old/bin").rename(prefix / "bin")
 
-    environ = activated(str(prefix), {"PATH": "/usr/bin:/bin"})
+    environ = activate(prefix, PATH="/usr/bin:/bin").environ
 
     assert (environ["VIRTUAL_ENV"], environ["PATH"]) == (str(prefix), f"{prefix}/bin:/usr/bin:/bin")
 
@@ -159,4 +177,4 @@ def test_an_activation_script_that_exits_is_an_error(prefix):
     (prefix / "bin/activate").write_text("exit 3")
 
     with pytest.raises(LocalError, match="exited with status 3"):
-        activated(str(prefix), {})
+        activate(prefix)
