@@ -93,6 +93,17 @@ def test_an_unusable_path_stops_the_job_before_it_starts(option, text, node, tmp
     assert text.format(tmp_path) in done.stderr
 
 
+def test_results_that_are_written_into_a_copy_are_named(node, tmp_path):
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project/code").write_text("as before")
+    task = "cd {P}; mkdir out __pycache__; echo 1 | tee out/model.pt __pycache__/a; touch x.lock"
+
+    done = run(tmp_path, "--data=P=project", "sh", "-c", task, socket=node.socket)
+
+    assert done.returncode == 0
+    assert "--data P: the job wrote 'out/model.pt' into the copy, which is not" in done.stderr
+
+
 def test_the_daemon_of_the_node_protects_the_copies_while_the_job_runs(node, tmp_path):
     pack(tmp_path)
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)

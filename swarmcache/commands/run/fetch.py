@@ -125,6 +125,7 @@ class _Fetcher:
                 self._copies[index] = os.fsencode(answer)
                 for directory in self._order.directories:
                     links.point_at_copy(directory, self._order.inputs, self._copies, index)
+                send(messages.Cached(index, self._copies[index]))
 
     def _warn(self, index: int, text: str) -> None:
         self._problems += 1

@@ -129,6 +129,13 @@ class Fetching(Message):
     waiting_for: str
 
 
+class Cached(Message):
+    """From a client to its agent: the copy of the input with this index."""
+
+    index: int
+    path: bytes
+
+
 class Unusable(Message):
     """The node can neither cache nor read the input with this index."""
 
@@ -177,7 +184,7 @@ class Exited(Message):
 
 
 Order = Join | Heartbeat | Stop
-_InputReport = Linked | Fetching | Unusable
+_InputReport = Linked | Fetching | Cached | Unusable
 Report = Hello | Serving | _InputReport | Ready | Alive | Terminated | Problem | Totals | Exited
 _WithText = TypeVar("_WithText", Problem, Unusable)
 

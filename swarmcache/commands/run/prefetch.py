@@ -13,11 +13,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from swarmcache.commands.run import messages
+from swarmcache.commands.run.added_files import added_files
+from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
 from swarmcache.commands.run.processes import python_module
 
 _CLIENT = "swarmcache.commands.run.fetch"
+_TICK_S = 0.02  # by which the times of files lag behind the clock
 
 
 class Prefetch:
@@ -29,7 +32,8 @@ class Prefetch:
     def __init__(self) -> None:
         self.started = self.done = False
         self._client: subprocess.Popen[bytes] | None = None
-        self._inputs: list[tuple[int, bool]] = []  # index, and whether it has a fallback
+        self._inputs: list[Input] = []
+        self._copies: list[tuple[Input, bytes, float]] = []  # each with the time of its arrival
         self._received = b""
         self._output = "it exited without a message"
         self._began_s, self._sent_s = time.monotonic(), 0.0
@@ -41,7 +45,7 @@ class Prefetch:
 
     def start(self, order: Fetch, environ: Mapping[str, str]) -> None:
         self.started = True
-        self._inputs = [(n, each.original is not None) for n, each in enumerate(order.inputs)]
+        self._inputs = order.inputs
         if not order.inputs:
             self._finish()
             return
@@ -70,14 +74,25 @@ class Prefetch:
             self._send(messages.Serving(advanced=False))
 
     def close(self) -> None:
+        """End the client, and warn of results that the job has written into its inputs."""
         if self._client is not None:
             self._client.kill()  # without waiting for it, since its mount may hang
+        for each, copy, since_s in self._copies:
+            if not each.is_environment and (names := list(added_files(copy, since_s - _TICK_S))):
+                more = f" and {len(names) - 1:,} more files" if names[1:] else ""
+                send_problem(
+                    f"{each.option}: the job wrote {os.fsdecode(min(names))!r}{more} into the copy,"
+                    " which is not saved: write results to the file server, or use swarmcache cp",
+                    kind=f"written into {each.option}",
+                )
 
     def _relay(self, data: bytes) -> None:
         *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
         for line in filter(bytes.strip, lines):
             if (report := messages.decode_report(line)) is None:
                 self._output = line.decode(errors="replace").strip()
+            elif isinstance(report, messages.Cached):
+                self._copies.append((self._inputs[report.index], report.path, time.time()))
             elif isinstance(report, Ready):
                 self._finish()
             else:
@@ -92,8 +107,8 @@ class Prefetch:
     def _fail(self, reason: str) -> None:
         text = f"the client that fetches the job's paths has failed: {reason}"
         send_problem(text)
-        for index, has_fallback in self._inputs:
-            if not has_fallback:
+        for index, each in enumerate(self._inputs):
+            if each.original is None:
                 send(messages.shortened(messages.Unusable(index, text)))
         self._finish()
 
