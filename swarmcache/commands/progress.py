@@ -10,14 +10,24 @@ from rich.console import Console
 from rich.progress import (
     BarColumn,
     DownloadColumn,
+    ProgressColumn,
     Task,
     TextColumn,
     TimeRemainingColumn,
-    TransferSpeedColumn,
 )
 from rich.progress import Progress as RichProgress
 from rich.table import Table
 from rich.text import Text
+
+from swarmcache.quantities import rounded_size
+
+
+class _RateColumn(ProgressColumn):
+    """In binary units like the sizes beside it, which rich's own column is not."""
+
+    def render(self, task: Task) -> Text:
+        rate = task.finished_speed or task.speed
+        return Text("?" if rate is None else f"{rounded_size(int(rate))}/s", "progress.data.speed")
 
 
 class TransferDisplay(RichProgress):
@@ -31,7 +41,7 @@ class TransferDisplay(RichProgress):
             TextColumn("{task.description}", markup=False),
             BarColumn(bar_width=None),
             DownloadColumn(binary_units=True),
-            TransferSpeedColumn(),
+            _RateColumn(),
             TimeRemainingColumn(),
             console=console or Console(stderr=True),
             transient=True,

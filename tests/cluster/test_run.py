@@ -238,7 +238,7 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
     task = site.shared / "task"
     task.write_text(
         """echo "$(hostname) $(find $1 -type f -exec cat {} +) $(realpath $CORPUS)"
-        python -c 'import sys; print(sys.prefix)'; command -v swarmcache"""
+        python -c 'import sys; print(sys.prefix)'; swarmcache --version"""
     )
     script = f"""export SLURM_CONF={site.env["SLURM_CONF"]} PATH=/usr/bin:/bin TMPDIR={SCRATCH}
         SWARMCACHE_CONFIG=/run/settings.toml {SWARMCACHE} run --env {venv} \
@@ -254,8 +254,21 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
         *("/run/", "/tmp/", "/run/", "")
     ], text
     assert len(re.findall(r"^/var/tmp/.*/python-env/venv$", text, re.MULTILINE)) == 4, text
-    assert text.count(f"{SWARMCACHE}\n") == 4 and text.endswith("exit 0\n"), text
+    assert len(re.findall(r"(?m)^swarmcache \d", text)) == 4 and text.endswith("exit 0\n"), text
     assert text.count("swarmcache: ") == 2 and "swarmcache: node4: no daemon" in text, text
+    assert site.leftovers() == []
+
+
+def test_a_node_that_lacks_the_daemon_of_the_others_starts_its_own(site):
+    file = site.box.put("mixed", b"weights")
+    task = "sh -c 'realpath {F}; ssh node2 \"realpath {F}\"'"
+
+    done = site.shell(
+        f"swarmcache start; swarmcache run --hosts node1,node2 --data F={file} {task};"
+        "swarmcache stop"
+    )
+
+    assert len(set(copies_in(done.stdout, file))) == 2, done.stderr
     assert site.leftovers() == []
 
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 SWARMCACHE = Path(sys.executable).with_name("swarmcache")
 JOB = """
-import json, os, shutil, sys
+import json, os, sys
 hub = os.environ["HF_HUB_CACHE"] + "/models--org--model"
 by_name = f"{hub}/snapshots/{open(hub + '/refs/main').read()}/weights"
 files = [sys.argv[1], os.environ["IMAGES"] + "/image", sys.argv[2] + "/weights", by_name]
@@ -25,7 +25,8 @@ print(json.dumps({
     "arguments": sys.argv[1:],
     "contents": [open(each).read() for each in files],
     "places": [os.path.realpath(each) for each in [*files, sys.prefix]],
-    "command": shutil.which("swarmcache"),
+    "command": os.popen("swarmcache --version").read(),
+    "path": os.environ["PATH"].split(":"),
 }))
 """
 
@@ -70,7 +71,7 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
     assert list(map(os.path.basename, seen["arguments"])) == ["train.hdf", commit_of(model), "{X}"]
     assert seen["contents"] == ["rows", "pixels", "floats", "floats"]
     assert all(place.startswith(f"{tmp_path}/cache/") for place in seen["places"]), seen
-    assert seen["command"] == str(SWARMCACHE)
+    assert seen["command"].startswith("swarmcache ") and str(SWARMCACHE.parent) not in seen["path"]
     assert not os.path.exists(Path(seen["arguments"][0]).parents[1])
 
 
@@ -81,11 +82,15 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
         ("--prefetch=imgae", "--prefetch: '{}/imgae': No such file"),
         ("--extract=A=image", "--extract A: '{}/image': cannot extract it"),
         ("--env=.", "it is not a Python environment"),
+        ("--env=broken", "its base Python is missing: /no/python"),
         ("--data=M=hf://org/absent", "'hf://org/absent': "),
     ],
 )
 def test_an_unusable_path_stops_the_job_before_it_starts(option, text, node, tmp_path):
     pack(tmp_path)
+    (tmp_path / "broken/bin").mkdir(parents=True)
+    (tmp_path / "broken/pyvenv.cfg").touch()
+    (tmp_path / "broken/bin/python").symlink_to("/no/python")
 
     done = run(tmp_path, option, "echo", "started", socket=node.socket)
 

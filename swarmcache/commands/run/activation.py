@@ -35,6 +35,8 @@ def activated(prefix: str, context: Context, *, quiet: bool = False) -> Context:
     before = context.environ
     environ = {name: value for name, value in before.items() if name != "PYTHONHOME"}
     if is_conda := os.path.isdir(f"{prefix}/conda-meta"):
+        context = _deactivated(context._replace(environ=environ), quiet)
+        environ = dict(context.environ)
         environ.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
         environ |= {"CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix, **_conda_variables(prefix)}
         _put_on_path(prefix, environ)
@@ -51,6 +53,18 @@ def activated(prefix: str, context: Context, *, quiet: bool = False) -> Context:
             parts = (_below(prefix, names, part) for part in value.split(os.pathsep))
             environ[name] = os.pathsep.join(parts)
     _put_on_path(prefix, environ)
+    return context._replace(environ=environ)
+
+
+def _deactivated(context: Context, quiet: bool) -> Context:
+    """Leave the conda environment that was active when the job was submitted, as conda does."""
+    if not (former := context.environ.get("CONDA_PREFIX")):
+        return context
+    scripts = sorted(_files(former, "etc/conda/deactivate.d/*.sh"), reverse=True)
+    context, its_own = _sourced(scripts, context, quiet), _conda_variables(former)
+    environ = {name: value for name, value in context.environ.items() if name not in its_own}
+    parts = environ.get("PATH", os.defpath).split(os.pathsep)
+    environ["PATH"] = os.pathsep.join(each for each in parts if each != f"{former}/bin")
     return context._replace(environ=environ)
 
 

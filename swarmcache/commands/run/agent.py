@@ -15,12 +15,13 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import NoReturn
 
 import msgspec
 
 from swarmcache.commands.run import messages
-from swarmcache.commands.run.directories import Directories, make_directories
+from swarmcache.commands.run.directories import Directories, make_directories, remove_stale
 from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.lifetime import ALIVE_S, Lifetime
 from swarmcache.commands.run.link_directories import make_links
@@ -28,10 +29,10 @@ from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
-from swarmcache.commands.run.running_daemon import UNCOVERED, has_permanent_daemon
+from swarmcache.commands.run.running_daemon import UNCOVERED, finds_daemon, has_permanent_daemon
 from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
-from swarmcache.locations import SWARM_SOCKET_NAME
+from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS
 
 _POLL_S = 0.25
 # How long the server may take to exit. After SIGTERM, SIGKILL is near. The cache is crash-safe.
@@ -51,6 +52,9 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # an ignored signal need not become pending
     os.umask(0o022)
+    if plan.hands_over and not plan.daemons and not finds_daemon():
+        # The nodes that lack the daemon of the coordinator's host form a swarm of their own.
+        plan = msgspec.structs.replace(plan, daemons=True)
     with ExitStack() as stack:
         node = _Node(plan, stack)
         if plan.daemons and node.server is None and not plan.hands_over:
@@ -110,7 +114,14 @@ class _Node:
         self._links = make_links(plan, socket_places() if plan.hands_over else (), stack)
         send(messages.Linked([os.fsdecode(os.path.dirname(each)) for each in self._links]))
         self.server: _Server | None = None
-        if plan.daemons:
+        self._lacks_daemon = not (plan.daemons or finds_daemon())
+        if self._lacks_daemon:
+            send_problem("its permanent daemon does not answer", fatal=True)
+        if not plan.daemons:
+            remove_stale((Path(os.fsdecode(each)).parent for each in self._links), stack)
+        else:
+            # If no daemon comes up, the client must not turn to that of another run.
+            self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
             if plan.options.encrypt and has_permanent_daemon():
                 send_problem(UNCOVERED)
             try:
@@ -132,7 +143,8 @@ class _Node:
         return [self.server.ready_fd]
 
     def advance(self) -> None:
-        gone = self._plan.daemons and (self.server is None or self.server.check())
+        failed = self._plan.daemons and (self.server is None or self.server.check())
+        gone = failed or self._lacks_daemon
         if not self._prefetch.started and (gone or self.server is None or self.server.is_ready()):
             # The daemon of a swarm evicts nothing that its job was given.
             hold = self._plan.hands_over and not self._plan.daemons

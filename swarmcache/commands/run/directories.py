@@ -20,6 +20,7 @@ from pathlib import Path
 
 from swarmcache.commands.run import places
 from swarmcache.commands.run.messages import Plan, send_problem
+from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
@@ -44,8 +45,7 @@ def make_directories(plan: Plan, environ: Mapping[str, str], stack: ExitStack) -
     keep, parents = plan.options.keep_cache, places.socket_places()
     candidates = places.best_first(places.cache_candidates(plan.job, environ), keep=keep)
     bases = [*_chosen(plan, environ), *candidates]
-    for path in {place.path for place in [*parents, *bases]}:
-        remove_stale(path)
+    remove_stale((place.path for place in [*parents, *bases]), stack)
     if (own := _temporary(parents, plan.name, stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
     if keep and bases and (kept := _kept(bases[0], stack)):
@@ -110,10 +110,25 @@ def _lock(path: Path, stack: ExitStack) -> None:
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def remove_stale(parent: Path) -> None:
-    """Remove what the user's killed swarms have left in ``parent``."""
-    for path in parent.glob(f"{swarm_prefix(os.geteuid())}*"):
-        with suppress(OSError, DirectoryUnusable), ExitStack() as stack:
-            if time.time() - path.lstat().st_mtime > _STALE_MIN_S:
-                _lock(path, stack)  # also rejects links, and other users' directories
-                remove_tree(path)
+def remove_stale(parents: Iterable[Path], stack: ExitStack) -> None:
+    """Remove what the user's killed swarms have left, in a child that ``stack`` waits for.
+
+    That can take minutes, for which the job must not wait.
+    """
+    stale = []
+    for parent in set(parents):
+        for path in parent.glob(f"{swarm_prefix(os.geteuid())}*"):
+            with suppress(OSError):
+                stale += [path] if time.time() - path.lstat().st_mtime > _STALE_MIN_S else []
+    agent = os.getpid()
+    if stale and (child := os.fork()):
+        stack.callback(os.waitpid, child, 0)
+    elif stale:
+        try:
+            die_with(agent)
+            for path in stale:
+                with suppress(OSError, DirectoryUnusable), ExitStack() as locked:
+                    _lock(path, locked)  # also rejects links, and other users' directories
+                    remove_tree(path)
+        finally:
+            os._exit(0)

@@ -138,12 +138,18 @@ def _problem_of(each: Input) -> str:
     try:
         os.stat(each.path)
     except OSError as error:
-        return reason_of(error)
+        shared = (
+            ": the Hub cache must be on a file system that all nodes see" if each.pinned else ""
+        )
+        return reason_of(error) + shared
     if each.kind is Kind.ENVIRONMENT and os.access(each.path, os.X_OK):
         from swarmcache.client.environments.venvs import is_environment
 
         if not is_environment(each.path):
             return "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
+        python = os.path.join(each.path, b"bin/python")
+        if os.path.islink(python) and not os.path.exists(python):  # the next in PATH would run
+            return f"its base Python is missing: {os.fsdecode(os.path.realpath(python))}"
     return ""
 
 

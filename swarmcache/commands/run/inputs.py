@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 
 import msgspec
@@ -73,8 +73,10 @@ def parse_inputs(
     for option, kind, texts in (("--data", Kind.DATA, data), ("--extract", Kind.ARCHIVE, extract)):
         for text in texts:
             name, equals, path = text.partition("=")
-            if not (equals and re.fullmatch(_VARIABLE, name)):
+            if not equals or "/" in name:
                 raise BadOption(option, f"expected NAME=PATH, such as DATA=/nfs/data, not {text!r}")
+            if not re.fullmatch(_VARIABLE, name):
+                raise BadOption(option, f"{name!r} is no variable name: use letters, digits and _")
             if name == "PATH" or name.startswith("SWARMCACHE_"):
                 raise BadOption(option, f"the job needs the variable {name}: choose another name")
             if any(each.name == name for each in inputs):
@@ -99,6 +101,15 @@ def absolute(text: str, option: str) -> bytes:
     if not text:
         raise BadOption(option, "is empty")
     return os.fsencode(text if os.path.isabs(text) else os.path.join(os.getcwd(), text))
+
+
+def misspelt(command: Sequence[str], names: Collection[str]) -> list[tuple[str, str]]:
+    """Each word in braces that differs from an unused name only in case, with that name."""
+    typed = {found for word in command for found in _PLACEHOLDER.findall(word)}
+    unused = {name.lower(): name for name in names if name not in typed}
+    return [
+        (each, unused[each.lower()]) for each in sorted(typed - {*names}) if each.lower() in unused
+    ]
 
 
 def substituted(command: Sequence[str], paths: Mapping[str, str]) -> list[str]:

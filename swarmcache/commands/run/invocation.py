@@ -9,10 +9,13 @@ import sysconfig
 from collections.abc import Mapping, Sequence
 
 from swarmcache.client.hub.variables import RUN_VARIABLE
+from swarmcache.commands import report
 from swarmcache.commands.run import links
 from swarmcache.commands.run.exports import with_exports
-from swarmcache.commands.run.inputs import ENVIRONMENT, Input, substituted
+from swarmcache.commands.run.inputs import ENVIRONMENT, Input, misspelt, substituted
 from swarmcache.commands.run.job import Context
+
+_COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
 
 
 def invocation(
@@ -39,9 +42,11 @@ def invocation(
         from swarmcache.commands.run.hub import variables
 
         result |= variables(inputs, directory, result)
-    result |= own
-    result["PATH"] = _with_own_command(result.get("PATH", os.defpath))
+    result |= {**own, **_own_command(result)}
+    for typed, name in misspelt(command, paths):
+        report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")
     changed = {name for name, value in result.items() if environ.get(name) != value}
+    changed |= result.keys() & {_COMMAND_VARIABLE}
     words, result = with_exports(
         substituted(command, paths), result, {"PATH", *own, *paths, *changed}
     )
@@ -67,14 +72,16 @@ def is_missing(program: str, inputs: Sequence[Input], environ: Mapping[str, str]
     """Whether it is clear before any copy that the job's program does not exist."""
     if "{" in program or any(each.is_environment for each in inputs):
         return False
-    path = _with_own_command(environ.get("PATH", os.defpath))
+    path = _own_command(environ)["PATH"]
     return shutil.which(program, path=path) is None and not os.path.exists(program)
 
 
-def _with_own_command(path: str) -> str:
-    """Append the directory of ``swarmcache``. In front, its ``python`` would hide the user's."""
-    for directory in (os.path.dirname(sys.argv[0]), sysconfig.get_path("scripts")):
-        if shutil.which("swarmcache", path=os.path.abspath(directory)) and directory:
-            own = os.path.abspath(directory)
-            return path if own in path.split(os.pathsep) else os.pathsep.join([path, own])
-    return path
+def _own_command(environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables with which a job finds ``swarmcache``."""
+    path = environ.get("PATH", os.defpath)
+    directories = [os.path.dirname(sys.argv[0]), sysconfig.get_path("scripts")]
+    own = shutil.which("swarmcache", path=os.pathsep.join(filter(None, directories)))
+    if own is None or shutil.which("swarmcache", path=path):
+        return {"PATH": path}
+    forwarder = os.path.join(os.path.dirname(__file__), "bin")
+    return {"PATH": os.pathsep.join([path, forwarder]), _COMMAND_VARIABLE: os.path.abspath(own)}

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 
 from swarmcache.commands import report
 from swarmcache.commands.run import links
-from swarmcache.commands.run.directories import remove_stale, temporary_directory
+from swarmcache.commands.run.directories import temporary_directory
 from swarmcache.commands.run.messages import Plan
 from swarmcache.commands.run.places import Place, socket_places
 from swarmcache.errors import DirectoryUnusable
@@ -19,7 +19,6 @@ def make_links(plan: Plan, places: Iterable[Place], stack: ExitStack) -> list[by
     directories = []
     for place in places:
         with suppress(OSError, DirectoryUnusable):
-            remove_stale(place.path)
             path = place.path / f"{plan.name}{links.SUFFIX}"
             temporary_directory(path, stack)
             links.point_at_originals(bytes(path), plan.options.inputs)

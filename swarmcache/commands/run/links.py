@@ -25,7 +25,8 @@ SUFFIX = ".paths"
 
 def path_for_job(directory: bytes, each: Input) -> bytes:
     """The path of an input, given a node's directory of links."""
-    slash = each.kind is Kind.ARCHIVE or (each.kind is Kind.DATA and each.path.endswith(b"/"))
+    is_directory = each.kind is Kind.DATA and each.path.endswith((b"/", b"/.", b"/.."))
+    slash = is_directory or each.kind is Kind.ARCHIVE
     return os.path.join(directory, each.name.encode(), _last_part(each)) + b"/" * slash
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from swarmcache.client.local_socket import Connection, standing_sockets
+from swarmcache.client.local_socket import Connection, connect, standing_sockets
 from swarmcache.errors import DaemonUnavailable, SwarmcacheError
 
 UNCOVERED = (
@@ -27,6 +27,15 @@ def has_permanent_daemon() -> bool:
             continue
         return True
     return False
+
+
+def finds_daemon() -> bool:
+    """Whether a client finds any daemon: a permanent one, or that of ``start``."""
+    try:
+        connect(None, None).close()
+    except DaemonUnavailable:
+        return False
+    return True
 
 
 def refusal_to_encrypt() -> str:

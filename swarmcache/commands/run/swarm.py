@@ -375,6 +375,8 @@ class Swarm:
                 self._fetching = True
             case messages.Unusable():
                 node.inputs.unusable[message.index] = message.text
+            case messages.Serving(advanced=False):
+                node.inputs.waiting_for, self._fetching = "the file server", True
             case messages.Ready():
                 node.ready = node.inputs.fetched = True
                 if not node.failure:

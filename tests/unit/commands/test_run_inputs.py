@@ -14,7 +14,7 @@ from swarmcache.commands.run import handover, links
 from swarmcache.commands.run.activation import activated
 from swarmcache.commands.run.exports import with_exports
 from swarmcache.commands.run.handover import NodeInputs
-from swarmcache.commands.run.inputs import Input, Kind, substituted
+from swarmcache.commands.run.inputs import Input, Kind, misspelt, substituted
 from swarmcache.commands.run.job import Context
 from swarmcache.errors import LocalError
 from swarmcache.locations import SWARMS_DIRS
@@ -29,6 +29,10 @@ def test_only_the_given_names_are_replaced_and_only_once():
     assert substituted(words, {"A": r"/a\1{B}", "B": "/b"}) == [
         *(r"--x=/a\1{B}//b", "{}", "{C}", "{A,B}", "${A}", r"{/a\1{B}}")
     ]
+
+
+def test_a_name_in_another_case_is_noticed_unless_the_right_one_is_used_too():
+    assert misspelt(["{data}", "{m}", "{M}", "{x}"], {"DATA", "M"}) == [("data", "DATA")]
 
 
 @pytest.mark.parametrize(
@@ -67,6 +71,19 @@ def test_a_link_leads_to_the_original_and_then_to_the_copy(name, tmp_path):
 
     assert os.path.samefile(path, copy) and os.path.basename(path) == "train"
     assert os.listdir(original) == os.listdir(copy) == []
+
+
+@pytest.mark.parametrize("spelling", ["", "/", "/.", "/sub/.."])
+def test_find_enters_a_directory_however_it_was_spelt(spelling, tmp_path):
+    (tmp_path / "nfs/sub").mkdir(parents=True)
+    (tmp_path / "links").mkdir()
+    each = Input(Kind.DATA, os.fsencode(f"{tmp_path}/nfs{spelling}"), "D")
+
+    links.point_at_originals(bytes(tmp_path / "links"), [each])
+
+    assert b"/sub" in subprocess.check_output(
+        ["find", links.path_for_job(bytes(tmp_path / "links"), each)]
+    )
 
 
 NODES = st.lists(
@@ -138,6 +155,19 @@ def test_the_job_gets_the_limits_of_a_script_that_leaves_a_process_behind(prefix
     soft = [context.limits[each][0] for each in (resource.RLIMIT_NOFILE, resource.RLIMIT_CPU)]
     assert (context.umask, soft) == (0o007, [99, 77])
     assert context.limits[resource.RLIMIT_STACK] == resource.getrlimit(resource.RLIMIT_STACK)
+
+
+def test_a_conda_environment_replaces_the_active_one(prefix, tmp_path):
+    former = tmp_path / "former"
+    for each in (prefix / "conda-meta", former / "conda-meta", former / "etc/conda/deactivate.d"):
+        each.mkdir(parents=True)
+    (former / "conda-meta/state").write_text(json.dumps({"env_vars": {"SEED": "7"}}))
+    (former / "etc/conda/deactivate.d/a.sh").write_text("unset CC")
+    active = {"CONDA_PREFIX": str(former), "PATH": f"{former}/bin:/bin", "CC": "cc", "SEED": "7"}
+
+    environ = activate(prefix, **active).environ
+
+    assert (environ["PATH"], environ.keys() & {"CC", "SEED"}) == (f"{prefix}/bin:/bin", set())
 
 
 def test_conda_activation_runs_the_scripts_and_names_no_path_of_this_node(prefix):
