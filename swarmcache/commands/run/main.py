@@ -22,7 +22,11 @@ from swarmcache.commands.run.link_directories import links_for_command
 from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.resolving import resolved
-from swarmcache.commands.run.running_daemon import has_permanent_daemon, refusal_to_encrypt
+from swarmcache.commands.run.running_daemon import (
+    has_permanent_daemon,
+    refusal_to_encrypt,
+    settings_require_encryption,
+)
 from swarmcache.commands.run.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.swarm import Swarm
 from swarmcache.locations import (
@@ -144,11 +148,16 @@ def _stop() -> int:
 
 
 def _encrypts_if_asked(plan: Plan) -> bool:
-    """Report if the job would use a daemon that may not encrypt."""
-    refusal = refusal_to_encrypt() if plan.options.encrypt and not plan.daemons else ""
-    if refusal:
-        report(refusal)
-    return not refusal
+    """Report if the job would use a daemon that may not encrypt.
+
+    The setting alone stops no job: while a cluster converts, the file is ahead of the daemons.
+    """
+    if plan.daemons or not (plan.options.encrypt or settings_require_encryption()):
+        return True
+    if refusal := refusal_to_encrypt():
+        asked = "--encrypt" if plan.options.encrypt else 'cluster.encryption = "require" is not met'
+        report(f"{asked}: {refusal}")
+    return not (refusal and plan.options.encrypt)
 
 
 def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> bool:
@@ -199,6 +208,8 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
     if not sockets_meant_by(os.environ.get("SWARMCACHE_SOCKET", ""), os.environ, uid):
         del os.environ["SWARMCACHE_SOCKET"]  # another job's
     daemons = not _has_daemon()
+    if daemons and settings_require_encryption():  # the other nodes may have other settings
+        options = msgspec.structs.replace(options, encrypt=True)
     stays = daemons or any(each.is_linked for each in options.inputs)
     needed = daemons or bool(options.inputs)
     # Invalid hosts are an error in any case.

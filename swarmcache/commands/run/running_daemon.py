@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any
 
 from swarmcache.client.local_socket import Connection, connect, standing_sockets
-from swarmcache.errors import DaemonUnavailable, SwarmcacheError
+from swarmcache.errors import ConfigError, DaemonUnavailable, SwarmcacheError
+from swarmcache.locations import find_config_file
 
 UNCOVERED = (
     "--encrypt does not cover the permanent daemon there, which commands use unless they have the"
@@ -38,15 +40,28 @@ def finds_daemon() -> bool:
     return True
 
 
+def settings_require_encryption() -> bool:
+    """Loads the settings only if there are any, since the job waits for the import."""
+    has_file = find_config_file(os.environ, os.geteuid(), os.path.exists) is not None
+    if not (has_file or any("ENCRYPTION" in name.upper() for name in os.environ)):
+        return False
+    from swarmcache.config import load
+
+    try:
+        return load({}, os.environ).cluster.encryption == "require"
+    except ConfigError:  # the agents report it
+        return False
+
+
 def refusal_to_encrypt() -> str:
-    """Why a job with ``--encrypt`` must not use this node's daemon; empty if it may."""
+    """Why a job that requires encryption must not use this node's daemon; empty if it may."""
     from swarmcache.client.daemon_client import Client
 
     try:
         with Client() as client:
             return refusal(client.status())
     except SwarmcacheError as error:
-        return f"--encrypt: cannot ask this node's daemon whether it encrypts: {error}"
+        return f"cannot ask this node's daemon whether it encrypts: {error}"
 
 
 def refusal(status: Mapping[str, Any]) -> str:
@@ -56,12 +71,12 @@ def refusal(status: Mapping[str, Any]) -> str:
     if status["node"].get("encryption") != "require":
         who = "the daemon that is running on this node"
     elif cluster is None:
-        return f"--encrypt: cannot ask the tracker whether all nodes encrypt: {status['reason']}"
+        return f"cannot ask the tracker whether all nodes encrypt: {status['reason']}"
     elif cluster.get("encryption") != "require":
         who = "the tracker of this node's daemon"
     else:
         return ""
     return (
-        f"--encrypt: {who} does not require encryption: it needs cluster.encryption ="
+        f"{who} does not require encryption: it needs cluster.encryption ="
         ' "require" or, if "start" has started it, that command needs --encrypt'
     )
