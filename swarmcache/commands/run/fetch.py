@@ -100,6 +100,7 @@ class _Fetcher:
                     _refuse(index, text)
                 else:
                     self._warn(index, f"{text}; using the original path")
+        self._waits[indexes[0]] = ""
 
     def _note(self, request: int, tally: GetTally, progress: Progress) -> None:
         key, figures = (request, hasattr(progress, "unpacked_bytes")), tally.add(progress)
@@ -138,10 +139,7 @@ def _problem_of(each: Input) -> str:
     try:
         os.stat(each.path)
     except OSError as error:
-        shared = (
-            ": the Hub cache must be on a file system that all nodes see" if each.pinned else ""
-        )
-        return reason_of(error) + shared
+        return reason_of(error) + (": all nodes must see the Hub cache" if each.pinned else "")
     if each.kind is Kind.ENVIRONMENT and os.access(each.path, os.X_OK):
         from swarmcache.client.environments.venvs import is_environment
 
