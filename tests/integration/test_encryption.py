@@ -244,7 +244,6 @@ def test_run_uses_a_permanent_daemon_only_if_it_requires_encryption(site, mode):
     [
         ({}, {}, "the daemon that is running"),  # 0.3.0
         ({"encryption": "require"}, {"encryption": "prefer"}, "the tracker of this node's daemon"),
-        ({"encryption": "require"}, None, "cannot ask the tracker whether all nodes encrypt: down"),
     ],
 )
 def test_run_trusts_no_cluster_that_may_have_a_plain_node(node, cluster, cause):

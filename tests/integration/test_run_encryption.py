@@ -1,4 +1,4 @@
-"""`run` with ``cluster.encryption = "require"`` in the settings of its host only."""
+"""`run` on nodes whose settings or daemons differ in ``cluster.encryption``."""
 
 import os
 import subprocess
@@ -9,9 +9,11 @@ import pytest
 
 from swarmcache.commands.run import main
 from swarmcache.commands.run.messages import Options
+from swarmcache.commands.run.running_daemon import refusal
 from tests.support.local_daemons import LocalDaemons
 
 REQUIRE = '[cluster]\nencryption = "require"\n'
+FIRST_HOST_ENCRYPTS = "from swarmcache.commands.run import main; main.refusal_to_encrypt = str"
 
 
 def test_all_nodes_are_told_to_require_it(tmp_path, monkeypatch):
@@ -34,3 +36,29 @@ def test_a_running_daemon_that_does_not_encrypt_is_reported(tmp_path):
         done = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
 
     assert '"require" is not met: the daemon that is running on this node does not' in done.stderr
+
+
+def test_a_tracker_that_is_down_stops_no_job():
+    assert refusal({"node": {"encryption": "require"}, "cluster": None, "reason": "down"}) == ""
+
+
+@pytest.mark.slow
+def test_a_plain_daemon_on_another_node_stops_the_job(tmp_path, monkeypatch):
+    (tmp_path / "file").write_text("secret")
+    with LocalDaemons(tmp_path) as local:
+        node = local.start_daemon()
+        monkeypatch.setenv("SWARMCACHE_SOCKET", str(node.socket))
+        script = "from swarmcache.cli import main; import sys; sys.exit(main())"
+        command = [sys.executable, "-c", f"{FIRST_HOST_ENCRYPTS}\n{script}", "run", "--encrypt"]
+
+        done = subprocess.run(
+            [*command, f"--data=F={tmp_path}/file", "echo", "started"],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+        assert node.listed() == []
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "--encrypt: the daemon that is running on this node does not require" in done.stderr
+    assert done.stderr.count("\n") == 2, done.stderr

@@ -29,7 +29,12 @@ from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
-from swarmcache.commands.run.running_daemon import UNCOVERED, finds_daemon, has_permanent_daemon
+from swarmcache.commands.run.running_daemon import (
+    UNCOVERED,
+    finds_daemon,
+    has_permanent_daemon,
+    refusal_to_encrypt,
+)
 from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
 from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS
@@ -55,6 +60,11 @@ def main() -> None:
     if plan.hands_over and not plan.daemons and not finds_daemon():
         # The nodes that lack the daemon of the coordinator's host form a swarm of their own.
         plan = msgspec.structs.replace(plan, daemons=True)
+    must_check = plan.options.encrypt and not plan.daemons and finds_daemon()
+    if must_check and (refusal := refusal_to_encrypt()):
+        send(messages.shortened(messages.Unfit(f"--encrypt: {refusal}")))
+        send(messages.Ready())
+        return
     with ExitStack() as stack:
         node = _Node(plan, stack)
         if plan.daemons and node.server is None and not plan.hands_over:

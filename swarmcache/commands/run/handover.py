@@ -20,7 +20,8 @@ class NodeInputs:
     """What a node has reported about the inputs.
 
     ``places``: those of ``SWARMS_DIRS`` where it has links. ``unusable``: the reason for each index
-    of an input that it can neither cache nor read. ``fetched``: it has finished.
+    of an input that it can neither cache nor read. ``fetched``: it has finished. ``unfit``: why the
+    job must not start there, whatever its inputs.
     """
 
     places: list[str] = field(default_factory=list)
@@ -29,6 +30,7 @@ class NodeInputs:
     total_bytes: int | None = None
     waiting_for: str = ""
     fetched: bool = False
+    unfit: str = ""
 
 
 Nodes = Sequence[tuple[str, NodeInputs]]
@@ -36,7 +38,7 @@ Nodes = Sequence[tuple[str, NodeInputs]]
 
 def is_hopeless(inputs: Sequence[Input], nodes: Nodes) -> bool:
     """Whether the job cannot start, whatever the other nodes report."""
-    return any(
+    return any(node.unfit for _, node in nodes) or any(
         inputs[index].name or all(index in other.unusable for _, other in nodes)
         for index in {index for _, node in nodes for index in node.unusable}
     )
@@ -49,6 +51,9 @@ def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
     because it may be meant for some nodes only.
     """
     problems = Problems()
+    for name, node in nodes:
+        if node.unfit:
+            problems.add(name, node.unfit)
     for index, each in enumerate(inputs):
         failed = {name: node.unusable[index] for name, node in nodes if index in node.unusable}
         if each.name or not any(n.fetched and index not in n.unusable for _, n in nodes):

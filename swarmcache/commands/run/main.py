@@ -211,7 +211,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
     if daemons and settings_require_encryption():  # the other nodes may have other settings
         options = msgspec.structs.replace(options, encrypt=True)
     stays = daemons or any(each.is_linked for each in options.inputs)
-    needed = daemons or bool(options.inputs)
+    needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
     # Invalid hosts are an error in any case.
     launchers = (
         find_launchers(hosts, os.environ, daemons=daemons, stays=stays)

@@ -143,6 +143,12 @@ class Unusable(Message):
     text: str
 
 
+class Unfit(Message):
+    """The job must not start on this node, which fetches nothing."""
+
+    text: str
+
+
 class Ready(Message):
     """The node has finished fetching the inputs."""
 
@@ -184,9 +190,9 @@ class Exited(Message):
 
 
 Order = Join | Heartbeat | Stop
-_InputReport = Linked | Fetching | Cached | Unusable
+_InputReport = Linked | Fetching | Cached | Unusable | Unfit
 Report = Hello | Serving | _InputReport | Ready | Alive | Terminated | Problem | Totals | Exited
-_WithText = TypeVar("_WithText", Problem, Unusable)
+_WithText = TypeVar("_WithText", Problem, Unusable, Unfit)
 
 
 def encode(message: Message) -> bytes:

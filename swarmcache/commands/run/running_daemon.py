@@ -65,14 +65,11 @@ def refusal_to_encrypt() -> str:
 
 
 def refusal(status: Mapping[str, Any]) -> str:
-    """A tracker that requires encryption admits only nodes that encrypt, so it vouches for the
-    job's other nodes."""
+    """A tracker that is down is no reason: the daemon itself makes no plain connection."""
     cluster = status.get("cluster")
     if status["node"].get("encryption") != "require":
         who = "the daemon that is running on this node"
-    elif cluster is None:
-        return f"cannot ask the tracker whether all nodes encrypt: {status['reason']}"
-    elif cluster.get("encryption") != "require":
+    elif cluster is not None and cluster.get("encryption") != "require":
         who = "the tracker of this node's daemon"
     else:
         return ""

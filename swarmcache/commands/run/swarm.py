@@ -373,6 +373,8 @@ class Swarm:
                 node.inputs.waiting_for = message.waiting_for
                 node.advanced_s = node.heard_s if message.advanced else node.advanced_s
                 self._fetching = True
+            case messages.Unfit():
+                node.inputs.unfit = message.text
             case messages.Unusable():
                 node.inputs.unusable[message.index] = message.text
             case messages.Serving(advanced=False):
@@ -397,7 +399,12 @@ class Swarm:
 
     def _exited(self, node: _Node, reason: str) -> None:
         node.exited = True
-        expected = self._stopping or node.totals or (node.ready and not self._plan.stays)
+        expected = (
+            self._stopping
+            or node.totals
+            or node.inputs.unfit
+            or (node.ready and not self._plan.stays)
+        )
         if not expected:
             self._failed(node, reason or "the agent exited without a message")
 
