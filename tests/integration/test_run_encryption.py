@@ -62,3 +62,11 @@ def test_a_plain_daemon_on_another_node_stops_the_job(tmp_path, monkeypatch):
     assert (done.returncode, done.stdout) == (1, "")
     assert "--encrypt: the daemon that is running on this node does not require" in done.stderr
     assert done.stderr.count("\n") == 2, done.stderr
+
+
+def test_a_job_does_not_start_without_the_library(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
+    monkeypatch.setitem(sys.modules, "swarmcache.protocol.noise", None)
+
+    assert main.prepare_run(["no-such-program"], encrypt=True)() == 1
+    assert "pip install --upgrade cryptography" in capsys.readouterr().err

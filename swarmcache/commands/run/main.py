@@ -24,6 +24,7 @@ from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.resolving import resolved
 from swarmcache.commands.run.running_daemon import (
     has_permanent_daemon,
+    inability_to_encrypt,
     refusal_to_encrypt,
     settings_require_encryption,
 )
@@ -148,13 +149,13 @@ def _stop() -> int:
 
 
 def _encrypts_if_asked(plan: Plan) -> bool:
-    """Report if the job would use a daemon that may not encrypt.
+    """Report if this host cannot encrypt, or the job would use a daemon that may not.
 
     The setting alone stops no job: while a cluster converts, the file is ahead of the daemons.
     """
-    if plan.daemons or not (plan.options.encrypt or settings_require_encryption()):
+    if not plan.options.encrypt and (plan.daemons or not settings_require_encryption()):
         return True
-    if refusal := refusal_to_encrypt():
+    if refusal := inability_to_encrypt() if plan.daemons else refusal_to_encrypt():
         asked = "--encrypt" if plan.options.encrypt else 'cluster.encryption = "require" is not met'
         report(f"{asked}: {refusal}")
     return not (refusal and plan.options.encrypt)

@@ -1,4 +1,4 @@
-"""A daemon that runs on the node already: is there one, and does it meet ``--encrypt``?"""
+"""What a node has already: a running daemon, and the means to meet ``--encrypt``."""
 
 from __future__ import annotations
 
@@ -51,6 +51,17 @@ def settings_require_encryption() -> bool:
         return load({}, os.environ).cluster.encryption == "require"
     except ConfigError:  # the agents report it
         return False
+
+
+def inability_to_encrypt() -> str:
+    """Why the daemons of this installation could not encrypt; empty if they can."""
+    try:
+        from swarmcache.protocol.noise import check_library
+
+        check_library()
+    except ImportError as error:
+        return f"{error}: pip install --upgrade cryptography"
+    return ""
 
 
 def refusal_to_encrypt() -> str:

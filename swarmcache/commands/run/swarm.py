@@ -29,6 +29,7 @@ _GATHER_S = 2.0
 _LABEL = re.compile(rb" *(\d+): (.*)")
 _NO_DAEMON = "no daemon, so jobs there get the original paths"
 _STUCK = "not waiting for its copies, which make no progress: the file server may hang there"
+_NO_AGENT = "it needs the same version of swarmcache as this host, at the same path"
 _VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
 # Counted in heartbeats rather than by the clock, because the whole job may have been suspended.
 _SILENT_BEATS = 20
@@ -392,7 +393,8 @@ class Swarm:
             case messages.Totals():
                 node.totals = message
             case messages.Exited() if node.launched or not self._has_fallback():
-                self._exited(node, node.output)
+                why = node.output if node.launched else f"{_NO_AGENT} ({node.output})"
+                self._exited(node, why)
 
     def _has_fallback(self) -> bool:
         return any(each.launcher.fallback and not each.ended for each in self._channels)

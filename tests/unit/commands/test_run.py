@@ -21,6 +21,7 @@ from swarmcache.commands.run.lifetime import SILENCE_MAX_S, Lifetime
 from swarmcache.commands.run.limits import space_settings
 from swarmcache.commands.run.messages import (
     Alive,
+    Exited,
     Hello,
     Options,
     Plan,
@@ -109,6 +110,15 @@ def test_hosts_beyond_the_descriptor_limit_are_started_and_reported_in_one_line(
         "swarmcache: host100, host101, host102 and 597 more: no daemon, so jobs there get the"
         " original paths: ssh: host100 is down\n"
     )
+
+
+@pytest.mark.slow
+def test_a_node_whose_agent_cannot_start_is_told_what_it_needs(tmp_path):
+    script = f"echo 'No module named swarmcache'; echo '{encode(Exited()).decode()}'"
+
+    done = swarmcache(stand_in(tmp_path, "ssh", script), "run", "--hosts=old", "true")
+
+    assert "same version of swarmcache as this host, at the same path (No module" in done.stderr
 
 
 @pytest.mark.slow
