@@ -20,7 +20,8 @@ has waited ``CONNECT_S`` for its reply. A tracker that was down long enough for 
 likewise (``tracker/handover.py``).
 
 Invariants: this node has at most one session, and is acting tracker only while it has none with the
-tracker or another node.
+tracker or another node. After a rejection for its encryption, it has no session and is not acting
+tracker until the tracker accepts it: rejected nodes would otherwise exchange files in clear.
 """
 
 from __future__ import annotations
@@ -98,6 +99,8 @@ class TrackerGone:
 @dataclass(slots=True)
 class TrackerRefuses:
     """The tracker has rejected this node, in the handshake or later, and closed the connection."""
+
+    for_encryption: bool = False
 
 
 @dataclass(slots=True)
@@ -278,6 +281,7 @@ class Failover:
         self._lost_s = now_s  # when the last session ended
         self._attempt_s: float | None = None  # when the pending attempt began
         self._hangs = False
+        self._barred = False  # the tracker's last reply was a rejection for encryption
         self._failed = False  # an attempt has failed since the tracker was lost
         self._wait_s = RETRY_S
         self._try_at_s: float | None = now_s
@@ -295,6 +299,7 @@ class Failover:
             case TrackerReached():
                 self._reached(effects)
                 self.with_tracker = True
+                self._barred = False
                 effects.append(UseTracker())
             case TrackerUnreachable() | TrackerHangs():
                 self._hangs = isinstance(event, TrackerHangs)
@@ -311,6 +316,7 @@ class Failover:
                 if not self.with_tracker:
                     self._reached(effects)
                 self.with_tracker = False
+                self._barred = event.for_encryption
                 self._lose(now_s)
                 self._failed = self._hangs = False
                 self._try_at_s = now_s + REFUSED_RETRY_S * self._rng.uniform(0.5, 1.0)
@@ -337,6 +343,7 @@ class Failover:
     def check(self) -> None:
         assert not (self.with_tracker and self.session is not None), "two sessions"
         assert not (self.with_tracker and self.standing_in), "stands in for a tracker that is there"
+        assert not (self._barred and (self.session or self.standing_in)), "barred, and in failover"
         elsewhere = self.session not in (None, self.node)
         assert not (self.standing_in and elsewhere), "stands in, and is with another"
         assert self.session != self.node or self.standing_in, "with itself, and does not stand in"
@@ -347,7 +354,7 @@ class Failover:
             assert self._round.waiting, "a round without pending queries"
             assert self._round_at_s is None, "two rounds"
         elif not self.with_tracker and (self.session is None or self.standing_in):
-            assert self._round_at_s is not None, "no election round is scheduled"
+            assert self._barred or self._round_at_s is not None, "no election round is scheduled"
 
     # --- queries from other nodes -----------------------------------------------------------------
 
@@ -362,7 +369,7 @@ class Failover:
 
     def _able(self, now_s: float) -> bool:
         """Whether this node is eligible to take over."""
-        if self.with_tracker or not self._failed or self._tracker_busy(now_s):
+        if self.with_tracker or self._barred or not self._failed or self._tracker_busy(now_s):
             return False
         if now_s < self._lost_s + AWAY_S:
             return False
@@ -438,7 +445,7 @@ class Failover:
 
     def _begin_round(self, now_s: float, effects: list[FailoverEffect]) -> None:
         self._round_at_s = None
-        if self.with_tracker or (self.session is not None and not self.standing_in):
+        if self.with_tracker or self._barred or (self.session is not None and not self.standing_in):
             return
         members = {member.node: member.standing_in for member in self._members()}
         self._others = bool(members.keys() - {self.node})

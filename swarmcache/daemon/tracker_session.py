@@ -46,6 +46,7 @@ from swarmcache.core.tracker.state import TrackerState
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
+    EncryptionMismatch,
     PeerHangs,
     PeerUnavailable,
     SwarmcacheError,
@@ -262,7 +263,7 @@ class TrackerClient:
             self._remedy = _remedy_for(error)
             self._report_lost(f"no connection to the tracker: {error}")
             if isinstance(error, TurnedAway):
-                self._shell.handle(TrackerRefuses())
+                self._shell.handle(TrackerRefuses(isinstance(error, EncryptionMismatch)))
             else:
                 hangs = isinstance(error, PeerHangs)
                 self._shell.handle(TrackerHangs() if hangs else TrackerUnreachable())

@@ -502,6 +502,30 @@ def test_an_acting_tracker_that_the_trackers_handshake_refuses_steps_down() -> N
     assert not machine.answer("b", 200.0).able
 
 
+@pytest.mark.parametrize("for_encryption", [False, True])
+def test_a_node_rejected_for_its_encryption_joins_no_failover_until_it_is_accepted(for_encryption):
+    machine = Failover("a", "label", lambda: [Candidate("b", standing_in=True)], Random(1), 0.0)
+
+    def joins_while_the_tracker_is_down(from_s):
+        asks = False
+        for now_s in range(from_s, from_s + 60):
+            effects = machine.handle(TimePassed(), now_s)
+            if TryTracker() in effects:
+                machine.handle(TrackerUnreachable(), now_s)
+            if AskNode("b") in effects:
+                asks = True
+                machine.handle(NodeUnreachable("b"), now_s)
+            machine.check()
+        return asks, machine.answer("b", now_s).able
+
+    assert joins_while_the_tracker_is_down(0) == (True, True)
+    machine.handle(TrackerRefuses(for_encryption), 100.0)
+    assert joins_while_the_tracker_is_down(100) == (not for_encryption, not for_encryption)
+    machine.handle(TrackerReached(), 200.0)
+    machine.handle(TrackerGone(), 200.0)
+    assert joins_while_the_tracker_is_down(200) == (True, True)
+
+
 def standing_in_second() -> tuple[Failover, str, str]:
     """A node that took over because the higher-ranked one was unreachable, and the two others."""
     first, second, third = sorted("abc", key=lambda name: order_of("label", name))
