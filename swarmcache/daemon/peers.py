@@ -7,7 +7,7 @@ import logging
 from swarmcache.core.node import events
 from swarmcache.core.node.swarms import DISTRUST_S
 from swarmcache.daemon.context import Context
-from swarmcache.errors import SwarmcacheError
+from swarmcache.errors import EncryptionMismatch, SwarmcacheError
 from swarmcache.net.link import Link, node_behind
 from swarmcache.protocol.control import Message, decode_between_nodes, encode
 
@@ -29,6 +29,7 @@ class PeerLinks:
         self._context = context
         self._submit = context.submit
         self._links: dict[str, Link] = {}
+        self._mismatched: set[str] = set()  # nodes whose last dial failed for its encryption
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         context.rpc.accept("peer", self._receive)
 
@@ -49,11 +50,13 @@ class PeerLinks:
             case events.DistrustPeer():
                 log.error("peer %s sends corrupt data; not used for %g s", effect.node, DISTRUST_S)
             case events.WarnUnreachable():
+                advice = ". Check the firewall and daemon.advertise on both nodes"
                 log.warning(
                     "peer %s is unreachable (%s); files that only it holds are read from the file"
-                    " server. Check the firewall and daemon.advertise on both nodes",
+                    " server%s",
                     effect.node,
                     effect.reason,
+                    "" if effect.node in self._mismatched else advice,
                 )
 
     async def _dial(self, node: str) -> None:
@@ -61,6 +64,10 @@ class PeerLinks:
             link = await self._context.rpc.connect(node, "peer")
         except SwarmcacheError as error:
             log.info("cannot reach %s: %s", node, error)
+            if isinstance(error, EncryptionMismatch):
+                self._mismatched.add(node)
+            else:
+                self._mismatched.discard(node)
             self._submit(events.PeerLost(node, str(error)))
             return
         await self._receive(link)
@@ -69,6 +76,7 @@ class PeerLinks:
         """Receive until the connection ends. It replaces an earlier one to the same node."""
         address = await node_behind(link)
         node = address.node
+        self._mismatched.discard(node)
         previous = self._links.get(node)
         self._links[node] = link
         if previous is not None:

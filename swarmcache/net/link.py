@@ -70,6 +70,7 @@ class Link:
         self._key = side.key
         self._keys = side.session_keys()
         self.encrypted = isinstance(self._keys, Records)
+        self.peer_encryption = side.peer_encryption
         self._queue: list[bytes] = []
         self._queued_bytes = 0
         self._loop = asyncio.get_running_loop()

@@ -156,6 +156,8 @@ class TrackerServer:
         for node in status["nodes"]:
             link = self._links.get(self._state.session_of(node["node"]))  # None after ``close``
             node["encrypted"] = link is not None and link.encrypted
+            if link is not None:
+                node["encryption"] = link.peer_encryption
         return status
 
     def _send(self, link: Link, message: Message, delay_max_s: float) -> None:

@@ -228,6 +228,12 @@ class _Side:
         return self._peer_identity
 
     @property
+    def peer_encryption(self) -> Encryption:
+        """The other side's setting; "off" for a release without one. Requires ``done``."""
+        assert self.done, "nothing is proven yet"
+        return self._peer_mode
+
+    @property
     def key(self) -> ClusterKey:
         """The key that the other side has proven to know. Requires ``done``."""
         assert self.done, "nothing is proven yet"

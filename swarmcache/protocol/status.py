@@ -158,6 +158,7 @@ class ConnectedNode(Disk):
     leases: int
     key_tags: list[str]
     encrypted: NotRequired[bool]  # its connection; added by the tracker's server
+    encryption: NotRequired[Encryption]  # its setting; likewise
 
 
 class LeaseScope(TypedDict):

@@ -10,6 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.commands.doctor import checks
+from swarmcache.commands.doctor.cluster_checks import check_ports
+from swarmcache.commands.doctor.encryption_checks import check_connections
+from swarmcache.commands.doctor.findings import Finding
 from swarmcache.commands.run.messages import Options, Plan, Stop, encode
 from swarmcache.commands.run.running_daemon import refusal
 from swarmcache.config import load
@@ -162,6 +166,63 @@ def test_a_plain_node_is_refused_with_the_cause_on_both_sides(site):
     assert rejected["node"] == plain.address
     for node, name in ((member, "a"), (plain, "b")):
         assert any("cluster.encryption" in it["do"] for it in doctor(node, site, name)["wrong"])
+
+
+def test_nodes_that_refuse_each_other_are_named_until_one_is_converted(site):
+    site.start_tracker(site.settings("prefer"))
+    a = site.start_daemon("a", site.settings("require"))
+    b = site.start_daemon("b", site.settings("off"))
+
+    assert site.transfer(a, b) > 0
+    wait_until(lambda: f"peer {a.address} is unreachable" in b.said(), PATIENCE_S, "the warning")
+    assert "firewall" not in b.said()
+    for node, name in ((a, "a"), (b, "b")):
+        (wrong,) = (it for it in doctor(node, site, name)["wrong"] if "encrypt" in it["what"])
+        assert wrong["where"] == b.address
+
+    b.end()
+    site.start_daemon("b", site.settings("prefer"))
+    assert not any("encrypt" in it["what"] for it in doctor(a, site, "a")["wrong"])
+
+
+def cluster_of(trackers, **modes):
+    nodes = [{"node": n, "encrypted": it != "off", "encryption": it} for n, it in modes.items()]
+    return {"encryption": trackers, "nodes": nodes}
+
+
+@pytest.mark.parametrize(("trackers", "named"), [("prefer", []), ("require", ["b"])])
+def test_doctor_names_the_nodes_that_are_left_at_prefer(trackers, named):
+    found = check_connections(None, cluster_of(trackers, a="require", b="prefer"))
+    assert [each.where for each in found if isinstance(each, Finding)] == named
+
+
+@pytest.mark.parametrize(("mode", "blamed"), [("off", []), ("prefer", ["b"])])
+def test_doctor_blames_no_firewall_for_refused_gossip(mode, blamed):
+    status = {
+        "node": {"address": "a", "encryption": "require"},
+        "members": [{"node": "b", "state": "dead"}],
+        "cluster": cluster_of("prefer", a="require", b=mode),
+    }
+    assert [each.where for each in check_ports(status)] == blamed
+
+
+@pytest.mark.parametrize("with_daemon", [False, True])
+def test_doctor_on_the_head_notices_a_tracker_that_was_not_restarted(
+    site, monkeypatch, with_daemon
+):
+    tracker = site.start_tracker(site.settings("off"))
+    socket = site.start_daemon("a", site.settings("prefer")).socket if with_daemon else None
+    monkeypatch.setattr(checks, "is_head", lambda _: True)  # although it is on loopback
+    config = site.directory / "head.toml"
+
+    for mode, count in (("prefer", 1), ("off", 0)):
+        settings = site.settings(mode).replace("]\n", f']\ntracker = "{tracker.address}"\n', 1)
+        config.write_text(
+            f'{settings}[daemon]\nsocket = "{socket or site.directory / "none"}"\n'
+            f'[cache]\ndir = "{site.directory}/unused"\n'
+        )
+        wrong = [each.what for each in checks.examine(socket, config).findings]
+        assert sum("tracker runs with cluster.encryption" in it for it in wrong) == count, wrong
 
 
 @pytest.mark.parametrize(("mode", "works"), [("prefer", True), ("off", False)])

@@ -24,7 +24,11 @@ from swarmcache.commands.doctor.cluster_checks import (
     check_secret,
     check_tracker,
 )
-from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
+from swarmcache.commands.doctor.encryption_checks import (
+    check_connections,
+    check_encryption_setting,
+    check_tracker_encryption,
+)
 from swarmcache.commands.doctor.findings import (
     Finding,
     Note,
@@ -104,6 +108,9 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             return report
         if os.geteuid() in (0, daemon_uid):
             report.add(check_running_settings(config, status["node"], listener_uid))
+            cluster = status.get("cluster")
+            if cluster and status["node"]["tracker_connected"] and is_head(config):
+                report.add(check_tracker_encryption(config, cluster))
     report.add(check_advertised(config, status["node"] if status else None))
     # Another user's daemon has its own settings.
     own = status if os.geteuid() in (0, daemon_uid) else None

@@ -9,6 +9,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+from swarmcache.commands.doctor.encryption_checks import refusing_nodes
 from swarmcache.commands.doctor.findings import (
     Finding,
     Found,
@@ -196,6 +197,8 @@ def check_ports(status: Document) -> Found:
     others = [each for each in status.get("members") or [] if each["node"] != own]
     cluster = status.get("cluster")
     connected = {each["node"] for each in cluster.get("nodes", [])} if cluster else set()
+    if cluster:  # ``check_connections`` reports these
+        connected.difference_update(refusing_nodes(status["node"], cluster))
     unreachable = [each["node"] for each in others if each["state"] in ("suspect", "dead")]
     if cut_off := connected.intersection(unreachable):
         yield Finding(

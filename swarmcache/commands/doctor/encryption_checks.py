@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from swarmcache.commands.doctor.findings import Found, Note, error_finding, name_list
+from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.config import Config
 from swarmcache.errors import ConfigError
-from swarmcache.protocol.status import Cluster, Node
+from swarmcache.protocol.status import Cluster, Encryption, Node
 from swarmcache.runtime.lifecycle import check_encryption_usable
 
 
@@ -15,6 +15,29 @@ def check_encryption_setting(config: Config) -> Found:
         check_encryption_usable(config)
     except ConfigError as error:
         yield error_finding(error, "cluster.encryption", "correct it")
+
+
+def check_tracker_encryption(config: Config, cluster: Cluster) -> Found:
+    """Compare the running tracker with the settings of its own machine."""
+    running, configured = cluster.get("encryption", "off"), config.cluster.encryption
+    if running != configured:
+        yield Finding(
+            f'the tracker runs with cluster.encryption = "{running}",'
+            f' the settings have "{configured}"',
+            str(config.file or "the environment"),
+            "restart the tracker, or undo the change",
+        )
+
+
+def nodes_with(mode: Encryption, cluster: Cluster) -> list[str]:
+    """The connected nodes that run with this value of ``cluster.encryption``."""
+    return [each["node"] for each in cluster.get("nodes", []) if each.get("encryption") == mode]
+
+
+def refusing_nodes(node: Node, cluster: Cluster) -> list[str]:
+    """The connected nodes with which ``node`` can exchange nothing, because of its encryption."""
+    own = node.get("encryption", "off")
+    return [] if own == "prefer" else nodes_with("require" if own == "off" else "off", cluster)
 
 
 def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
@@ -36,3 +59,22 @@ def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
         yield Note('all connected nodes encrypt; only "require" refuses one that does not', where)
     else:
         yield Note("all connected nodes encrypt", where)
+    yield from _check_modes(cluster)
+
+
+def _check_modes(cluster: Cluster) -> Found:
+    """Find the nodes that a conversion has left behind."""
+    plain, strict = nodes_with("off", cluster), nodes_with("require", cluster)
+    if plain and strict:
+        yield Finding(
+            f"these nodes do not encrypt, and are refused by {name_list(strict)}",
+            name_list(plain),
+            'set cluster.encryption = "prefer" there and restart the daemon; upgrade 0.3.0 first',
+        )
+    if cluster.get("encryption") == "require" and (lenient := nodes_with("prefer", cluster)):
+        yield Finding(
+            'the tracker requires encryption, but these nodes run with "prefer" and still accept'
+            " plain connections",
+            name_list(lenient),
+            'set cluster.encryption = "require" there and restart the daemon',
+        )

@@ -5,7 +5,11 @@ from __future__ import annotations
 import os
 
 from swarmcache.commands.doctor.cluster_checks import check_rejected, check_secret, connect_error
-from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
+from swarmcache.commands.doctor.encryption_checks import (
+    check_connections,
+    check_encryption_setting,
+    check_tracker_encryption,
+)
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.commands.doctor.mount_checks import check_hung_nodes
 from swarmcache.config import Config
@@ -56,6 +60,7 @@ def _check_cluster(config: Config, cluster: Cluster) -> Found:
         yield Note("no node is connected to the tracker yet", str(config.cluster.tracker))
     yield from check_rejected(cluster)
     yield from check_connections(None, cluster)
+    yield from check_tracker_encryption(config, cluster)
     yield from check_hung_nodes(cluster)
     for server in cluster["file_servers"]:
         if server["slots_max"] != (configured := config.slots_max(server["name"])):
