@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
+
+import msgspec
 
 from swarmcache.core.node import events
 from swarmcache.core.node.swarms import DISTRUST_S
 from swarmcache.daemon.context import Context
 from swarmcache.errors import EncryptionMismatch, SwarmcacheError
 from swarmcache.net.link import Link, node_behind
-from swarmcache.protocol.control import Message, decode_between_nodes, encode
+from swarmcache.protocol.control import Message, NodeAddress, decode_between_nodes, encode
 
 log = logging.getLogger(__name__)
 
@@ -29,9 +32,9 @@ class PeerLinks:
         self._context = context
         self._submit = context.submit
         self._links: dict[str, Link] = {}
-        self._mismatched: set[str] = set()  # nodes whose last dial failed for its encryption
+        self._mismatched: set[str] = set()  # their last connection failed for its encryption
         self._encoded: tuple[Message | None, bytes] = (None, b"")
-        context.rpc.accept("peer", self._receive)
+        context.rpc.accept("peer", self._receive, self._refused)
 
     async def close(self) -> None:
         for link in list(self._links.values()):
@@ -50,14 +53,20 @@ class PeerLinks:
             case events.DistrustPeer():
                 log.error("peer %s sends corrupt data; not used for %g s", effect.node, DISTRUST_S)
             case events.WarnUnreachable():
-                advice = ". Check the firewall and daemon.advertise on both nodes"
+                advice = "Check the firewall and daemon.advertise on both nodes"
+                if effect.node in self._mismatched:
+                    advice = "Only one of the two nodes encrypts: check cluster.encryption"
                 log.warning(
                     "peer %s is unreachable (%s); files that only it holds are read from the file"
-                    " server%s",
+                    " server. %s",
                     effect.node,
                     effect.reason,
-                    "" if effect.node in self._mismatched else advice,
+                    advice,
                 )
+
+    def _refused(self, identity: bytes) -> None:
+        with suppress(msgspec.MsgspecError):  # not a node
+            self._mismatched.add(msgspec.msgpack.decode(identity, type=NodeAddress).node)
 
     async def _dial(self, node: str) -> None:
         try:

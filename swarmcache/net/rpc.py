@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import web
 
 from swarmcache.errors import PeerUnavailable, SwarmcacheError
-from swarmcache.net.link import Link, connect_to_node, serve
+from swarmcache.net.link import Link, Reject, connect_to_node, serve
 from swarmcache.protocol.auth import Keyring, Purpose
 from swarmcache.protocol.control import Message, NodeAddress, encode
 from swarmcache.runtime.background import Spawn
@@ -81,11 +81,16 @@ class Rpc:
         """Open an authenticated link to a node. Raises RemoteError."""
         return await connect_to_node(self._session, node, self._keyring, purpose, self._identity)
 
-    def accept(self, purpose: Purpose, on_link: Callable[[Link], Awaitable[None]]) -> None:
+    def accept(
+        self,
+        purpose: Purpose,
+        on_link: Callable[[Link], Awaitable[None]],
+        reject: Reject | None = None,
+    ) -> None:
         """Pass incoming links of this purpose to ``on_link``, which must close them."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
-            return await serve(request, self._keyring, purpose, self._identity, on_link)
+            return await serve(request, self._keyring, purpose, self._identity, on_link, reject)
 
         self.application.router.add_get(f"/v1/{purpose}", handle)
 

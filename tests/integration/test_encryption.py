@@ -173,9 +173,11 @@ def test_nodes_that_refuse_each_other_are_named_until_one_is_converted(site):
     a = site.start_daemon("a", site.settings("require"))
     b = site.start_daemon("b", site.settings("off"))
 
-    assert site.transfer(a, b) > 0
-    wait_until(lambda: f"peer {a.address} is unreachable" in b.said(), PATIENCE_S, "the warning")
-    assert "firewall" not in b.said()
+    for holder, node in ((a, b), (b, a)):  # only one of them dials
+        assert site.transfer(holder, node) > 0
+        warning = f"peer {holder.address} is unreachable"
+        wait_until(lambda n=node, w=warning: w in n.said(), PATIENCE_S, "the warning")
+        assert "Only one of the two nodes encrypts" in node.said()
     for node, name in ((a, "a"), (b, "b")):
         (wrong,) = (it for it in doctor(node, site, name)["wrong"] if "encrypt" in it["what"])
         assert wrong["where"] == b.address
