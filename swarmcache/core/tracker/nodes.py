@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from swarmcache.core.tracker.events import CloseSession, SendMessage, TrackerEffect
-from swarmcache.errors import TurnedAway
+from swarmcache.errors import EncryptionMismatch, TurnedAway
 from swarmcache.protocol.control import PROGRESS_MAX, DiskStatus, FromTracker, NodeAddress, Refused
 
 NODE_SILENT_S = 30.0
@@ -199,6 +199,9 @@ class TrackerNodes:
         self._nodes[name] = node
         self._rotation[name] = None
         self._lost.pop(name, None)
+        # Other rejections stay, because they may concern a second daemon with this address.
+        if name in self._rejected and isinstance(self._rejected[name][0], EncryptionMismatch):
+            del self._rejected[name]
 
     def replace(self, node: Node) -> None:
         """Unregister a node. Its session stays open."""
