@@ -77,10 +77,7 @@ def _put_on_path(prefix: str, environ: dict[str, str]) -> None:
 def _below(prefix: str, names: list[str], text: str) -> str:
     """Replace this node's names for the environment, also within options such as ``-I/x``."""
     for name in filter(None, names):
-        if name != prefix:
-            text = f"{text}/".replace(f"{name}/", f"{prefix}/").replace(f"{name} ", f"{prefix} ")[
-                :-1
-            ]
+        text = re.sub(rf"{re.escape(name)}(?=[/ ]|$)", lambda _: prefix, text)
     return text
 
 
