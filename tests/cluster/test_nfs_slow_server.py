@@ -100,8 +100,8 @@ def test_a_pause_of_the_server_causes_no_fallback(nfs):
         mkdir data; head -c 2000000 /dev/urandom | split -b 100000 - data/
     """)
     both = """
-        swarmcache get --strict --no-progress large >/var/tmp/large.$$ & file=$!
-        diff -r data "$(swarmcache get --strict --no-progress data)"
+        swarmcache get --strict large >/var/tmp/large.$$ & file=$!
+        diff -r data "$(swarmcache get --strict data)"
         wait $file; cmp large "$(</var/tmp/large.$$)"
     """
     nfs.server.run("throttle n2 8mbit")

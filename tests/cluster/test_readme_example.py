@@ -122,10 +122,7 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
 
         assert len(re.findall(rf"^/var/tmp/.*{MODEL}$", job.output(), re.MULTILINE)) == 2
         assert served_bytes == sum(SIZES.values())
-        said = (
-            "(swarmcache: copying to 2 nodes: .*\n)*swarmcache: 2 nodes got 3.0 MiB from the file"
-        )
-        assert re.fullmatch(f"{said} server.*\n", job.stderr)
+        assert re.fullmatch("swarmcache: 2 nodes got 3.0 MiB from the file server.*\n", job.stderr)
         for node in ("n1", "n2"):
             guest.run(f"cmp /export/models/llama/weights /export/job/checkpoint.{node}")
             assert guest.run(f"cat /export/job/log.{node}") == "saved"

@@ -32,6 +32,7 @@ import dataclasses
 import functools
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -137,6 +138,12 @@ def wait_until(
 # ---------------------------------------------------------------------------------- processes
 
 
+def without_progress(stderr: str) -> str:
+    """Remove the lines that a command writes every 30 s, as any may on a busy machine."""
+    size = r"[\d.]+ \w?i?B"
+    return re.sub(rf"(?m)^swarmcache: .*: {size}( of {size})?, {size}/s.*\n", "", stderr)
+
+
 class Process:
     """A session leader on a host. Its stdout and stderr go to files.
 
@@ -166,7 +173,7 @@ class Process:
 
     @property
     def stderr(self) -> str:
-        return os.fsdecode(self.stderr_file.read_bytes())
+        return without_progress(os.fsdecode(self.stderr_file.read_bytes()))
 
     def wait(self, timeout_s: float) -> int:
         """Return the exit status. Raises TimeoutError, with the tail of stderr."""
@@ -542,10 +549,16 @@ class Host:
     def bytes_sent_so_far(self) -> int:
         """A cheap approximation of `bytes_sent`, which starts two processes and slows a busy host
         if it is polled. An offloaded packet counts with one header (4 % less)."""
+        return self._counter(8)
+
+    def bytes_received_so_far(self) -> int:
+        return self._counter(0)
+
+    def _counter(self, column: int) -> int:
         for line in Path(f"/proc/{self.keeper.pid}/net/dev").read_text().splitlines():
             device, _, counters = line.partition(":")
             if device.strip() == "eth0":
-                return int(counters.split()[8])
+                return int(counters.split()[column])
         raise LookupError(f"{self!r} has no eth0")
 
     # Teardown

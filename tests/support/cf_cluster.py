@@ -195,6 +195,7 @@ class CfCluster:
     @contextmanager
     def slow(self, host: Host) -> Iterator[None]:
         host.shape(up_mbit=SLOW_MBIT, down_mbit=SLOW_MBIT)
+        self._received_bytes = {node.name: node.bytes_received_so_far() for node in self.box.nodes}
         try:
             yield
         finally:
@@ -213,8 +214,12 @@ class CfCluster:
         return self.cf(node, file).exits(0).copy
 
     def wait_for_bytes(self, node: Host) -> None:
-        """Wait until the node's download has received some data."""
-        self.swarm.wait_for_done(node, 1)
+        """Wait until the node has received some data within ``slow``.
+
+        Its status would not do: a file that travels as one run shows no byte until it is complete.
+        """
+        enough_bytes = self._received_bytes[node.name] + MIB // 4
+        wait_until(lambda: node.bytes_received_so_far() > enough_bytes, PATIENCE_S, "some data")
 
     def forget(self, node: Host, *files: Path) -> None:
         """Remove copies from the node's cache."""

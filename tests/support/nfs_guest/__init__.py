@@ -20,7 +20,7 @@ import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from tests.support.box import REPOSITORY, wait_until
+from tests.support.box import REPOSITORY, wait_until, without_progress
 
 HERE = Path(__file__).resolve().parent
 PACKAGES = Path(sys.prefix, "nfs-guest")
@@ -56,7 +56,7 @@ class Job:
 
     @property
     def stderr(self) -> str:
-        return self._read("stderr")
+        return without_progress(self._read("stderr"))
 
     @property
     def returncode(self) -> int | None:
