@@ -8,13 +8,22 @@ with "Differs" and gives the reason. The asserted texts are those that scripts s
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.box import require, wait_until
-from tests.support.cf_cluster import FILE_BYTES, SLOW_BYTES, SPACE_BYTES, Call, CfCluster
+from tests.support.cf_cluster import (
+    FILE_BYTES,
+    LONG_BYTES,
+    SLOW_BYTES,
+    SPACE_BYTES,
+    STALL_S,
+    Call,
+    CfCluster,
+)
 from tests.support.swarm_helpers import MIB, PATIENCE_S
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
@@ -172,7 +181,7 @@ def a_time_confusion(it: CfCluster, name: str) -> None:
 @row(11)
 def wait_copy(it: CfCluster, name: str) -> None:
     """Differs: the slot is reassigned every half second, so small files overtake large ones."""
-    first, second = it.file(f"{name}.a", 8 * MIB), it.file(f"{name}.b")
+    first, second = it.file(f"{name}.a", LONG_BYTES), it.file(f"{name}.b")
     with it.slow(it.box.fs):
         begun = it.cf(it.here, first)
         it.wait_for_bytes(it.here)
@@ -180,11 +189,12 @@ def wait_copy(it: CfCluster, name: str) -> None:
         waiting.process.wait_for_stderr("LOG: no copy slot available. waiting", PATIENCE_S)
     waiting.copied(second)
     begun.copied(first)
+    it.forget(it.here, first)
 
 
 @row(12)
 def wait_copy_other(it: CfCluster, name: str) -> None:
-    first, second = it.file(f"{name}.a"), it.file(f"{name}.b", 8 * MIB)
+    first, second = it.file(f"{name}.a"), it.file(f"{name}.b", LONG_BYTES)
     for node, file in ((it.a, first), (it.b, first), (it.a, second)):
         it.get(node, file)
     with it.slow(it.a):
@@ -193,6 +203,8 @@ def wait_copy_other(it: CfCluster, name: str) -> None:
         it.cf(it.here, first).copied_from_peers(first)
         assert begun.process.returncode is None
     begun.copied_from_peers(second)
+    for node in (it.here, it.a):
+        it.forget(node, second)
 
 
 @row(14)
@@ -205,7 +217,7 @@ def slow_node_copy(it: CfCluster, name: str) -> None:
 
 @row(36)
 def wait_active(it: CfCluster, name: str) -> None:
-    file = it.file(name, 8 * MIB)
+    file = it.file(name, LONG_BYTES)
     with it.slow(it.box.fs):
         first = it.cf(it.here, file)
         first.process.wait_for_stderr("start copying", PATIENCE_S)
@@ -213,20 +225,24 @@ def wait_active(it: CfCluster, name: str) -> None:
         second.process.wait_for_stderr("LOG: file transfer in progress. wait", PATIENCE_S)
     first.copied(file)
     second.used_existing(file)
-    assert it.box.file_server.bytes_read(file) <= 1.01 * 8 * MIB
+    assert it.box.file_server.bytes_read(file) <= 1.01 * LONG_BYTES
+    it.forget(it.here, file)
 
 
 @row(13, 37)
 def wait_active_slow_copy(it: CfCluster, name: str) -> None:
     """The transfer outlasts the stall timeout and a lease, which is renewed while there is
     progress."""
-    file = it.file(name, SLOW_BYTES)
+    file = it.file(name, LONG_BYTES)
     with it.slow(it.box.fs):
         first = it.cf(it.b, file)
         first.process.wait_for_stderr("start copying", PATIENCE_S)
         second = it.cf(it.b, file)
-        second.logs("LOG: file transfer in progress. wait.*").used_existing(file)
+        second.process.wait_for_stderr("LOG: file transfer in progress. wait", PATIENCE_S)
+        time.sleep(1.3 * STALL_S)
+    second.logs("LOG: file transfer in progress. wait.*").used_existing(file)
     first.copied(file)
+    it.forget(it.b, file)
 
 
 @row()

@@ -29,8 +29,9 @@ from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 FILE_BYTES = MIB
 SPACE_BYTES = MIB // 2  # too little space for a file
 MIN_FREE_BYTES = 32 * MIB
-# A file of 8 MiB takes 4 s.
 SLOW_MBIT = 16.0
+# Takes 16 s on a slow link, in which a second command can start even on a busy machine.
+LONG_BYTES = 32 * MIB
 STALL_S = 3
 # Makes a transfer outlast both the stall timeout of ``b`` and a lease.
 SLOW_BYTES = int(1.3 * STALL_S * SLOW_MBIT * 1e6 / 8)
