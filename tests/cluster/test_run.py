@@ -253,7 +253,7 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
     assert [places.get(f"node{n}", "none")[:5] for n in (1, 2, 3, 4)] == [
         *("/run/", "/tmp/", "/run/", "")
     ], text
-    assert len(re.findall(r"^/var/tmp/.*/python-env/venv$", text, re.MULTILINE)) == 4, text
+    assert len(re.findall(r"^/var/tmp/.*/python-env-\w+/venv$", text, re.MULTILINE)) == 4, text
     assert len(re.findall(r"(?m)^swarmcache \d", text)) == 4 and text.endswith("exit 0\n"), text
     assert text.count("swarmcache: ") == 2 and "swarmcache: node4: no daemon" in text, text
     assert site.leftovers() == []
@@ -268,7 +268,26 @@ def test_a_node_that_lacks_the_daemon_of_the_others_starts_its_own(site):
         "swarmcache stop"
     )
 
-    assert len(set(copies_in(done.stdout, file))) == 2, done.stderr
+    assert len(copies_in(done.stdout, file)) == 2, done.stderr
+    assert site.leftovers() == []
+
+
+def test_consecutive_jobs_get_the_same_paths_and_overlapping_jobs_their_own(site):
+    files = [site.box.put(name, name.encode()) for name in ("outer", "inner")]
+    show = "echo $F $(realpath $F) $(cat $F)"
+    (site.shared / "show").write_text(f"ssh node2 \"F=$F; \"'{show}'; {show}")
+    outer, inner = (f"swarmcache run --hosts node2,node3 --data F={file}" for file in files)
+    # The first job has the stable name on this host, which is no node, but not on its nodes.
+    elsewhere = f"swarmcache run --hosts node1 --data F={files[0]}"
+    show = f"sh {site.shared}/show"
+
+    done = site.shell(f"{outer} {show}; {outer} sh -c '{inner} {show}; {show}'")
+    blocked = site.shell(f"{elsewhere} env -u SWARMCACHE_SOCKET {inner} {show}")
+
+    first, _, overlapping, _, second, _ = (line.split() for line in done.stdout.splitlines())
+    assert first == second and first[1].startswith(SCRATCH), done.stderr
+    assert [first[2], overlapping[2]] == ["outer", "inner"]
+    assert [line.split()[2] for line in blocked.stdout.splitlines()] == ["inner"] * 2, blocked
     assert site.leftovers() == []
 
 

@@ -26,7 +26,6 @@ from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.lifetime import ALIVE_S, Lifetime
 from swarmcache.commands.run.link_directories import make_links
 from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
-from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.running_daemon import (
@@ -121,8 +120,8 @@ class _Node:
 
     def __init__(self, plan: Plan, stack: ExitStack) -> None:
         self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
-        self._links = make_links(plan, socket_places() if plan.hands_over else (), stack)
-        send(messages.Linked([os.fsdecode(os.path.dirname(each)) for each in self._links]))
+        self._links = make_links(plan, stack)
+        send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
         self._lacks_daemon = not (plan.daemons or finds_daemon())
         if self._lacks_daemon:

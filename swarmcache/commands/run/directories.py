@@ -1,8 +1,13 @@
 """Creates and removes a swarm's directories on one node.
 
-    /var/tmp/NAME       the daemon's socket and log, and the tracker's journal; see ``SWARMS_DIRS``
-    /var/tmp/NAME.paths the ``links`` to the job's inputs
-    BASE/NAME.cache     the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
+    /var/tmp/NAME           the daemon's socket and log, and the tracker's journal
+    /var/tmp/STABLE.paths   the ``links`` to the job's inputs
+    /var/tmp/NAME.paths     the same, for a job whose nodes differ in STABLE
+    BASE/STABLE.cache       the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
+    BASE/NAME.cache         empty; if it exists already, another node of the job shares BASE
+
+NAME is unique to the swarm. STABLE has the lowest number that no other job of the user has on this
+node, so that consecutive jobs get the same paths. Programs key their own caches by those paths.
 
 An agent holds an ``flock`` on each. An unlocked one is left over from an agent that was killed, and
 the user's next agent on that node removes it.
@@ -11,6 +16,7 @@ the user's next agent on that node removes it.
 from __future__ import annotations
 
 import fcntl
+import itertools
 import os
 import time
 from collections.abc import Iterable, Mapping
@@ -24,10 +30,12 @@ from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
+from swarmcache.storage.disk_calls import OPEN_DIRECTORY
 from swarmcache.storage.own_directory import open_own_directory
 
 # A younger directory may be about to be locked.
 _STALE_MIN_S = 60
+_CACHE_SUFFIX = ".cache"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +58,12 @@ def make_directories(plan: Plan, environ: Mapping[str, str], stack: ExitStack) -
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
     if keep and bases and (kept := _kept(bases[0], stack)):
         return Directories(own[1], kept / "files", True, bases[0].in_memory)
-    if (cache := _temporary(bases, f"{plan.name}.cache", stack)) is None:
+    if (cache := _temporary(bases, plan.name + _CACHE_SUFFIX, stack)) is None:
         raise DirectoryUnusable(
             "found no local disk for the cache", remedy="name one with --cache-dir"
         )
-    return Directories(own[1], cache[1] / "files", False, cache[0].in_memory)
+    files = stable_directory(cache[0].path, _CACHE_SUFFIX, stack) / "files"
+    return Directories(own[1], files, False, cache[0].in_memory)
 
 
 def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
@@ -89,6 +98,16 @@ def temporary_directory(path: Path, stack: ExitStack) -> None:
     stack.callback(remove_tree, path)
 
 
+def stable_directory(parent: Path, suffix: str, stack: ExitStack) -> Path:
+    """``temporary_directory`` with the first stable name that is free."""
+    numbers = itertools.count()
+    while True:
+        path = parent / f"{swarm_prefix(os.geteuid())}stable{next(numbers)}{suffix}"
+        with suppress(FileExistsError):
+            temporary_directory(path, stack)
+            return path
+
+
 def _kept(base: places.Place, stack: ExitStack) -> Path | None:
     path = base.path / places.kept_name()
     try:
@@ -119,7 +138,7 @@ def remove_stale(parents: Iterable[Path], stack: ExitStack) -> None:
     for parent in set(parents):
         for path in parent.glob(f"{swarm_prefix(os.geteuid())}*"):
             with suppress(OSError):
-                stale += [path] if time.time() - path.lstat().st_mtime > _STALE_MIN_S else []
+                stale += [path] if _is_old(path.lstat()) else []
     agent = os.getpid()
     if stale and (child := os.fork()):
         stack.callback(os.waitpid, child, 0)
@@ -127,8 +146,27 @@ def remove_stale(parents: Iterable[Path], stack: ExitStack) -> None:
         try:
             die_with(agent)
             for path in stale:
-                with suppress(OSError, DirectoryUnusable), ExitStack() as locked:
-                    _lock(path, locked)  # also rejects links, and other users' directories
-                    remove_tree(path)
+                with suppress(OSError):
+                    remove_if_stale(path)
         finally:
             os._exit(0)
+
+
+def remove_if_stale(path: Path) -> None:
+    """A new job may take a stable name at any time, so all is checked on the open directory.
+
+    Raises OSError, also if the directory is in use.
+    """
+    fd = os.open(path, OPEN_DIRECTORY)  # follows no link
+    try:
+        status = os.fstat(fd)
+        if status.st_uid == os.geteuid() and _is_old(status):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.path.samestat(status, path.lstat()):
+                remove_tree(path)
+    finally:
+        os.close(fd)
+
+
+def _is_old(status: os.stat_result) -> bool:
+    return time.time() - status.st_mtime > _STALE_MIN_S

@@ -6,25 +6,24 @@ Invariant: a path that the job gets is valid on each of its nodes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.problems import Problems
 from swarmcache.commands.tally import Figures
-from swarmcache.locations import SWARMS_DIRS
 
 
 @dataclass(slots=True)
 class NodeInputs:
     """What a node has reported about the inputs.
 
-    ``places``: those of ``SWARMS_DIRS`` where it has links. ``unusable``: the reason for each index
-    of an input that it can neither cache nor read. ``fetched``: it has finished. ``unfit``: why the
+    ``directories``: those of its links, best first. ``unusable``: the reason for each index of an
+    input that it can neither cache nor read. ``fetched``: it has finished. ``unfit``: why the
     job must not start there, whatever its inputs.
     """
 
-    places: list[str] = field(default_factory=list)
+    directories: list[str] = field(default_factory=list)
     unusable: dict[int, str] = field(default_factory=dict)
     done_bytes: int = 0
     total_bytes: int | None = None
@@ -61,11 +60,11 @@ def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
                 problems.add(name, f"{each.option}: {reason}")
     if problems.pending:
         return problems.take()
-    has_place = common_place(nodes) is not None
+    has_links = bool(common_directories(nodes))
     for each in inputs:
         if each.original is None:
             lacking = [name for name, node in nodes if not node.fetched]
-            for name in lacking or ([] if has_place else without_place(nodes)):
+            for name in lacking or ([] if has_links else without_links(nodes)):
                 problems.add(name, f"{each.option}: the archive is not unpacked there")
     return problems.take()
 
@@ -76,22 +75,26 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
     for name, node in nodes:
         for index, reason in node.unusable.items():
             problems.add(name, f"{inputs[index].option}: {reason}")
-    if any(each.is_linked for each in inputs) and common_place(nodes) is None:
-        for name in without_place(nodes):
+    if any(each.is_linked for each in inputs) and not common_directories(nodes):
+        for name in without_links(nodes):
             problems.add(name, "has no links to its copies, so all nodes get the original paths")
     return problems.take()
 
 
-def common_place(nodes: Nodes) -> str | None:
-    """The first of ``SWARMS_DIRS`` in which all nodes have their links."""
-    return next((p for p in SWARMS_DIRS if all(p in node.places for _, node in nodes)), None)
+def common_directories(nodes: Nodes) -> list[str]:
+    """The directories of links that all nodes have, best first."""
+    return [each for each, count in _directory_counts(nodes).items() if count == len(nodes)]
 
 
-def without_place(nodes: Nodes) -> list[str]:
-    """The nodes that lack the place that most nodes have."""
-    counts: Mapping[str, int] = {p: sum(p in n.places for _, n in nodes) for p in SWARMS_DIRS}
-    usual = max(counts, key=counts.__getitem__)
-    return [name for name, node in nodes if usual not in node.places]
+def without_links(nodes: Nodes) -> list[str]:
+    """The nodes that lack the directory that most nodes have."""
+    counts = _directory_counts(nodes)
+    usual = max(counts, key=counts.__getitem__, default=None)
+    return [name for name, node in nodes if usual not in node.directories]
+
+
+def _directory_counts(nodes: Nodes) -> Counter[str]:
+    return Counter(each for _, node in nodes for each in node.directories)
 
 
 def progress(nodes: Nodes) -> Figures:

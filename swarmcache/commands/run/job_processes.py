@@ -12,6 +12,8 @@ from swarmcache.commands.run.processes import HELPER_VARIABLE
 from swarmcache.locations import NO_JOB, jobs_of
 from swarmcache.procfs import Process, processes_of, read_process
 
+# In the environment of the job's command: the name of its swarm.
+SWARM_VARIABLE = "_SWARMCACHE_SWARM"
 # Slurm's cgroup of a job. It also reveals the processes that have cleared their environment.
 _JOB_CGROUP = re.compile(rb"/job_\d+/")
 
@@ -50,7 +52,7 @@ def users_of_swarm(name: str, job: str) -> JobProcesses:
     since_ticks = own.start_ticks if own else 0
 
     def belongs(process: Process) -> bool:
-        if any(f"/{name}" in value for value in process.environ.values()):  # its socket or links
+        if any(name in value for value in process.environ.values()):  # as in SWARM_VARIABLE
             return True
         return process.start_ticks > since_ticks and in_job(process)
 

@@ -3,41 +3,55 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
-from swarmcache.commands import report
 from swarmcache.commands.run import links
-from swarmcache.commands.run.directories import temporary_directory
+from swarmcache.commands.run.directories import stable_directory, temporary_directory
 from swarmcache.commands.run.messages import Plan
-from swarmcache.commands.run.places import Place, socket_places
+from swarmcache.commands.run.places import socket_places
 from swarmcache.errors import DirectoryUnusable
 
 
-def make_links(plan: Plan, places: Iterable[Place], stack: ExitStack) -> list[bytes]:
-    """Link to the originals in each place that allows it. ``stack`` removes the directories."""
-    directories = []
-    for place in places:
+def make_links(plan: Plan, stack: ExitStack) -> list[bytes]:
+    """Link to the originals, and return the directories, best first. ``stack`` removes them.
+
+    The first has a stable name. Then comes one with the swarm's name in each place that allows it.
+    """
+    if not plan.hands_over:
+        return []
+    paths = (place.path / (plan.name + links.SUFFIX) for place in socket_places())
+    directories = [path for path in paths if _make(path, plan, stack)]
+    if directories:
         with suppress(OSError, DirectoryUnusable):
-            path = place.path / f"{plan.name}{links.SUFFIX}"
-            temporary_directory(path, stack)
-            links.point_at_originals(bytes(path), plan.options.inputs)
-            directories.append(bytes(path))
-    return directories
+            stable = stable_directory(directories[0].parent, links.SUFFIX, stack)
+            links.point_at_originals(bytes(stable), plan.options.inputs)
+            directories.insert(0, stable)
+    return list(map(bytes, directories))
 
 
-def links_for_command(plan: Plan, parent: str | None, stack: ExitStack) -> bytes | None:
-    """The directory of links in ``parent``, which all nodes have. This host gets one too."""
-    if parent is None or not plan.hands_over:
-        return None
-    directory = f"{parent}/{plan.name}{links.SUFFIX}"
-    if not os.path.exists(directory):
-        for each in plan.options.inputs:
-            if each.original is None:
-                skipped = ", and its activation scripts are not run" if each.is_environment else ""
-                report(
-                    f"{each.option}: this host is not one of the job's nodes, so the archive is"
-                    f" unpacked only for the tasks of srun or ssh{skipped}"
-                )
-        make_links(plan, (each for each in socket_places() if str(each.path) == parent), stack)
-    return os.fsencode(directory)
+def has_agents_links(directory: str, plan: Plan) -> bool:
+    """Whether an agent on this host has made this directory, which all agents have reported."""
+    with suppress(OSError):
+        return Path(directory).with_name(plan.name + links.SUFFIX).lstat().st_uid == os.geteuid()
+    return False
+
+
+def make_links_for_command(plan: Plan, common: Sequence[str], stack: ExitStack) -> str:
+    """On a host that is no node, take the first of the nodes' ``common`` directories that is free.
+
+    The last one has the swarm's own name, so it cannot lead to the inputs of another job.
+    """
+    places = {place.path for place in socket_places()}
+    paths = (path for path in map(Path, common) if path.parent in places)
+    return next((str(path) for path in paths if _make(path, plan, stack)), common[-1])
+
+
+def _make(path: Path, plan: Plan, stack: ExitStack) -> bool:
+    try:
+        temporary_directory(path, stack)
+        links.point_at_originals(bytes(path), plan.options.inputs)
+    except (OSError, DirectoryUnusable):
+        return False
+    return True

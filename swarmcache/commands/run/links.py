@@ -4,18 +4,22 @@ Nodes keep their copies in different places, or have none. So each node has a di
 links with the same name, in each of ``SWARMS_DIRS`` that it can write. A link first leads to the
 original, and is replaced atomically when the copy is complete.
 
-    PLACE/SWARM.paths/DATA  ->  the directory that contains the copy of /nfs/corpus/train
-    PLACE/SWARM.paths/DATA/train        is what the job gets
+    DIRECTORY/DATA-SUM  ->  the directory that contains the copy of /nfs/corpus/train
+    DIRECTORY/DATA-SUM/train        is what the job gets
 
 So the path ends in the original's name, and its last part is no link, which ``find``, ``du`` and
 ``tar`` would not follow. If the copy has another name, the link leads to a directory that has a
 second link. An unpacked archive is always such a case, so its path ends in a slash.
+
+Later jobs reuse the name of DIRECTORY. SUM is a checksum of the original's path, so a path that a
+job has stored leads to the same input in a later job, or nowhere.
 """
 
 from __future__ import annotations
 
 import os
 import tempfile
+import zlib
 from collections.abc import Mapping, Sequence
 
 from swarmcache.commands.run.inputs import Input, Kind
@@ -27,7 +31,7 @@ def path_for_job(directory: bytes, each: Input) -> bytes:
     """The path of an input, given a node's directory of links."""
     is_directory = each.kind is Kind.DATA and each.path.endswith((b"/", b"/.", b"/.."))
     slash = is_directory or each.kind is Kind.ARCHIVE
-    return os.path.join(directory, each.name.encode(), _last_part(each)) + b"/" * slash
+    return os.path.join(directory, _link_name(each), _last_part(each)) + b"/" * slash
 
 
 def point_at_originals(directory: bytes, inputs: Sequence[Input]) -> None:
@@ -65,7 +69,12 @@ def _point(directory: bytes, each: Input, target: bytes) -> None:
         os.symlink(target, os.path.join(own, _last_part(each)))
         parent = own
     os.symlink(parent, own + b".new")
-    os.rename(own + b".new", os.path.join(directory, each.name.encode()))
+    os.rename(own + b".new", os.path.join(directory, _link_name(each)))
+
+
+def _link_name(each: Input) -> bytes:
+    source = each.kind.encode() + os.path.normpath(each.path)
+    return b"%s-%08x" % (each.name.encode(), zlib.crc32(source))
 
 
 def _last_part(each: Input) -> bytes:

@@ -15,10 +15,10 @@ from swarmcache.commands import EXIT_FAILED, BadOption, report
 from swarmcache.commands.run import background, handover, job, slurm
 from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
 from swarmcache.commands.run.invocation import invocation, is_missing
-from swarmcache.commands.run.job_processes import users_of_swarm
+from swarmcache.commands.run.job_processes import SWARM_VARIABLE, users_of_swarm
 from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.launchers import find_launchers
-from swarmcache.commands.run.link_directories import links_for_command
+from swarmcache.commands.run.link_directories import has_agents_links, make_links_for_command
 from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.resolving import resolved
@@ -98,7 +98,7 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
             began_s = time.time()
             swarm.start(launchers, start_timeout_s, report)
             if _may_start(plan.options.inputs, swarm.inputs, "the command was not started"):
-                directory = links_for_command(plan, handover.common_place(swarm.inputs), stack)
+                directory = _directory_of_links(plan, swarm.inputs, stack)
                 own = _own_variables(plan, launchers, began_s)
                 with swarm.served_in_thread(report):  # activation scripts can take long
                     words, context = invocation(
@@ -169,8 +169,23 @@ def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> 
     return not refusals
 
 
+def _directory_of_links(plan: Plan, nodes: handover.Nodes, stack: ExitStack) -> bytes | None:
+    """The one that all nodes have. This host gets it too, with links to the originals."""
+    if not (common := handover.common_directories(nodes)):
+        return None
+    if has_agents_links(common[0], plan):
+        return os.fsencode(common[0])
+    for each in plan.options.inputs:
+        if each.original is None:
+            report(
+                f"{each.option}: this host is not one of the job's nodes, so the archive is"
+                " unpacked only for the tasks of srun or ssh"
+            )
+    return os.fsencode(make_links_for_command(plan, common, stack))
+
+
 def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) -> dict[str, str]:
-    own = {}
+    own = {SWARM_VARIABLE: plan.name} if plan.stays else {}
     if plan.daemons:
         own["SWARMCACHE_SOCKET"] = _socket_of(plan)
     if plan.stays and any(launcher.exclusive for launcher in launchers):

@@ -105,9 +105,9 @@ class Hello(Message):
 
 
 class Linked(Message):
-    """The node has the links to its inputs in these of ``SWARMS_DIRS``."""
+    """The node has the links to its inputs in each of these directories, best first."""
 
-    places: list[str]
+    directories: list[str]
 
 
 class Serving(Message):

@@ -367,7 +367,7 @@ class Swarm:
             case messages.Serving(advanced=True):
                 node.advanced_s = node.heard_s
             case messages.Linked():
-                node.inputs.places = message.places
+                node.inputs.directories = message.directories
             case messages.Fetching():
                 node.inputs.done_bytes = message.done_bytes
                 node.inputs.total_bytes = message.total_bytes

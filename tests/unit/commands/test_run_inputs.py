@@ -5,6 +5,7 @@ import os
 import resource
 import subprocess
 import sys
+from contextlib import ExitStack, suppress
 
 import pytest
 from hypothesis import given, settings
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from swarmcache.commands.run import handover, links
 from swarmcache.commands.run.activation import activated
+from swarmcache.commands.run.directories import remove_if_stale, stable_directory
 from swarmcache.commands.run.exports import with_exports
 from swarmcache.commands.run.handover import NodeInputs
 from swarmcache.commands.run.inputs import Input, Kind, misspelt, substituted
@@ -86,10 +88,46 @@ def test_find_enters_a_directory_however_it_was_spelt(spelling, tmp_path):
     )
 
 
+def test_a_stored_path_never_leads_to_another_input_of_the_same_name():
+    paths = [b"/nfs/a/train", b"/nfs/a/./train", b"/nfs/b/train"]
+
+    first, same, other = (links.path_for_job(b"/links", Input(Kind.DATA, p, "D")) for p in paths)
+
+    assert first == same != other
+
+
+def test_a_job_takes_the_first_stable_name_that_is_free(tmp_path):
+    with ExitStack() as second_job:
+        with ExitStack() as first_job:
+            first = stable_directory(tmp_path, ".cache", first_job)
+            second = stable_directory(tmp_path, ".cache", second_job)
+        with ExitStack() as third_job:
+            assert stable_directory(tmp_path, ".cache", third_job) == first != second
+
+    assert os.listdir(tmp_path) == []
+
+
+def test_only_an_old_directory_that_no_job_has_locked_is_removed_as_stale(tmp_path):
+    for name in ("new/target", "left"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "link").symlink_to("new/target")
+    with ExitStack() as job:
+        used = stable_directory(tmp_path, ".cache", job)
+        for path in (used, tmp_path / "left", tmp_path / "new/target"):
+            os.utime(path, (0, 0))
+
+        for path in list(tmp_path.iterdir()):
+            with suppress(OSError):
+                remove_if_stale(path)
+
+        assert {*os.listdir(tmp_path)} == {used.name, "new", "link"}
+        assert (tmp_path / "link").is_dir()
+
+
 NODES = st.lists(
     st.builds(
         NodeInputs,
-        places=st.lists(st.sampled_from(SWARMS_DIRS), unique=True),
+        directories=st.lists(st.sampled_from(SWARMS_DIRS), unique=True),
         unusable=st.dictionaries(st.integers(0, 1), st.just("missing"), max_size=1),
         fetched=st.booleans(),
     ),
@@ -102,7 +140,7 @@ NODES = st.lists(
 @given(st.lists(st.sampled_from([DATA, PREFETCH, ARCHIVE]), min_size=2, max_size=2), NODES)
 def test_a_job_starts_only_with_paths_that_are_valid_on_all_nodes(inputs, reports):
     nodes = [(f"n{number}", each) for number, each in enumerate(reports)]
-    place = handover.common_place(nodes)
+    place = next(iter(handover.common_directories(nodes)), None)
 
     if handover.refusals(inputs, nodes):
         assert ARCHIVE in inputs or any(node.unusable for node in reports)
@@ -110,7 +148,7 @@ def test_a_job_starts_only_with_paths_that_are_valid_on_all_nodes(inputs, report
 
     assert not handover.is_hopeless(inputs, nodes)
     for node in reports:
-        assert place is None or place in node.places
+        assert place is None or place in node.directories
         assert all(inputs[index] is PREFETCH for index in node.unusable)
         assert ARCHIVE not in inputs or (node.fetched and place)
     if place is None and DATA in inputs:
