@@ -83,7 +83,7 @@ def check_ours(fd: int, path: str, setting: str, *, forbidden: int, uid: int | N
 def _check_ancestors(path: str, setting: str, trusted: Collection[int]) -> None:
     """Reject a path that an untrusted user could redirect."""
     ancestor = path
-    while ancestor != "/":
+    while ancestor.strip("/"):  # "//" is its own parent too
         ancestor = os.path.dirname(ancestor)
         status = os.lstat(ancestor)
         if status.st_uid not in trusted:
