@@ -307,6 +307,23 @@ def test_an_archive_that_one_host_lacks_stops_the_job(site):
     assert site.leftovers() == []
 
 
+def test_each_node_saves_what_the_job_added_or_the_job_fails(site):
+    (project := site.box.export / "project").mkdir()
+    site.box.put("project/code", b"code")
+    (results := site.shared / "results").mkdir()
+    os.chown(results, UID, UID)
+    run = f"swarmcache run --hosts node1,node2 --data P={project} sh -c"
+
+    good = site.shell(f"cd {results}; {run} 'hostname >$P/out; ssh node2 \"hostname >$P/out\"'")
+    bad = site.shell(f"cd /; {run} 'echo 1 >$P/out; chmod 0 $P/out'")
+
+    saved = {path.parts[-3]: path.read_text() for path in results.glob("*/*/P/out")}
+    assert (good.returncode, saved) == (0, {"node1": "node1\n", "node2": "node2\n"}), good.stderr
+    assert "node1, node2: --data P: the job wrote 'out' into the copy; saved in" in good.stderr
+    assert bad.returncode == 1 and "not all could be saved" in bad.stderr, bad.stderr
+    assert site.leftovers() == []
+
+
 # --- space ----------------------------------------------------------------------------------------
 
 

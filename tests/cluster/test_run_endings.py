@@ -75,6 +75,25 @@ def test_a_cancelled_job_saves_its_checkpoint_on_each_node(site):
     site.wait_until_clean()
 
 
+def test_a_checkpoint_that_a_cancelled_job_writes_into_a_copy_is_saved(site):
+    name = os.urandom(4).hex()
+    (project := site.box.export / name).mkdir()
+    site.box.put(f"{name}/code", b"code")
+    (task := site.shared / f"task-{name}").write_text(
+        "trap 'hostname >$P/last.pt; exit' TERM; echo working; while :; do sleep .1; done 2>&-"
+    )
+    step = site.step.format(f"bash {task}")
+    script = f"swarmcache run --data P={project} -- sh -c '{step}'; true"
+    job, output = site.submit(script, f"--chdir={site.shared}")
+    wait_for_text(output, "working", 2)
+
+    site.slurm.call("scancel", job)
+
+    site.wait_until_clean()
+    saved = site.shared.glob(f"swarmcache-saved-{job}-*/*/P/last.pt")
+    assert sorted(path.read_text() for path in saved) == ["node1\n", "node2\n"]
+
+
 def test_a_cancelled_job_with_one_node_saves_its_checkpoint(site):
     training = Training(site)
     script = f"swarmcache start; {site.step.format(training.task)} && swarmcache stop"

@@ -38,12 +38,12 @@ def node(tmp_path_factory):
         yield local.start_daemon()
 
 
-def run(directory, *words, socket=None):
+def run(directory, *words, socket=None, **variables):
     environ = {"PATH": os.defpath, "HF_HUB_CACHE": f"{directory}/hub", "HF_HUB_OFFLINE": "1"}
     environ["SWARMCACHE_SOCKET"] = str(socket or directory / "no-daemon")
     command = [SWARMCACHE, "run", f"--cache-dir={directory}/cache", *words]
     return subprocess.run(
-        command, env=environ, cwd=directory, capture_output=True, text=True, check=False
+        command, env=environ | variables, cwd=directory, capture_output=True, text=True, check=False
     )
 
 
@@ -72,7 +72,7 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
     assert seen["contents"] == ["rows", "pixels", "floats", "floats"]
     assert all(place.startswith(f"{tmp_path}/cache/") for place in seen["places"]), seen
     assert seen["command"].startswith("swarmcache ") and str(SWARMCACHE.parent) not in seen["path"]
-    assert not os.path.exists(Path(seen["arguments"][0]).parents[1])
+    assert not os.path.exists(seen["arguments"][0]) and saved_below(tmp_path) == {}
 
 
 @pytest.mark.parametrize(
@@ -98,15 +98,57 @@ def test_an_unusable_path_stops_the_job_before_it_starts(option, text, node, tmp
     assert text.format(tmp_path) in done.stderr
 
 
-def test_results_that_are_written_into_a_copy_are_named(node, tmp_path):
-    (tmp_path / "project").mkdir()
-    (tmp_path / "project/code").write_text("as before")
-    task = "cd {P}; mkdir out __pycache__; echo 1 | tee out/model.pt __pycache__/a; touch x.lock"
+def saved_below(directory):
+    """The content of each file that `run` has saved, by its input's name and its own."""
+    return {
+        path.relative_to(node).as_posix(): os.readlink(path)
+        if path.is_symlink()
+        else path.read_text()
+        for node in directory.glob("swarmcache-saved-*/*")
+        for path in node.rglob("*")
+        if path.is_symlink() or path.is_file()
+    }
 
-    done = run(tmp_path, "--data=P=project", "sh", "-c", task, socket=node.socket)
 
-    assert done.returncode == 0
-    assert "--data P: the job wrote 'out/model.pt' into the copy, which is not" in done.stderr
+@pytest.mark.parametrize("permanent", [False, True])
+def test_results_that_are_written_into_a_copy_are_saved(permanent, request, tmp_path):
+    (tmp_path / "project/deep/leaf").mkdir(parents=True)
+    (tmp_path / "project/code").write_text("code")
+    pack(tmp_path)
+    task = """set -e; echo new > project/late; touch -d '1 hour ago' project/late
+        swarmcache get --strict project; cd {P}; test -e late
+        mkdir out __pycache__ .cache; touch x.lock DONE .cache/CACHEDIR.TAG
+        printf 1 | tee out/model.pt __pycache__/a .cache/a {A}index; ln -s model.pt out/latest
+        cp -p code deep/leaf/backup; touch -r code deep/leaf"""
+    socket = request.getfixturevalue("node").socket if permanent else None
+    options = ["--data=P=project", "--extract=A=images.tar"]
+
+    done = run(tmp_path, *options, "sh", "-c", task, socket=socket)
+
+    assert done.returncode == 0, done.stderr
+    assert saved_below(tmp_path) == {
+        **{"P/out/model.pt": "1", "P/out/latest": "model.pt", "P/DONE": ""},
+        **{"P/deep/leaf/backup": "code", "A/index": "1"},
+    }
+    text = f"--data P: the job wrote 'DONE' and 3 more files into the copy; saved in {tmp_path}/"
+    assert text in done.stderr
+    assert sorted(os.listdir(tmp_path / "project")) == ["code", "deep", "late"]
+
+
+def test_results_go_to_the_home_directory_if_the_current_one_cannot_take_them(node, tmp_path):
+    for name in ("project", "work", "home"):
+        (tmp_path / name).mkdir()
+    task = "printf 1 > {P}/model.pt; rmdir $PWD"
+
+    done = run(
+        tmp_path / "work",
+        *(f"--data=P={tmp_path}/project", "sh", "-c", task),
+        socket=node.socket,
+        HOME=str(tmp_path / "home"),
+    )
+
+    assert (done.returncode, saved_below(tmp_path / "home")) == (0, {"P/model.pt": "1"})
+    assert f"({tmp_path}/work: No such file or directory)" in done.stderr
 
 
 def test_the_daemon_of_the_node_protects_the_copies_while_the_job_runs(node, tmp_path):

@@ -1,8 +1,8 @@
 """The agent: the program that srun or ssh starts on each node.
 
-It creates the directories, forks the server, has the job's inputs fetched, and removes the
-directories when its ``Lifetime`` is over. As a separate process it can do that whatever state the
-server is in.
+It creates the directories, forks the server, and has the job's inputs fetched. When its
+``Lifetime`` is over, it saves what the job has added to them and removes the directories. As a
+separate process it can do that whatever state the server is in.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import msgspec
 from swarmcache.commands.run import messages
 from swarmcache.commands.run.directories import Directories, make_directories, remove_stale
 from swarmcache.commands.run.job_processes import users_of_swarm
-from swarmcache.commands.run.lifetime import ALIVE_S, Lifetime
+from swarmcache.commands.run.lifetime import Lifetime
 from swarmcache.commands.run.link_directories import make_links
 from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
 from swarmcache.commands.run.prefetch import Prefetch
@@ -34,6 +34,7 @@ from swarmcache.commands.run.running_daemon import (
     has_permanent_daemon,
     refusal_to_encrypt,
 )
+from swarmcache.commands.run.saving import save_added_files
 from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
 from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS
@@ -88,7 +89,7 @@ def _first_line() -> tuple[bytes, bytes]:
 def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
     """Return when the job is over. If the server dies, the job may still be using its copies."""
     lifetime, users = Lifetime(time.monotonic()), users_of_swarm(plan.name, plan.job)
-    alive_s = time.monotonic()
+    pulse = messages.Pulse()
     while True:
         *lines, unread = unread.split(b"\n")
         for line in lines:
@@ -102,10 +103,7 @@ def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
         node.advance()
         if not plan.stays and (node.fetched or lifetime.stdin_ended or lifetime.terminated):
             return lifetime
-        # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
-        if time.monotonic() >= alive_s + ALIVE_S and select.select([], [1], [], 0)[1]:
-            alive_s = time.monotonic()
-            send(messages.Alive())
+        pulse.send(messages.Alive())
         if lifetime.is_over(time.monotonic(), users.exist):
             return lifetime
         stdin = [] if lifetime.stdin_ended else [0]
@@ -162,6 +160,8 @@ class _Node:
         self._prefetch.advance()
 
     def stop(self, wait_max_s: float) -> None:
+        """Until the added files are saved, the client holds the copies and the daemon serves."""
+        save_added_files(self._plan, self._prefetch.copies, self._environ)
         self._prefetch.close()
         if self.server is not None:
             self.server.stop(wait_max_s)

@@ -106,11 +106,12 @@ def run(
     and no root. If this node has a daemon already, that one is used.
 
     Each path that COMMAND gets is valid on every node. On a node that cannot cache it, it leads to
-    the original. Problems are reported on stderr.
+    the original. Files that COMMAND adds to a copy are saved in a new directory below the current
+    one. Problems are reported on stderr.
 
     The exit code is COMMAND's, or 1: a path does not exist, an archive cannot be unpacked or
-    --encrypt cannot be met, so COMMAND was not started, 2: usage error, 126: COMMAND cannot be
-    executed, 127: it was not found.
+    --encrypt cannot be met, so COMMAND was not started, or files that it added could not be saved,
+    2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
     """
     with usage_errors():
         prepared = prepare_run(

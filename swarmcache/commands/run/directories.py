@@ -22,10 +22,11 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from swarmcache.commands.run import places
-from swarmcache.commands.run.messages import Plan, send_problem
+from swarmcache.commands.run.messages import Leaving, Plan, Pulse, send_problem
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
@@ -95,7 +96,12 @@ def temporary_directory(path: Path, stack: ExitStack) -> None:
     """Create and lock a directory, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
     path.mkdir(0o700)
     _lock(path, stack)
-    stack.callback(remove_tree, path)
+    stack.callback(_remove, path)
+
+
+def _remove(path: Path) -> None:
+    """The coordinator waits for as long as it hears that this advances."""
+    remove_tree(path, partial(Pulse().send, Leaving()))
 
 
 def stable_directory(parent: Path, suffix: str, stack: ExitStack) -> Path:

@@ -6,7 +6,7 @@ import os
 import resource
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import msgspec
 
@@ -114,7 +114,7 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
                 report(line)
     if ending.status < 0:
         job.die_of(-ending.status)
-    return ending.status
+    return ending.status or (EXIT_FAILED if swarm.lost_files else 0)
 
 
 def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
@@ -248,8 +248,15 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
         memory_bytes=slurm.memory_bytes(os.environ),
         swarms_per_node=slurm.swarms_per_node(os.environ),
         daemons=daemons,
+        working_directory=_working_directory(),
     )
     return plan, launchers if needed else []
+
+
+def _working_directory() -> bytes:
+    with suppress(OSError):
+        return os.getcwdb()
+    return b""
 
 
 def _socket_of(plan: Plan) -> str:

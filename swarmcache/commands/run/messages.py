@@ -2,19 +2,22 @@
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
 all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Linked``, ``Serving``,
-many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``. Its output may be mixed with
-other text, such as a login banner or a traceback.
+many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``, amid many ``Leaving``. Its
+output may be mixed with other text, such as a login banner or a traceback.
 """
 
 from __future__ import annotations
 
 import os
+import select
+import time
 from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
 
 from swarmcache.commands.run.inputs import Input
+from swarmcache.commands.run.lifetime import ALIVE_S
 
 # srun splits lines of more than 1,024 bytes.
 _LINE_MAX_BYTES = 1000
@@ -43,7 +46,7 @@ class Plan(Message):
     ``alone``: there are no other nodes. ``environ``: variables that ssh does not pass on.
     ``memory_bytes``: what Slurm allows the job on a node, if it says so. ``swarms_per_node``: how
     many swarms share that memory. ``meeting_root``: the directory of the meeting places, if
-    ``--share`` is in effect.
+    ``--share`` is in effect. ``working_directory``: that of the coordinator, if it exists.
     """
 
     name: str
@@ -56,6 +59,7 @@ class Plan(Message):
     swarms_per_node: int
     daemons: bool = True
     meeting_root: bytes | None = None
+    working_directory: bytes = b""
 
     @property
     def hands_over(self) -> bool:
@@ -157,6 +161,19 @@ class Alive(Message):
     """The agent is alive. srun says in no usable form that one of its tasks was killed."""
 
 
+class Leaving(Message):
+    """The agent's clean-up advances. The bytes are those of the added files that it saves."""
+
+    saved_bytes: int = 0
+    total_bytes: int = 0
+
+
+class Unsaved(Message):
+    """Files that the job has added to a copy are lost."""
+
+    text: str
+
+
 class Terminated(Message):
     """The agent has received SIGTERM."""
 
@@ -191,8 +208,9 @@ class Exited(Message):
 
 Order = Join | Heartbeat | Stop
 _InputReport = Linked | Fetching | Cached | Unusable | Unfit
-Report = Hello | Serving | _InputReport | Ready | Alive | Terminated | Problem | Totals | Exited
-_WithText = TypeVar("_WithText", Problem, Unusable, Unfit)
+_EndReport = Terminated | Leaving | Unsaved | Totals | Exited
+Report = Hello | Serving | _InputReport | Ready | Alive | Problem | _EndReport
+_WithText = TypeVar("_WithText", Problem, Unusable, Unfit, Unsaved)
 
 
 def encode(message: Message) -> bytes:
@@ -212,6 +230,19 @@ def send(report: Report) -> None:
     """Send a report to the coordinator, if it is still there."""
     with suppress(OSError):
         os.write(1, encode(report))
+
+
+class Pulse:
+    """Sends signs of life, at most one in ``ALIVE_S``. The first is due after that time."""
+
+    def __init__(self) -> None:
+        self._sent_s = time.monotonic()
+
+    def send(self, report: Alive | Leaving) -> None:
+        # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
+        if time.monotonic() >= self._sent_s + ALIVE_S and select.select([], [1], [], 0)[1]:
+            self._sent_s = time.monotonic()
+            send(report)
 
 
 def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:

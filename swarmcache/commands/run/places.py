@@ -81,7 +81,7 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
         return Place(Path(path), "it is not a writable directory")
     # Slurm's job_container/tmpfs mounts a directory that is named after the job on /tmp.
     named = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
-    per_job = named or path == environ.get("SLURM_TMPDIR")
+    per_job = named or Path(path).is_relative_to(environ.get("SLURM_TMPDIR") or os.devnull)
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
     return Place(Path(path), "", mount.fs_type in _IN_MEMORY, per_job, has_kept, _is_full(path))
 

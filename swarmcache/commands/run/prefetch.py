@@ -13,14 +13,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from swarmcache.commands.run import messages
-from swarmcache.commands.run.added_files import added_files
 from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
 from swarmcache.commands.run.processes import python_module
+from swarmcache.commands.run.saving import Copy
 
 _CLIENT = "swarmcache.commands.run.fetch"
-_TICK_S = 0.02  # by which the times of files lag behind the clock
 
 
 class Prefetch:
@@ -33,7 +32,7 @@ class Prefetch:
         self.started = self.done = False
         self._client: subprocess.Popen[bytes] | None = None
         self._inputs: list[Input] = []
-        self._copies: list[tuple[Input, bytes, float]] = []  # each with the time of its arrival
+        self.copies: list[Copy] = []
         self._received = b""
         self._output = "it exited without a message"
         self._began_s, self._sent_s = time.monotonic(), 0.0
@@ -74,17 +73,8 @@ class Prefetch:
             self._send(messages.Serving(advanced=False))
 
     def close(self) -> None:
-        """End the client, and warn of results that the job has written into its inputs."""
         if self._client is not None:
             self._client.kill()  # without waiting for it, since its mount may hang
-        for each, copy, since_s in self._copies:
-            if not each.is_environment and (names := list(added_files(copy, since_s - _TICK_S))):
-                more = f" and {len(names) - 1:,} more files" if names[1:] else ""
-                send_problem(
-                    f"{each.option}: the job wrote {os.fsdecode(min(names))!r}{more} into the copy,"
-                    " which is not saved: write results to the file server, or use swarmcache cp",
-                    kind=f"written into {each.option}",
-                )
 
     def _relay(self, data: bytes) -> None:
         *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
@@ -92,7 +82,7 @@ class Prefetch:
             if (report := messages.decode_report(line)) is None:
                 self._output = line.decode(errors="replace").strip()
             elif isinstance(report, messages.Cached):
-                self._copies.append((self._inputs[report.index], report.path, time.time()))
+                self.copies.append(Copy(self._inputs[report.index], report.path, time.time_ns()))
             elif isinstance(report, Ready):
                 self._finish()
             else:

@@ -20,9 +20,10 @@ from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.problems import Problems, isolated, summary
 from swarmcache.commands.run.processes import ignore_job_signals
+from swarmcache.commands.tally import Figures
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 
-STOP_MAX_S = 120.0  # includes deleting the cache
+STOP_MAX_S = 120.0  # since the stop, or since any node's clean-up has last advanced
 _LAUNCHER_END_MAX_S = 5.0
 # A problem is printed this much later, together with the other nodes that have it by then.
 _GATHER_S = 2.0
@@ -30,6 +31,7 @@ _LABEL = re.compile(rb" *(\d+): (.*)")
 _NO_DAEMON = "no daemon, so jobs there get the original paths"
 _STUCK = "not waiting for its copies, which make no progress: the file server may hang there"
 _NO_AGENT = "it needs the same version of swarmcache as this host, at the same path"
+_SAVING = "saving the files that the job wrote into its inputs"
 _VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
 # Counted in heartbeats rather than by the clock, because the whole job may have been suspended.
 _SILENT_BEATS = 20
@@ -60,6 +62,7 @@ class _Node:
     output: str = ""
     failure: str = ""
     totals: messages.Totals | None = None
+    saving: messages.Leaving = field(default_factory=messages.Leaving)
     inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
 
 
@@ -83,7 +86,8 @@ class _Channel:
 class Swarm:
     """The agents of one job. Call ``start``, keep serving it, and call ``stop`` in the end.
 
-    ``terminated``: an agent has received SIGTERM. ``advice`` is added to the summary.
+    ``terminated``: an agent has received SIGTERM. ``lost_files``: one could not save what the job
+    had added to a copy. ``advice`` is added to the summary.
     """
 
     def __init__(self, plan: messages.Plan, advice: str = "") -> None:
@@ -94,7 +98,8 @@ class Swarm:
         self._has_tracker = self._started = self._stopping = self._fetching = False
         self._problems = Problems()
         self._heartbeat_s, self._tell_s, self._first_ready_s = 0.0, math.inf, math.inf
-        self.terminated = False
+        self._leaving_s = 0.0
+        self.terminated = self.lost_files = False
 
     def start(
         self, launchers: Sequence[Launcher], silence_max_s: float, tell: Callable[[str], None]
@@ -217,7 +222,8 @@ class Swarm:
             assert channel.process.stdin is not None
             self._sent(channel, len(channel.unsent))
             channel.process.stdin.close()
-        self._exchange_while(lambda: wait and any(map(_is_running, self._nodes)), STOP_MAX_S)
+        if wait:
+            self._wait_for_clean_up()
         # An agent that still waits for the job cleans up by itself.
         self._end([c for c in self._channels if at_once or not any(map(_is_running, c.nodes))])
         for node in self._nodes if self._plan.daemons else ():
@@ -230,6 +236,20 @@ class Swarm:
         if total and self._advice:
             total += f"; {self._advice}"
         return [*self._problems.take(), *filter(None, [total])]
+
+    def _wait_for_clean_up(self) -> None:
+        meter, self._leaving_s = Meter(), time.monotonic()
+
+        def deadline_s() -> float:
+            saved_bytes = sum(node.saving.saved_bytes for node in self._nodes)
+            if saved_bytes < (total_bytes := sum(node.saving.total_bytes for node in self._nodes)):
+                meter.show(Figures(_SAVING, saved_bytes, total_bytes))
+            return self._leaving_s + STOP_MAX_S if any(map(_is_running, self._nodes)) else 0.0
+
+        try:
+            self._exchange(deadline_s)
+        finally:
+            meter.clear()
 
     def _end(self, channels: Sequence[_Channel]) -> None:
         """Wait for these launchers to exit, and end those that hang."""
@@ -386,6 +406,11 @@ class Swarm:
                     self._first_ready_s = min(self._first_ready_s, node.heard_s)
             case messages.Terminated():
                 self.terminated = True
+            case messages.Leaving():
+                self._leaving_s, node.saving = node.heard_s, message
+            case messages.Unsaved():
+                self.lost_files = True
+                self._problems.add(node.name, message.text, "unsaved")
             case messages.Problem(fatal=True):
                 self._failed(node, message.text)
             case messages.Problem():

@@ -1,20 +1,24 @@
 """The parts of `run` that need no swarm; see also tests/cluster/test_run.py."""
 
 import logging
+import math
 import os
 import resource
 import select
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from swarmcache.commands.app import run
-from swarmcache.commands.run import agent, slurm
+from swarmcache.commands.run import agent, messages, saving, slurm
 from swarmcache.commands.run import swarm as coordinator
+from swarmcache.commands.run.directories import temporary_directory
+from swarmcache.commands.run.inputs import Input, Kind
 from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.launchers import find_launchers
 from swarmcache.commands.run.lifetime import SILENCE_MAX_S, Lifetime
@@ -23,6 +27,7 @@ from swarmcache.commands.run.messages import (
     Alive,
     Exited,
     Hello,
+    Leaving,
     Options,
     Plan,
     Ready,
@@ -151,8 +156,70 @@ def test_a_node_that_falls_silent_is_reported_while_the_job_runs(tmp_path, monke
     assert [line.partition(" for ")[0] for line in told] == ["n2: no sign of life"]
 
 
+def test_the_coordinator_waits_for_a_clean_up_for_as_long_as_it_advances(monkeypatch):
+    """Each line of the agent takes most of the time limit."""
+    clock, on_line = SimpleNamespace(now_s=0.0), coordinator.Swarm._on_line
+
+    def later(swarm, node, line):
+        clock.now_s += 0.9 * coordinator.STOP_MAX_S * (b"Leaving" in line)
+        on_line(swarm, node, line)
+        if b"Leaving" in line:
+            os.write(go_end, b"\n")
+
+    monkeypatch.setattr(coordinator, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(coordinator.Swarm, "_on_line", later)
+    hello, ready, leaving, totals = (
+        f"echo '{encode(each).decode()}'"
+        for each in (Hello("n1", ""), Ready(), Leaving(), Totals(1, 0, 0, 0, []))
+    )
+    go, go_end = os.pipe()
+    step = f"{leaving}; read -r _ </proc/{os.getpid()}/fd/{go}"
+    script = f"{hello}; {ready}; cat >/dev/null; {step}; {step}; {step}; {totals}"
+    plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
+    swarm = coordinator.Swarm(plan)
+
+    try:
+        swarm.start([Launcher(["sh", "-c", script], ["a"], {})], math.inf, print)
+    finally:
+        lines = swarm.stop()
+        swarm._channels[0].process.wait()
+        swarm._channels[0].process.stdout.close()
+        os.close(go)
+        os.close(go_end)
+
+    assert [line.partition(" from")[0] for line in lines] == ["1 node got 1 B"]
+
+
+def test_a_long_removal_shows_that_it_advances(monkeypatch, tmp_path, capfd):
+    monkeypatch.setattr(messages, "ALIVE_S", 0.0)
+
+    with ExitStack() as stack:
+        temporary_directory(tmp_path / "cache", stack)
+        (tmp_path / "cache/file").touch()
+
+    assert decode_report(capfd.readouterr().out.splitlines()[0].encode()) == Leaving()
+
+
+def test_saving_is_given_up_and_reported_if_the_file_server_hangs(monkeypatch, tmp_path, capfd):
+    monkeypatch.setattr(saving, "ALIVE_S", 0.01)
+    monkeypatch.setattr(saving, "FILE_SERVER_WAIT_S", 0.05)
+    monkeypatch.setattr(saving._Saver, "run", lambda *_: time.sleep(600))
+    (tmp_path / "model.pt").write_text("1")
+    copy = saving.Copy(Input(Kind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
+
+    saving.save_added_files(None, [copy], {})
+
+    last = decode_report(capfd.readouterr().out.splitlines()[-1].encode())
+    assert isinstance(last, messages.Unsaved) and "file server does not respond" in last.text
+
+
+@pytest.mark.parametrize("spelling", ["/", "//", "//tmp"])
+def test_a_place_may_be_the_root_or_begin_with_two_slashes(spelling):
+    assert examine(spelling, "7", {}).path.resolve() == Path(spelling).resolve()
+
+
 def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
-    monkeypatch.setattr(agent, "ALIVE_S", 0.0)
+    monkeypatch.setattr(messages, "ALIVE_S", 0.0)
     plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
 
     agent._supervise(plan, SimpleNamespace(advance=lambda: None), encode(Stop()))

@@ -1,0 +1,222 @@
+"""Saves the files that a job has added to its copies, before the agent removes those.
+
+They go to a new directory and never to the original: several nodes may have written one name, and
+the copy of a permanent daemon may hold the unfinished files of another job.
+
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...
+
+A child process does the work, because the file server may hang.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import stat
+import struct
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import groupby
+from typing import NamedTuple
+
+from swarmcache.commands.run import messages, places
+from swarmcache.commands.run.added_files import added_files
+from swarmcache.commands.run.inputs import Input
+from swarmcache.commands.run.lifetime import ALIVE_S
+from swarmcache.commands.run.messages import Plan, Pulse, send, send_problem
+from swarmcache.commands.run.processes import die_with
+from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.errors import SwarmcacheError
+from swarmcache.locations import SWARMS_DIRS, home_dir, swarm_prefix
+
+_PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
+
+
+class Copy(NamedTuple):
+    """This node's copy of an input, and the time when it was complete."""
+
+    input: Input
+    path: bytes
+    since_ns: int
+
+
+class _File(NamedTuple):
+    copy: Copy
+    name: bytes
+
+    @property
+    def path(self) -> bytes:
+        return os.path.join(self.copy.path, self.name)
+
+
+def save_added_files(plan: Plan, copies: Sequence[Copy], environ: Mapping[str, str]) -> None:
+    """Return when they are saved, or have made no progress for long. Reports either outcome.
+
+    ``environ``: that of a client of the node's daemon.
+    """
+    found = (
+        _File(copy, name)
+        for copy in copies
+        if not copy.input.is_environment
+        for name in added_files(copy.path, copy.since_ns)
+    )
+    if not (files := list({each.path: each for each in found}.values())):  # copies may be nested
+        return
+    progress, progress_end = os.pipe()
+    agent, child = os.getpid(), os.fork()
+    if child == 0:
+        status = 1
+        try:
+            die_with(agent)
+            os.environ.update(environ)
+            _Saver(plan, lambda *counts: os.write(progress_end, _PROGRESS.pack(*counts))).run(files)
+            status = 0
+        finally:
+            os._exit(status)
+    os.close(progress_end)
+    if not _ends(progress):
+        os.kill(child, signal.SIGKILL)
+        _report_loss(files, "the file server does not respond")
+    elif os.waitpid(child, 0)[1]:
+        _report_loss(files, "the process that saves them has failed")
+    os.close(progress)
+
+
+def _ends(progress: int) -> bool:
+    """Relay the child's progress until it exits. Counts waits, since the job may be suspended."""
+    pulse, counts, silent_s = Pulse(), (0, 0), 0.0
+    while silent_s < FILE_SERVER_WAIT_S:
+        pulse.send(messages.Leaving(*counts))
+        if not select.select([progress], [], [], ALIVE_S)[0]:
+            silent_s += ALIVE_S
+        elif data := os.read(progress, 256 * _PROGRESS.size):
+            counts, silent_s = _PROGRESS.unpack(data[-_PROGRESS.size :]), 0.0
+        else:
+            return True
+    return False
+
+
+class _Saver:
+    """Tries one place after the other, each for the files that are left."""
+
+    def __init__(self, plan: Plan, on_progress: Callable[[int, int], object]) -> None:
+        self._plan, self._on_progress = plan, on_progress
+        self._sizes: dict[bytes, int] = {}
+        self._saved_bytes = self._total_bytes = 0
+        self._error = ""
+
+    def run(self, files: Sequence[_File]) -> None:
+        left = []
+        for each in sorted(files, key=lambda each: os.path.split(each.path)):
+            with suppress(FileNotFoundError):
+                if not _is_from_original(each, status := os.lstat(each.path)):
+                    left.append(each)
+                    self._sizes[each.path] = status.st_size
+            self._on_progress(0, 0)
+        self._total_bytes = sum(self._sizes.values())
+        run = self._plan.name.removeprefix(swarm_prefix(os.geteuid()))
+        for place in self._places():
+            if not left:
+                return
+            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run}"))
+            saved: set[bytes] = set()
+            former_error = self._error
+            try:
+                saved.update(self._copy(left, top))
+            except (OSError, SwarmcacheError) as error:
+                self._error = f"{os.fsdecode(place)}: {getattr(error, 'strerror', None) or error}"
+            _report_saved([each for each in left if each.path in saved], top, former_error)
+            left = [each for each in left if each.path not in saved]
+        _report_loss(left, self._error)
+
+    def _places(self) -> Iterator[bytes]:
+        """The job's working directory and the home, if they outlast it. Then this node's disk."""
+        home = home_dir(os.environ, os.geteuid())
+        for path in filter(None, [os.fsdecode(self._plan.working_directory), home]):
+            place = places.examine(path, self._plan.job, os.environ)
+            if not (place.per_job or place.in_memory):
+                yield os.fsencode(path)
+        yield os.fsencode(SWARMS_DIRS[0])
+
+    def _copy(self, files: Sequence[_File], top: bytes) -> Iterator[bytes]:
+        """Yield the path of each file that is saved. Raises OSError, SwarmcacheError."""
+        try:
+            os.mkdir(top, 0o700)
+        except FileExistsError:  # from another node, unless the place is one like /tmp
+            is_public = os.stat(os.path.dirname(top)).st_mode & stat.S_ISVTX
+            if is_public and os.lstat(top).st_uid != os.geteuid():
+                raise
+        node = os.path.join(top, os.fsencode(socket.gethostname()))
+        for (copy, parent), group in groupby(files, lambda f: (f.copy, os.path.dirname(f.name))):
+            target = os.path.join(node, copy.input.name.encode() or b"prefetch", parent)
+            os.makedirs(target, exist_ok=True)
+            yield from self._copy_into([each.path for each in group], target)
+
+    def _copy_into(self, paths: Sequence[bytes], target: bytes) -> Iterator[bytes]:
+        """As ``cp`` does, and so within the file server's slot limit."""
+        from swarmcache.api import Client
+        from swarmcache.client.cp.copy import copy_files
+
+        regular = []
+        for path in paths:
+            if os.path.islink(path):
+                os.symlink(os.readlink(path), os.path.join(target, os.path.basename(path)))
+                yield self._count(path)
+            else:
+                regular.append(path)
+        with closing(Client()) as client:
+            for outcome in copy_files(
+                client,
+                regular,
+                target,
+                bundle=False,
+                register=False,
+                on_progress=lambda progress: self._show(progress.done_bytes),
+            ):
+                if outcome.error:
+                    self._error = f"{os.fsdecode(outcome.destination)}: {outcome.error}"
+                else:
+                    yield self._count(outcome.source)
+
+    def _count(self, path: bytes) -> bytes:
+        self._saved_bytes += self._sizes[path]
+        self._show(0)
+        return path
+
+    def _show(self, more_bytes: int) -> None:
+        self._on_progress(self._saved_bytes + more_bytes, self._total_bytes)
+
+
+def _is_from_original(file: _File, status: os.stat_result) -> bool:
+    """Whether a later request has brought it into the copy, or has linked to it."""
+    if (original := file.copy.input.original) is None or (
+        stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWUSR
+    ):
+        return False
+    with suppress(OSError):
+        theirs, ours = os.stat(os.path.join(original, file.name)), os.stat(file.path)
+        return (theirs.st_size, theirs.st_mtime_ns) == (ours.st_size, ours.st_mtime_ns)
+    return False
+
+
+def _report_saved(files: Sequence[_File], top: bytes, former_error: str) -> None:
+    why = f" ({former_error})" if former_error else ""
+    for option, what in _described(files):
+        text = f"{option}: the job wrote {what} into the copy; saved in {os.fsdecode(top)}{why}"
+        send_problem(text, kind=f"{option} saved in {os.fsdecode(top)}")
+
+
+def _report_loss(files: Sequence[_File], reason: str) -> None:
+    for option, what in _described(files):
+        text = f"{option}: the job wrote {what} into the copy, and not all could be saved: {reason}"
+        send(messages.shortened(messages.Unsaved(text)))
+
+
+def _described(files: Sequence[_File]) -> Iterator[tuple[str, str]]:
+    """For each input, its option and its files in words."""
+    for option in dict.fromkeys(each.copy.input.option for each in files):
+        first, *others = sorted(each.name for each in files if each.copy.input.option == option)
+        more = f" and {len(others):,} more file{'s' if others[1:] else ''}" if others else ""
+        yield option, f"{os.fsdecode(first)!r}{more}"
