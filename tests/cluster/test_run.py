@@ -307,6 +307,29 @@ def test_an_archive_that_one_host_lacks_stops_the_job(site):
     assert site.leftovers() == []
 
 
+def test_under_salloc_a_packed_environment_is_activated_on_a_node(site, tmp_path):
+    for name in ("conda-meta", "etc/conda/activate.d", "bin"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "conda-meta/state").write_text('{"env_vars": {"SEED": "7"}}')
+    (tmp_path / "etc/conda/activate.d/a.sh").write_text(
+        "export ON=$(train) LONG=$(seq 2000); umask 27; ulimit -St 777; echo greeting"
+    )
+    (tmp_path / "bin/train").write_text("#!/bin/sh\necho $(hostname) $SEED $ON $(umask) ${#LONG}")
+    (tmp_path / "bin/train").chmod(0o755)
+    with tarfile.open(archive := site.box.export / "env.tar", "w") as tar:
+        tar.add(tmp_path, ".")
+    run = f"umask 22; salloc -Q -w node2,node3 swarmcache run --env {archive} --"
+
+    good, bad = site.shell(f"{run} sh -c 'ulimit -t; srun train'"), site.shell(f"{run} train")
+
+    in_script = "node2 7 0022 0"
+    tasks = [f"node{number} 7 {in_script} 0027 8892" for number in (2, 3)]
+    assert sorted(good.stdout.splitlines()) == ["777", *tasks], good.stderr
+    assert good.stderr.count("greeting") == 1
+    assert (bad.returncode, bad.stdout) == (1, "") and "put srun or ssh in front" in bad.stderr
+    site.wait_until_clean()
+
+
 def test_each_node_saves_what_the_job_added_or_the_job_fails(site):
     (project := site.box.export / "project").mkdir()
     site.box.put("project/code", b"code")

@@ -39,6 +39,7 @@ from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import SwarmcacheError
 from swarmcache.locations import SWARM_SOCKET_NAME, SWARMS_DIRS
 
+PROTOCOL = messages.PROTOCOL  # see ``processes.agent_command``
 _POLL_S = 0.25
 # How long the server may take to exit. After SIGTERM, SIGKILL is near. The cache is crash-safe.
 _SERVER_END_MAX_S, _SERVER_END_HURRIED_MAX_S = 35.0, 2.0
@@ -49,7 +50,11 @@ def main() -> None:
     line, unread = _first_line()
     if not line:
         return
-    plan = msgspec.json.decode(line, type=Plan)
+    try:
+        plan = msgspec.json.decode(line, type=Plan)
+    except msgspec.ValidationError:  # a coordinator of 0.3.0, which prints the last line
+        os.write(1, f"{messages.OTHER_VERSION}\n".encode())
+        return
     for name, value in plan.environ:
         os.environb.setdefault(name, value)
     send(Hello(socket.gethostname(), ""))
@@ -57,17 +62,17 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # an ignored signal need not become pending
     os.umask(0o022)
-    if plan.hands_over and not plan.daemons and not finds_daemon():
+    has_daemon = not plan.daemons and finds_daemon()
+    if plan.options.hands_over and not has_daemon:
         # The nodes that lack the daemon of the coordinator's host form a swarm of their own.
         plan = msgspec.structs.replace(plan, daemons=True)
-    must_check = plan.options.encrypt and not plan.daemons and finds_daemon()
-    if must_check and (refusal := refusal_to_encrypt()):
+    if has_daemon and plan.options.encrypt and (refusal := refusal_to_encrypt()):
         send(messages.shortened(messages.Unfit(f"--encrypt: {refusal}")))
         send(messages.Ready())
         return
     with ExitStack() as stack:
-        node = _Node(plan, stack)
-        if plan.daemons and node.server is None and not plan.hands_over:
+        node = _Node(plan, stack, has_daemon=has_daemon)
+        if plan.daemons and node.server is None and not plan.options.hands_over:
             return
         lifetime = _supervise(plan, node, unread)
         node.stop(_SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S)
@@ -96,6 +101,10 @@ def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
             order = msgspec.json.decode(line, type=messages.Order)
             if isinstance(order, messages.Join) and node.server is not None:
                 node.server.tell(order)
+            elif isinstance(order, messages.Activate) and order.host == socket.gethostname():
+                from swarmcache.commands.run.node_activation import start_activation
+
+                start_activation(order.request, plan.working_directory)
             lifetime.stopped |= isinstance(order, messages.Stop)
         if not lifetime.terminated and signal.SIGTERM in signal.sigpending():
             lifetime.terminated = True
@@ -116,12 +125,12 @@ def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
 class _Node:
     """The links, the server and the prefetch. A node without a server still has the other two."""
 
-    def __init__(self, plan: Plan, stack: ExitStack) -> None:
+    def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
         self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
         self._links = make_links(plan, stack)
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
-        self._lacks_daemon = not (plan.daemons or finds_daemon())
+        self._lacks_daemon = not (plan.daemons or has_daemon)
         if self._lacks_daemon:
             send_problem("its permanent daemon does not answer", fatal=True)
         if not plan.daemons:
@@ -154,7 +163,7 @@ class _Node:
         gone = failed or self._lacks_daemon
         if not self._prefetch.started and (gone or self.server is None or self.server.is_ready()):
             # The daemon of a swarm evicts nothing that its job was given.
-            hold = self._plan.hands_over and not self._plan.daemons
+            hold = self._plan.options.hands_over and not self._plan.daemons
             order = messages.Fetch(self._plan.options.inputs, self._links, hold, not gone)
             self._prefetch.start(order, self._environ)
         self._prefetch.advance()
@@ -234,6 +243,5 @@ def _become_server(plan: Plan, directories: Directories, alive_fd: int, ready_fd
         os._exit(0)
 
 
-if __name__ == "__main__":
+if __name__ == "__main__":  # as a coordinator of 0.3.0 starts it
     main()
-    os._exit(0)  # the job waits, and nothing is buffered

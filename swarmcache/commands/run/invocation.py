@@ -6,7 +6,8 @@ import os
 import shutil
 import sys
 import sysconfig
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 from swarmcache.client.hub.variables import RUN_VARIABLE
 from swarmcache.commands import report
@@ -17,6 +18,9 @@ from swarmcache.commands.run.job import Context
 
 _COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
 
+# What a process inherits in the environment at a path. Raises LocalError.
+Activate = Callable[[str, Context], Context]
+
 
 def invocation(
     command: Sequence[str],
@@ -24,6 +28,7 @@ def invocation(
     directory: bytes | None,
     context: Context,
     own: Mapping[str, str],
+    activate: Activate,
 ) -> tuple[list[str], Context]:
     """Return the command and what it inherits. Raises LocalError.
 
@@ -35,7 +40,7 @@ def invocation(
         for each in inputs
         if each.name
     }
-    environ, context = context.environ, _with_paths(context, paths)
+    environ, context = context.environ, _with_paths(context, paths, activate)
     result = dict(context.environ)
     paths.pop(ENVIRONMENT, None)
     if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
@@ -56,15 +61,22 @@ def invocation(
 def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:
     """The variables of a job that gets the original paths of its inputs. Raises LocalError."""
     paths = {each.name: os.fsdecode(each.path) for each in inputs if each.name and each.original}
-    return dict(_with_paths(Context(environ, {}), paths, quiet=True).environ)
+    return dict(
+        _with_paths(Context(environ, {}), paths, partial(activated_here, quiet=True)).environ
+    )
 
 
-def _with_paths(context: Context, paths: Mapping[str, str], *, quiet: bool = False) -> Context:
+def activated_here(prefix: str, context: Context, *, quiet: bool = False) -> Context:
+    """``activation.activated``, which only a job with an environment imports."""
+    from swarmcache.commands.run.activation import activated
+
+    return activated(prefix, context, quiet=quiet)
+
+
+def _with_paths(context: Context, paths: Mapping[str, str], activate: Activate) -> Context:
     variables = dict(paths)
     if (prefix := variables.pop(ENVIRONMENT, None)) is not None:
-        from swarmcache.commands.run.activation import activated
-
-        context = activated(prefix, context, quiet=quiet)
+        context = activate(prefix, context)
     return context._replace(environ={**context.environ, **variables})
 
 

@@ -19,7 +19,7 @@ def make_links(plan: Plan, stack: ExitStack) -> list[bytes]:
 
     The first has a stable name. Then comes one with the swarm's name in each place that allows it.
     """
-    if not plan.hands_over:
+    if not plan.options.hands_over:
         return []
     paths = (place.path / (plan.name + links.SUFFIX) for place in socket_places())
     directories = [path for path in paths if _make(path, plan, stack)]

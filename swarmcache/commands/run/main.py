@@ -14,7 +14,7 @@ from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, BadOption, report
 from swarmcache.commands.run import background, handover, job, slurm
 from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
-from swarmcache.commands.run.invocation import invocation, is_missing
+from swarmcache.commands.run.invocation import activated_here, invocation, is_missing
 from swarmcache.commands.run.job_processes import SWARM_VARIABLE, users_of_swarm
 from swarmcache.commands.run.launcher import Launcher
 from swarmcache.commands.run.launchers import find_launchers
@@ -85,12 +85,12 @@ def prepare_stop() -> Callable[[], int]:
 
 
 def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
-    plan, launchers = _prepare(hosts, options)
-    if not _encrypts_if_asked(plan):
-        return EXIT_FAILED
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return job.EXIT_NOT_FOUND
+    plan, launchers = _prepare(hosts, options)
+    if not _encrypts_if_asked(plan):
+        return EXIT_FAILED
     swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)
     context = job.Context(os.environ, {resource.RLIMIT_NOFILE: _allow_descriptors()})
     with ExitStack() as stack:
@@ -98,12 +98,8 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
             began_s = time.time()
             swarm.start(launchers, start_timeout_s, report)
             if _may_start(plan.options.inputs, swarm.inputs, "the command was not started"):
-                directory = _directory_of_links(plan, swarm.inputs, stack)
                 own = _own_variables(plan, launchers, began_s)
-                with swarm.served_in_thread(report):  # activation scripts can take long
-                    words, context = invocation(
-                        command, plan.options.inputs, directory, context, own
-                    )
+                words, context = _hand_over(command, plan, swarm, context, own, stack)
                 ending = job.run_job(words, context, lambda: swarm.served_in_thread(report))
         finally:
             # The scheduler ends what the command has left behind only once this process has exited.
@@ -169,19 +165,39 @@ def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> 
     return not refusals
 
 
-def _directory_of_links(plan: Plan, nodes: handover.Nodes, stack: ExitStack) -> bytes | None:
-    """The one that all nodes have. This host gets it too, with links to the originals."""
-    if not (common := handover.common_directories(nodes)):
-        return None
-    if has_agents_links(common[0], plan):
-        return os.fsencode(common[0])
-    for each in plan.options.inputs:
-        if each.original is None:
-            report(
-                f"{each.option}: this host is not one of the job's nodes, so the archive is"
-                " unpacked only for the tasks of srun or ssh"
-            )
-    return os.fsencode(make_links_for_command(plan, common, stack))
+def _hand_over(
+    command: list[str],
+    plan: Plan,
+    swarm: Swarm,
+    context: job.Context,
+    own: dict[str, str],
+    stack: ExitStack,
+) -> tuple[list[str], job.Context]:
+    """The command with its paths, and what it inherits. Raises LocalError.
+
+    A host that is no node gets the nodes' directory of links too, with links to the originals.
+    """
+    inputs, common = plan.options.inputs, handover.common_directories(swarm.inputs)
+    directory, packed = next(iter(common), ""), []
+    if common and not has_agents_links(directory, plan):
+        directory = make_links_for_command(plan, common, stack)
+        packed = [each for each in inputs if each.original is None]
+
+    def activate(prefix: str, before: job.Context) -> job.Context:
+        if any(each.is_environment for each in packed):
+            from swarmcache.commands.run.node_activation import activated_on_node
+
+            return activated_on_node(swarm.activate, command[0], prefix, before)
+        with swarm.served_in_thread(report):  # its scripts can take long
+            return activated_here(prefix, before)
+
+    result = invocation(command, inputs, os.fsencode(directory) or None, context, own, activate)
+    for each in packed:
+        report(
+            f"{each.option}: this host is not one of the job's nodes, so the archive is unpacked"
+            " only for the tasks of srun or ssh"
+        )
+    return result
 
 
 def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) -> dict[str, str]:
@@ -226,7 +242,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
     daemons = not _has_daemon()
     if daemons and settings_require_encryption():  # the other nodes may have other settings
         options = msgspec.structs.replace(options, encrypt=True)
-    stays = daemons or any(each.is_linked for each in options.inputs)
+    stays = daemons or options.hands_over
     needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
     # Invalid hosts are an error in any case.
     launchers = (

@@ -19,9 +19,13 @@ import msgspec
 from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.lifetime import ALIVE_S
 
+# Raise it with any change that an earlier agent would misread or ignore. Version 0.3.0 has none.
+PROTOCOL = 2
+OTHER_VERSION = "it has another version of swarmcache than the host of run: upgrade all together"
 # srun splits lines of more than 1,024 bytes.
 _LINE_MAX_BYTES = 1000
 _TEXT_MAX_BYTES = 700
+_PART_MAX_BYTES = 700  # base64 makes it a third longer
 
 
 class Message(msgspec.Struct, tag_field="swarmcache", tag=True):
@@ -37,6 +41,11 @@ class Options(msgspec.Struct):
     interface: str | None
     share: str | None = None
     encrypt: bool = False
+
+    @property
+    def hands_over(self) -> bool:
+        """Whether the job gets paths, for which the nodes need links."""
+        return any(each.is_linked for each in self.inputs)
 
 
 class Plan(Message):
@@ -62,14 +71,9 @@ class Plan(Message):
     working_directory: bytes = b""
 
     @property
-    def hands_over(self) -> bool:
-        """Whether the job gets paths, for which the nodes need links."""
-        return any(each.is_linked for each in self.options.inputs)
-
-    @property
     def stays(self) -> bool:
         """Whether the agents stay until the end of the job."""
-        return self.daemons or self.hands_over
+        return self.daemons or self.options.hands_over
 
 
 class Fetch(Message):
@@ -91,6 +95,13 @@ class Join(Message):
     """
 
     tracker: str
+
+
+class Activate(Message):
+    """A request of ``node_activation``, for the agent on this host."""
+
+    host: str
+    request: bytes
 
 
 class Heartbeat(Message):
@@ -157,6 +168,12 @@ class Ready(Message):
     """The node has finished fetching the inputs."""
 
 
+class Reply(Message):
+    """A part of the reply to ``Activate``. An empty one ends it."""
+
+    part: bytes
+
+
 class Alive(Message):
     """The agent is alive. srun says in no usable form that one of its tasks was killed."""
 
@@ -202,14 +219,18 @@ class Totals(Message):
     files: list[int]
 
 
+class OtherVersion(Message):
+    """In place of an agent: the node's swarmcache has another ``PROTOCOL``."""
+
+
 class Exited(Message):
     """The agent has exited. Its wrapper script sends this."""
 
 
-Order = Join | Heartbeat | Stop
+Order = Join | Activate | Heartbeat | Stop
 _InputReport = Linked | Fetching | Cached | Unusable | Unfit
-_EndReport = Terminated | Leaving | Unsaved | Totals | Exited
-Report = Hello | Serving | _InputReport | Ready | Alive | Problem | _EndReport
+_EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
+Report = Hello | Serving | _InputReport | Ready | Reply | Alive | Problem | _EndReport
 _WithText = TypeVar("_WithText", Problem, Unusable, Unfit, Unsaved)
 
 
@@ -243,6 +264,12 @@ class Pulse:
         if time.monotonic() >= self._sent_s + ALIVE_S and select.select([], [1], [], 0)[1]:
             self._sent_s = time.monotonic()
             send(report)
+
+
+def send_reply(reply: bytes) -> None:
+    for start in range(0, len(reply), _PART_MAX_BYTES):
+        send(Reply(reply[start : start + _PART_MAX_BYTES]))
+    send(Reply(b""))
 
 
 def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:

@@ -8,7 +8,7 @@ import shlex
 import signal
 import sys
 
-from swarmcache.commands.run.messages import Exited, encode
+from swarmcache.commands.run.messages import PROTOCOL, Exited, OtherVersion, encode
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
 # with any number. The swarm ignores them.
@@ -36,8 +36,13 @@ def die_with(parent: int) -> None:
 
 
 def python_module(name: str) -> list[str]:
-    """The command that runs a module. A venv needs none of the job's ``PYTHON*`` variables."""
-    return [sys.executable, "-I" if sys.prefix != sys.base_prefix else "-P", "-m", name]
+    """The command that runs a module."""
+    return [*_python(), "-m", name]
+
+
+def _python() -> list[str]:
+    """A venv needs none of the job's ``PYTHON*`` variables."""
+    return [sys.executable, "-I" if sys.prefix != sys.base_prefix else "-P"]
 
 
 def agent_command() -> list[str]:
@@ -53,4 +58,11 @@ def agent_command() -> list[str]:
         ' trap "kill $agent" TERM; while kill -0 $agent 2>/dev/null; do wait $agent; done;'
         f" echo {exited}"
     )
-    return ["/bin/sh", "-c", script, "sh", *python_module("swarmcache.commands.run.agent")]
+    # The node's own code cannot be asked to check its version, since 0.3.0 does not.
+    start = (
+        "import os, swarmcache.commands.run.agent as agent;"
+        f" agent.main() if getattr(agent, 'PROTOCOL', 0) == {PROTOCOL}"
+        f" else os.write(1, {encode(OtherVersion())!r});"
+        " os._exit(0)"  # the job waits, and nothing is buffered
+    )
+    return ["/bin/sh", "-c", script, "sh", *_python(), "-c", start]

@@ -22,6 +22,7 @@ from swarmcache.commands.run.problems import Problems, isolated, summary
 from swarmcache.commands.run.processes import ignore_job_signals
 from swarmcache.commands.tally import Figures
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.errors import LocalError
 
 STOP_MAX_S = 120.0  # since the stop, or since any node's clean-up has last advanced
 _LAUNCHER_END_MAX_S = 5.0
@@ -49,7 +50,7 @@ _ISOLATED = (
 class _Node:
     """``output``: the last line that was not a message. ``failure``: why it has no daemon.
 
-    ``silent_beats``: the coordinator's heartbeats since its last line.
+    ``silent_beats``: the coordinator's heartbeats since its last line. ``reply``: its parts so far.
     """
 
     name: str
@@ -61,6 +62,7 @@ class _Node:
     exited: bool = False
     output: str = ""
     failure: str = ""
+    reply: list[bytes] = field(default_factory=list)
     totals: messages.Totals | None = None
     saving: messages.Leaving = field(default_factory=messages.Leaving)
     inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
@@ -156,11 +158,25 @@ class Swarm:
 
     def _is_awaited(self, node: _Node) -> bool:
         """A node without a daemon still checks the paths that the job gets."""
-        return not (node.ready or node.exited or (node.failure and not self._plan.hands_over))
+        return not (
+            node.ready or node.exited or (node.failure and not self._plan.options.hands_over)
+        )
 
     @property
     def inputs(self) -> handover.Nodes:
         return [(node.name, node.inputs) for node in self._nodes]
+
+    def activate(self, request: bytes) -> bytes:
+        """Return the reply of the first node to this ``Activate``. Raises LocalError."""
+        node = self._nodes[0]
+        for channel in self._channels:
+            if any(each is node for each in channel.nodes):
+                self._queue(channel, messages.Activate(node.name, request))
+        while b"" not in node.reply[-1:]:
+            if node.exited or self.terminated or node.silent_beats >= _SILENT_BEATS:
+                raise LocalError(f"--env: {node.name} was lost while it activated the environment")
+            self._poll(HEARTBEAT_S)
+        return b"".join(node.reply)
 
     @property
     def has_agents(self) -> bool:
@@ -404,6 +420,10 @@ class Swarm:
                 node.ready = node.inputs.fetched = True
                 if not node.failure:
                     self._first_ready_s = min(self._first_ready_s, node.heard_s)
+            case messages.Reply():
+                node.reply.append(message.part)
+            case messages.OtherVersion():
+                node.launched, node.output = True, messages.OTHER_VERSION
             case messages.Terminated():
                 self.terminated = True
             case messages.Leaving():

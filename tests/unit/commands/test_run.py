@@ -15,11 +15,11 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.commands.app import run
-from swarmcache.commands.run import agent, messages, saving, slurm
+from swarmcache.commands.run import agent, messages, processes, saving, slurm
 from swarmcache.commands.run import swarm as coordinator
 from swarmcache.commands.run.directories import temporary_directory
 from swarmcache.commands.run.inputs import Input, Kind
-from swarmcache.commands.run.launcher import Launcher
+from swarmcache.commands.run.launcher import Launcher, local_launcher
 from swarmcache.commands.run.launchers import find_launchers
 from swarmcache.commands.run.lifetime import SILENCE_MAX_S, Lifetime
 from swarmcache.commands.run.limits import space_settings
@@ -216,6 +216,22 @@ def test_saving_is_given_up_and_reported_if_the_file_server_hangs(monkeypatch, t
 @pytest.mark.parametrize("spelling", ["/", "//", "//tmp"])
 def test_a_place_may_be_the_root_or_begin_with_two_slashes(spelling):
     assert examine(spelling, "7", {}).path.resolve() == Path(spelling).resolve()
+
+
+@pytest.mark.slow
+def test_a_node_with_another_version_starts_nothing_and_says_so(monkeypatch):
+    monkeypatch.setattr(processes, "PROTOCOL", messages.PROTOCOL + 1)
+    plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
+    swarm, told = coordinator.Swarm(plan), []
+
+    try:
+        assert not swarm.start([local_launcher(os.environ)], 60, told.append)
+    finally:
+        swarm.stop()
+        swarm._channels[0].process.wait()
+        swarm._channels[0].process.stdout.close()
+
+    assert [line.partition("paths: ")[2] for line in told] == [messages.OTHER_VERSION]
 
 
 def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
