@@ -28,6 +28,7 @@ from tests.support.swarm_helpers import (
     digest_of,
     leases_in,
 )
+from tests.support.users import ANN, BEN
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
@@ -129,15 +130,14 @@ def test_the_single_file_of_one_user_does_not_wait_for_all_files_of_another(
     make_swarm: MakeSwarm,
 ) -> None:
     """Also checks the location and the permissions of the copies."""
-    ann, ben = 1001, 1002
     swarm = make_swarm(2, slots_max=1, file_server_mbit=SLOW_MBIT)
     first, second = swarm.box.nodes
     many = [swarm.put(f"of_ann_{number}", 3 * MIB) for number in range(5)]
     single = swarm.put("of_ben", 3 * MIB)
 
-    get_many = swarm.cluster.get(first, *many, uid=ann)
+    get_many = swarm.cluster.get(first, *many, uid=ANN)
     swarm.wait_for(second, lambda status: len(status["cluster"]["swarms"]) >= 3, "a queue")
-    get_single = swarm.cluster.get(first, single, uid=ben)
+    get_single = swarm.cluster.get(first, single, uid=BEN)
     copies = swarm.cluster.paths(get_many, TRANSFER_S)
     (copy,) = swarm.cluster.paths(get_single, TRANSFER_S)
 
@@ -148,7 +148,7 @@ def test_the_single_file_of_one_user_does_not_wait_for_all_files_of_another(
     assert swarm.box.file_server.readers_peak() == 1
     for path, cached in zip([*many, single], [*copies, copy], strict=True):
         assert cached != path and digest_of(cached) == swarm.digests[path][-1]
-    for reader, own, foreign in ((ann, copies[0], copy), (ben, copy, copies[0])):
+    for reader, own, foreign in ((ANN, copies[0], copy), (BEN, copy, copies[0])):
         assert first.run(["cat", own], uid=reader, check=False).returncode == 0
         assert first.run(["cat", foreign], uid=reader, check=False).returncode != 0
         assert first.run(["ls", foreign.parent], uid=reader, check=False).returncode != 0
@@ -195,10 +195,10 @@ def test_what_cannot_be_read_is_named_and_the_other_paths_are_printed(
     os.mkfifo(fifo, 0o644)
     os.mknod(device, 0o644 | stat.S_IFCHR, os.makedev(1, 5))
 
-    get = swarm.cluster.get(node, missing, closed / "file", fifo, good, device, uid=1001)
+    get = swarm.cluster.get(node, missing, closed / "file", fifo, good, device, uid=ANN)
 
     assert get.wait(PATIENCE_S) == 1
-    assert get.stdout == f"{node.disk}/cache/1001{good}\n"
+    assert get.stdout == f"{node.disk}/cache/{ANN}{good}\n"
     reasons = dict(
         zip((missing, closed / "file", fifo, device), get.stderr.splitlines(), strict=True)
     )
@@ -407,7 +407,7 @@ def test_requests_for_a_hung_file_server_delay_no_others(
     )
     asking.wait_for_stderr("asked", PATIENCE_S)
 
-    for uid in (0, 1001):
+    for uid in (0, ANN):
         (copy,) = swarm.paths([swarm.cluster.get(node, local, uid=uid)])
         assert copy != local
         assert copy.read_bytes() == b"of this machine"

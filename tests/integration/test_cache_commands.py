@@ -34,11 +34,11 @@ from tests.support.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon
+from tests.support.users import ANN, BEN
 
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
-ANN, BEN = 1001, 1002
 HOSTILE_NAMES = [
     b"new\nline",
     b"tab\tand \\backslash",

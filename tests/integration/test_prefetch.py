@@ -28,6 +28,7 @@ from tests.support.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import Asked, ScriptedDaemon
+from tests.support.users import ANN, BEN
 
 pytestmark = pytest.mark.slow
 
@@ -147,15 +148,15 @@ def test_a_prefetched_file_requires_read_access_to_the_source(
 ) -> None:
     file = cluster.put("private/file")
     file.chmod(0o600)
-    os.chown(file, 12345, 12345)
+    os.chown(file, ANN, ANN)
     assert prefetch("--node", cluster.id_of("b"), file)[0] == 0
     (listed,) = cluster.nodes["b"].listed(file)
 
     assert listed["copies"] == []
-    other_user = cluster.nodes["b"].run("get", "--strict", file, uid=12346)
+    other_user = cluster.nodes["b"].run("get", "--strict", file, uid=BEN)
     assert (other_user.returncode, other_user.stdout) == (1, b"")
-    (path,) = cluster.nodes["b"].get(file, uid=12345)
-    assert b"/12345/" in path
+    (path,) = cluster.nodes["b"].get(file, uid=ANN)
+    assert b"/%d/" % ANN in path
 
 
 @pytest.mark.parametrize("form", ["files", "directory"])
