@@ -1,7 +1,7 @@
 """Sends and receives the data of a response on an encrypted connection, in bounded memory.
 
-``sendfile`` cannot encrypt, so the data passes through buffers of the calling thread. Reading,
-encryption and the socket calls all release the GIL.
+``sendfile`` cannot encrypt, so the data passes through buffers of the calling thread. Reading
+and the socket calls release the GIL, and so does encryption from ``noise.FAST_LIBRARY`` on.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ import hashlib
 import hmac
 import struct
 
+import cryptography
 from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESGCMSIV
@@ -30,19 +31,26 @@ MESSAGE_MAX_BYTES = 65535
 REKEY_MESSAGES = 1 << 20
 NONCE_MAX = (1 << 64) - 1  # reserved for REKEY
 assert len(PROTOCOL_NAME) == KEY_BYTES, "a longer name is hashed, and a shorter one padded"
+# The first version of ``cryptography`` that encrypts without a copy and outside the GIL.
+FAST_LIBRARY = 50
 
+_HAS_INTO = hasattr(AESGCM, "encrypt_into")  # since version 47
 _nonce = struct.Struct("!4xQ").pack  # section 12.4
 
 
 def check_library() -> None:
     """Raises ImportError if ``cryptography`` lacks what connections or gossip need."""
-    if not hasattr(AESGCM, "encrypt_into"):
-        raise ImportError("the package cryptography is too old")
     try:
         AESGCMSIV(bytes(KEY_BYTES))
         X25519PrivateKey.generate()
     except UnsupportedAlgorithm as error:  # with OpenSSL before 3.2, or in its FIPS mode
         raise ImportError(str(error)) from error
+
+
+def slow_library() -> str:
+    """The installed version of ``cryptography`` if it is before ``FAST_LIBRARY``, or else ""."""
+    version = cryptography.__version__
+    return version if int(version.partition(".")[0]) < FAST_LIBRARY else ""
 
 
 class CipherState:
@@ -65,7 +73,10 @@ class CipherState:
         """``into`` is ``TAG_BYTES`` longer."""
         assert len(into) <= MESSAGE_MAX_BYTES, "too long for one message"
         nonce = self._next_nonce()
-        self._aead.encrypt_into(nonce, plaintext, None, into)
+        if _HAS_INTO:
+            self._aead.encrypt_into(nonce, plaintext, None, into)
+        else:
+            into[:] = self._aead.encrypt(nonce, plaintext, None)
 
     def decrypt(self, ciphertext: bytes | memoryview, ad: bytes = b"") -> bytes:
         """Raises AuthenticationFailed."""
@@ -79,7 +90,10 @@ class CipherState:
         """``into`` is ``TAG_BYTES`` shorter. Raises AuthenticationFailed, and leaves it invalid."""
         nonce = self._next_nonce()
         try:
-            self._aead.decrypt_into(nonce, ciphertext, None, into)
+            if _HAS_INTO:
+                self._aead.decrypt_into(nonce, ciphertext, None, into)
+            else:
+                into[:] = self._aead.decrypt(nonce, ciphertext, None)
         except InvalidTag as error:
             raise self._failed() from error
 

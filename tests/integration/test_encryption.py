@@ -7,19 +7,21 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from swarmcache.commands.doctor import checks
 from swarmcache.commands.doctor.cluster_checks import check_ports
-from swarmcache.commands.doctor.encryption_checks import check_connections
-from swarmcache.commands.doctor.findings import Finding
+from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
+from swarmcache.commands.doctor.findings import Finding, Note
 from swarmcache.commands.run.messages import Options, Plan, Stop, encode
 from swarmcache.commands.run.running_daemon import refusal
 from swarmcache.config import load
 from swarmcache.errors import ConfigError
 from swarmcache.locations import swarm_prefix
 from swarmcache.net.metrics import daemon_metrics, tracker_metrics
+from swarmcache.protocol import noise
 from tests.support import fork_server
 from tests.support.box import wait_until
 from tests.support.local_daemons import (
@@ -265,6 +267,19 @@ def test_with_off_no_process_loads_cryptography(site):
 
     maps = [Path(f"/proc/{each.process.pid}/maps").read_text() for each in (*servers, other)]
     assert ["/cryptography/" in each for each in maps] == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("mode", "version", "noted"),
+    [("require", "49.0.0", True), ("require", "50.0.0", False), ("off", "49.0.0", False)],
+)
+def test_doctor_notes_a_library_that_encrypts_slowly(site, monkeypatch, mode, version, noted):
+    monkeypatch.setattr(noise, "cryptography", SimpleNamespace(__version__=version))
+    (site.directory / "config.toml").write_text(site.settings(mode))
+
+    found = [*check_encryption_setting(load({}, {}, site.directory / "config.toml"))]
+
+    assert [(type(it), it.where) for it in found] == [(Note, f"cryptography {version}")] * noted
 
 
 def test_encryption_without_a_secret_is_refused(site):

@@ -10,11 +10,22 @@ from swarmcache.runtime.lifecycle import check_encryption_usable
 
 
 def check_encryption_setting(config: Config) -> Found:
-    """Whether a server would start with this setting."""
+    """Whether a server would start with this setting, and encrypt at full speed."""
     try:
         check_encryption_usable(config)
     except ConfigError as error:
         yield error_finding(error, "cluster.encryption", "correct it")
+        return
+    if config.cluster.encryption == "off":
+        return
+    from swarmcache.protocol.noise import FAST_LIBRARY, slow_library
+
+    if version := slow_library():
+        yield Note(
+            f"encryption is faster with cryptography {FAST_LIBRARY} or later, which uses several"
+            " cores: upgrade it if the other packages allow that",
+            f"cryptography {version}",
+        )
 
 
 def check_tracker_encryption(config: Config, cluster: Cluster) -> Found:

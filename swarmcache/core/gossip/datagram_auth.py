@@ -12,7 +12,8 @@ gets no reply.
 In version 2, the ciphertext and tag of AES-256-GCM-SIV (RFC 8452) replace MAC and payload.
 The associated data is the receiver's id and the header. All nodes share the key, so the cipher's
 nonce is the sender's id followed by the low 48 bits of the nonce. If one repeats after the cluster
-time was set back, this cipher reveals at most that two datagrams are equal.
+time was set back, this cipher reveals at most that two datagrams are equal. The payload is never
+empty.
 
 Datagrams cannot negotiate. With "prefer" a node accepts both versions, and adds a plain copy to
 each datagram only while it has authenticated evidence of a node that does not encrypt: the
@@ -226,6 +227,7 @@ class DatagramAuth:
 def _encrypt(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes) -> bytes:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # noqa: PLC0415
 
+    assert payload, "the receiver would reject it"
     return AESGCMSIV(key.datagram_cipher_key).encrypt(_nonce(head), payload, receiver_id + head)
 
 
@@ -233,6 +235,9 @@ def _decrypt(key: ClusterKey, receiver_id: bytes, head: bytes, body: bytes) -> b
     from cryptography.exceptions import InvalidTag  # noqa: PLC0415
     from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # noqa: PLC0415
 
+    # The OpenSSL in cryptography 42 to 44 accepts a tag of zeros for an empty message.
+    if len(body) == MAC_BYTES:
+        return None
     try:
         return AESGCMSIV(key.datagram_cipher_key).decrypt(_nonce(head), body, receiver_id + head)
     except InvalidTag:

@@ -8,6 +8,7 @@ import sys
 import threading
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -116,6 +117,20 @@ def test_records_that_are_missing_repeated_or_reordered_do_not_open(order):
     parts = {"a": sealed[:size], "b": sealed[size : 2 * size], "z": sealed[2 * size :]}
     with pytest.raises(AuthenticationFailed):
         session.open(b"".join(parts[name] for name in order))
+
+
+@pytest.mark.parametrize("size", [RECORD_BYTES, 2 * RECORD_BYTES + 5])
+def test_a_library_without_encrypt_into_makes_and_checks_the_same_records(size, monkeypatch):
+    payload = Random(0).randbytes(size)
+    sealed, aead = records().seal(payload), noise.AESGCM(KEY)
+    old = SimpleNamespace(encrypt=aead.encrypt, decrypt=aead.decrypt)
+    monkeypatch.setattr(noise, "AESGCM", lambda _: old)
+    monkeypatch.setattr(noise, "_HAS_INTO", False)
+
+    assert records().seal(payload) == sealed
+    assert records().open(sealed) == payload
+    with pytest.raises(AuthenticationFailed):
+        records().open(sealed[:-16] + bytes(16))
 
 
 def test_nothing_opens_after_a_bad_record():

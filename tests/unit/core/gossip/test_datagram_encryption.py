@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import product
 
 import pytest
@@ -42,7 +43,7 @@ def test_in_a_mixed_cluster_a_payload_arrives_once_unless_off_meets_require(mode
         assert b.refused == ({} if expected else {"plain": 1})
 
 
-@pytest.mark.parametrize("payload", [b"", MARKER])
+@pytest.mark.parametrize("payload", [b"x", MARKER])
 def test_the_format_has_a_nonce_of_the_sender_and_the_size_of_a_plain_datagram(payload):
     datagram = node(A, "require").seal(payload, B, NOW_US)
     head, cipher = datagram[:19], AESGCMSIV(OLD.datagram_cipher_key)
@@ -60,6 +61,16 @@ def test_a_changed_cut_redirected_or_repeated_datagram_is_rejected():
     assert node(C, "require").open(datagram, NOW_US) is None
     assert b.open(datagram, NOW_US) is not None
     assert b.open(datagram, NOW_US) is None
+
+
+def test_a_datagram_without_a_payload_is_rejected_whatever_the_library_says():
+    """Some versions accept a tag of zeros for it."""
+    head, b = node(A, "require").seal(MARKER, B, NOW_US)[:19], node(B, "require")
+    tags = [bytes(16)]
+    with suppress(ValueError):  # the same versions cannot make the real one
+        cipher = AESGCMSIV(OLD.datagram_cipher_key)
+        tags.append(cipher.encrypt(node_id(A) + head[-6:], b"", node_id(B) + head))
+    assert [b.open(head + tag, NOW_US) for tag in tags] == [None] * len(tags)
 
 
 def test_any_accepted_secret_opens_a_datagram():
