@@ -47,6 +47,7 @@ from swarmcache.daemon.peers import PeerEffect, PeerLinks
 from swarmcache.daemon.peers_file import PeersFile
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.ports import BINDS_MAX, bind_ports, node_address
+from swarmcache.daemon.rejection_file import RejectionFile
 from swarmcache.daemon.socket_activation import check_passed
 from swarmcache.daemon.source import SourceExaminer
 from swarmcache.daemon.source_reader import SourceReader
@@ -212,6 +213,8 @@ class Daemon:
         stack.callback(context.state.stop_reading)
         stack.callback(self._driver.stop)
         self._peers = PeerLinks(context)
+        self._rejection = RejectionFile(self._state_directories(), self._config)
+        stack.push_async_callback(asyncio.to_thread, self._rejection.close)
         self._tracker = self._build_tracker_client()
         context.rpc.application.router.add_get("/v1/stand-in", self._tracker.serve)
         self._announcer = Announcer(context, self._tracker)
@@ -226,17 +229,29 @@ class Daemon:
 
     def _build_tracker_client(self) -> TrackerClient:
         config, rng = self._config, random.Random(os.urandom(16))
+        failover = Failover(
+            self.address.node,
+            config.cluster.label,
+            self._failover_candidates,
+            rng,
+            now_s(),
+            barred=self._rejection.rejected,
+        )
         return TrackerClient(
             config,
             self._session,
             self._keyring,
             self.address,
-            Failover(
-                self.address.node, config.cluster.label, self._failover_candidates, rng, now_s()
-            ),
+            failover,
             self._context.spawn,
             self._on_tracker_event,
+            self._rejection,
         )
+
+    def _state_directories(self) -> list[str]:
+        """Where the usable cache directories keep the daemon's own files."""
+        directories = self._maintenance.directories
+        return [f"{each.path}/.swarmcache" for each in directories if not each.lost]
 
     async def _serve(
         self, listener: socket.socket, udp_socket: socket.socket | None, stack: AsyncExitStack
@@ -274,12 +289,11 @@ class Daemon:
             standing_in=lambda: self._tracker.standing_in,
         )
         capacity_bytes = together(directories).capacity_bytes
-        usable = (f"{each.path}/.swarmcache" for each in directories if not each.lost)
         gossip = GossipServer(
             sock,
             NodeProfile(self.address, self._config.daemon.rack, software_version(), capacity_bytes),
             self._keyring,
-            PeersFile(next(usable, None)),
+            PeersFile(next(iter(self._state_directories()), None)),
             lambda: context.on_all_disks(meter.measure, pool=context.threads.query),
             lambda change: context.submit(events.NodesChanged(change.alive, change.dead)),
             rate_max_bytes_per_s=rate_max,

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from swarmcache.commands.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
 from swarmcache.commands.output import duration_text
+from swarmcache.commands.plain_nodes import refused_plain_nodes
 from swarmcache.units import rounded_size
 
 Fields: TypeAlias = Mapping[str, Any]
@@ -102,10 +103,16 @@ def _encryption(node: Fields | None, cluster: Fields, limits: Limits) -> Iterato
         counts = ", ".join(f"{n} {kind}" for kind, n in node.get("connections", {}).items())
         since = f"; connections since its start: {counts}" if counts else ""
         yield from limits.text(f"Encryption on this node: {own}{since}")
+        if refused := ", ".join(refused_plain_nodes(node, cluster)):
+            yield from limits.text(f"Refused because they do not encrypt: {refused}", ERROR)
     if cluster:
         plain = sum(not each.get("encrypted") for each in cluster.get("nodes", []))
-        text = f"Encryption on the tracker: {trackers}; {_count(plain, 'node')} with a plain"
-        yield from limits.text(f"{text} connection", WARNING if plain else "")
+        counted = f"; {_count(plain, 'node')} with a plain connection"
+        if node is not None and node.get("stand_in"):  # it does not know who else is running
+            text = f"Encryption on the acting tracker: {trackers}{counted if plain else ''}"
+        else:
+            text = f"Encryption on the tracker: {trackers}{counted}"
+        yield from limits.text(text, WARNING if plain else "")
 
 
 def _disk_text(disk: Fields) -> str:

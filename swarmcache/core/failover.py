@@ -21,7 +21,8 @@ likewise (``tracker/handover.py``).
 
 Invariants: this node has at most one session, and is acting tracker only while it has none with the
 tracker or another node. After a rejection for its encryption, it has no session and is not acting
-tracker until the tracker accepts it: rejected nodes would otherwise exchange files in clear.
+tracker until the tracker accepts it: rejected nodes would otherwise exchange files in clear. This
+holds across restarts (``StoreRejection``).
 """
 
 from __future__ import annotations
@@ -196,6 +197,13 @@ class EndStandingIn:
     reason: str
 
 
+@dataclass(slots=True)
+class StoreRejection:
+    """Store the argument ``barred`` for the next start. Every rejection repeats it."""
+
+    barred: bool
+
+
 FailoverEffect: TypeAlias = (
     TryTracker
     | AskNode
@@ -205,6 +213,7 @@ FailoverEffect: TypeAlias = (
     | LeaveStandIn
     | BeginStandingIn
     | EndStandingIn
+    | StoreRejection
 )
 
 
@@ -257,7 +266,8 @@ def order_of(label: str, node: str) -> bytes:
 class Failover:
     """The failover state machine of one node.
 
-    ``members`` returns the live members, which may include this node.
+    ``members`` returns the live members, which may include this node. ``barred``: the tracker's
+    last reply was a rejection for encryption.
     """
 
     def __init__(
@@ -267,6 +277,8 @@ class Failover:
         members: Callable[[], Iterable[Candidate]],
         rng: Random,
         now_s: float,
+        *,
+        barred: bool = False,
     ) -> None:
         self.node = node
         self.with_tracker = False
@@ -281,7 +293,7 @@ class Failover:
         self._lost_s = now_s  # when the last session ended
         self._attempt_s: float | None = None  # when the pending attempt began
         self._hangs = False
-        self._barred = False  # the tracker's last reply was a rejection for encryption
+        self._barred = barred
         self._failed = False  # an attempt has failed since the tracker was lost
         self._wait_s = RETRY_S
         self._try_at_s: float | None = now_s
@@ -299,7 +311,7 @@ class Failover:
             case TrackerReached():
                 self._reached(effects)
                 self.with_tracker = True
-                self._barred = False
+                self._bar(False, effects)
                 effects.append(UseTracker())
             case TrackerUnreachable() | TrackerHangs():
                 self._hangs = isinstance(event, TrackerHangs)
@@ -316,7 +328,7 @@ class Failover:
                 if not self.with_tracker:
                     self._reached(effects)
                 self.with_tracker = False
-                self._barred = event.for_encryption
+                self._bar(event.for_encryption, effects)
                 self._lose(now_s)
                 self._failed = self._hangs = False
                 self._try_at_s = now_s + REFUSED_RETRY_S * self._rng.uniform(0.5, 1.0)
@@ -391,6 +403,11 @@ class Failover:
         self._leave("the tracker is back", effects)
         self._newcomer = False
         self._round = self._round_at_s = None
+
+    def _bar(self, barred: bool, effects: list[FailoverEffect]) -> None:
+        if barred or self._barred:
+            effects.append(StoreRejection(barred))
+        self._barred = barred
 
     def _try_again(self, now_s: float) -> None:
         self._try_at_s = now_s + self._wait_s * self._rng.uniform(0.5, 1.0)

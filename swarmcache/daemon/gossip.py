@@ -169,6 +169,7 @@ class GossipServer:
         return {
             "others": self.members.alive_count(self._gossip.hangs_since_s(now_s())),
             "refused": dict(self._auth.refused + self._datagrams.lost()),
+            "plain_nodes": self._auth.plain_nodes.ages_s(self._time.us(now_s())),
         }
 
     # --- datagrams and connections ----------------------------------------------------------------

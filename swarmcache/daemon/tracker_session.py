@@ -32,6 +32,7 @@ from swarmcache.core.failover import (
     NodeReplied,
     NodeUnreachable,
     StandInGone,
+    StoreRejection,
     TrackerGone,
     TrackerHangs,
     TrackerReached,
@@ -43,6 +44,7 @@ from swarmcache.core.failover import (
 )
 from swarmcache.core.node.events import TimePassed, TrackerConnected, TrackerLost, TrackerMessage
 from swarmcache.core.tracker.state import TrackerState
+from swarmcache.daemon.rejection_file import RejectionFile
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
@@ -64,6 +66,7 @@ from swarmcache.protocol.control import (
     Refused,
     Register,
     Registered,
+    Renewed,
     decode_from_tracker,
     decode_stands_in,
     encode,
@@ -80,6 +83,7 @@ log = logging.getLogger(__name__)
 # since 1970.
 LEASE_IDS_FROM = 1 << 60
 BARRIER_REQUEST_ID = 0  # the ids of real requests start at 1
+BARRED = "no failover, because the tracker has rejected this node's cluster.encryption; "
 
 SessionHandler: TypeAlias = Callable[[TrackerConnected | TrackerLost | TrackerMessage], None]
 
@@ -99,8 +103,11 @@ class TrackerClient:
         machine: Election,
         spawn: Spawn,
         handle: SessionHandler,
+        rejection: RejectionFile | None = None,
     ) -> None:
-        """``handle`` receives the session's events, in the event loop."""
+        """``handle`` receives the session's events, in the event loop. Without ``rejection``, none
+        is stored."""
+        self._rejection = rejection or RejectionFile([], config)
         self._config = config
         self._http = session
         self._keyring = keyring
@@ -113,6 +120,7 @@ class TrackerClient:
         self._offered: dict[str, Link] = {}  # connections that may become the session, by node
         self._reached: Link | None = None
         self._slots = config.slots_table()  # as last sent by the tracker
+        self._plain_nodes: list[str] = []  # those that the tracker rejects; likewise
         self._server: TrackerServer | None = None
         # Why the tracker is unavailable (None while it is connected), and the remedy.
         self._reason: str | None = ""
@@ -168,7 +176,7 @@ class TrackerClient:
     def status(self) -> TrackerSession:
         """``stand_in``: the acting tracker in use, or None. ``tracker_mend``: the remedy if the
         tracker is unavailable. ``other_settings``: the file servers whose slot limit differs on the
-        tracker."""
+        tracker. ``rejected_nodes``: as the tracker last listed them in ``Registered.rejected``."""
         config = self._config
         known = config.slots_table().keys() | self._slots.keys()
         others = [name for name in known if config.slots_max(name) != self._slots_max(name)]
@@ -178,6 +186,7 @@ class TrackerClient:
             "tracker_mend": self._remedy,
             "tracker_connected": self._machine.with_tracker,
             "stand_in": self._machine.session,
+            "rejected_nodes": self._plain_nodes,
         }
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
@@ -223,6 +232,8 @@ class TrackerClient:
                 self._server.close()
                 self._spawn(self._server.wait_closed())
                 self._server = None
+            case StoreRejection():
+                self._rejection.store(effect.barred)
 
     def _begin_session(self, link: Link, *, stand_in: bool) -> None:
         self.link = link
@@ -261,7 +272,8 @@ class TrackerClient:
             link = await connect(self._http, address, self._keyring, "tracker", self._identity)
         except SwarmcacheError as error:
             self._remedy = _remedy_for(error)
-            self._report_lost(f"no connection to the tracker: {error}")
+            barred = self._rejection.rejected and not isinstance(error, TurnedAway)
+            self._report_lost(f"{BARRED if barred else ''}no connection to the tracker: {error}")
             if isinstance(error, TurnedAway):
                 self._shell.handle(TrackerRefuses(isinstance(error, EncryptionMismatch)))
             else:
@@ -341,8 +353,11 @@ class TrackerClient:
                 if self._reason is not None:  # Registered also follows a change of secrets.
                     log.info("connected to the tracker at %s", self._config.cluster.tracker)
                 self._reason, self._remedy = None, ""
+                self._plain_nodes = []
             if "default" in message.slots_max:
                 self._slots = message.slots_max
+        if isinstance(message, Registered | Renewed) and message.rejected is not msgspec.UNSET:
+            self._plain_nodes = message.rejected
         self._handle(TrackerMessage(message))
 
 

@@ -50,6 +50,8 @@ from swarmcache.storage.lease_journal import LeaseJournal
 
 log = logging.getLogger(__name__)
 
+REJECTED_CACHED_S = 1.0  # thousands of heartbeats a second share one list
+
 
 class TrackerServer:
     """Serves one ``TrackerState``. An acting tracker has no journal, because its leases expire
@@ -65,6 +67,9 @@ class TrackerServer:
         self._links: dict[int, Link] = {}
         self._sessions = 0
         self._plain_nodes: set[int] = set()  # sessions; empty unless this tracker encrypts
+        self._rejected: list[str] = []
+        self._rejected_until_s = 0.0
+        self._told_rejected: dict[int, list[str]] = {}  # by session
         self._unjournalled: set[int] = set()  # leases whose journal write failed
         self._closed = False
         self._driver.handle(TimePassed())
@@ -108,6 +113,7 @@ class TrackerServer:
         finally:
             del self._links[session]
             self._plain_nodes.discard(session)
+            self._told_rejected.pop(session, None)
             if not self._closed:
                 self._driver.handle(NodeLost(session))
             await link.wait_closed()
@@ -133,8 +139,8 @@ class TrackerServer:
                 link = self._links.get(effect.session)
                 if isinstance(effect.message, Status):
                     self._completed(cast(Cluster, effect.message.cluster))
-                elif self._plain_nodes and isinstance(effect.message, Registered | Renewed):
-                    effect.message.plain_nodes = True
+                elif link is not None and isinstance(effect.message, Registered | Renewed):
+                    self._add_plain_nodes(effect.session, effect.message)
                 if link is not None:
                     self._send(link, effect.message, effect.delay_max_s)
             case CloseSession():
@@ -147,6 +153,20 @@ class TrackerServer:
             case JournalGrant() | JournalEnd() | JournalPresent():
                 if self._journal is not None:
                     self._write_journal(self._journal, effect)
+
+    def _add_plain_nodes(self, session: int, message: Registered | Renewed) -> None:
+        """Tell a node of those that do not encrypt, whether they are connected or rejected."""
+        if self._plain_nodes:
+            message.plain_nodes = True
+        if self._keyring.encryption != "require":
+            return
+        if (at_s := now_s()) >= self._rejected_until_s:
+            self._rejected = self._state.rejected_for_encryption(at_s)
+            self._rejected_until_s = at_s + REJECTED_CACHED_S
+        told = [] if isinstance(message, Registered) else self._told_rejected.get(session, [])
+        if told != self._rejected:
+            message.rejected = self._rejected
+        self._told_rejected[session] = self._rejected
 
     def _completed(self, status: Cluster) -> Cluster:
         """Add what only the connections know."""

@@ -45,6 +45,7 @@ LOADS_MAX = 64
 FILE_SERVERS_MAX = 256
 WAITING_MAX = 1024
 SEEDS_MAX = 16
+REJECTED_MAX = 64  # enough to show the cause
 KEY_TAGS_MAX = 16
 # The most downloads whose progress is in a heartbeat.
 PROGRESS_MAX = 8
@@ -64,6 +65,7 @@ NodeId = Annotated[str, Meta(min_length=1, max_length=255)]
 # The ``ClusterKey.tag`` of each key that a process accepts, primary key first.
 KeyTags = Annotated[list[Annotated[str, Meta(max_length=16)]], Meta(max_length=KEY_TAGS_MAX)]
 Seeds = Annotated[list[NodeId], Meta(max_length=SEEDS_MAX)]
+Rejected = Annotated[list[NodeId], Meta(max_length=REJECTED_MAX)]
 Name = Annotated[str, Meta(max_length=1024)]
 Rack = Annotated[str, Meta(max_length=64)]
 Count = Annotated[int, Meta(ge=0)]
@@ -406,6 +408,8 @@ class Registered(Message, tag="registered"):
     which is the cluster's reference, or 0. ``slots_max``: the configured limit per file server, and
     under ``default`` for all others, in case the node becomes the acting tracker.
     ``plain_nodes``: a tracker that encrypts has a node that does not, and so needs plain gossip.
+    ``rejected``: the addresses of the nodes that the tracker rejects because they do not encrypt,
+    for ``doctor`` to name while the tracker is down.
     """
 
     lease_s: float
@@ -416,6 +420,7 @@ class Registered(Message, tag="registered"):
     slots_max: SlotsMax = {}
     coordinates_scans: bool = False  # the tracker knows ``WantScan``
     plain_nodes: bool | msgspec.UnsetType = msgspec.UNSET
+    rejected: Rejected | msgspec.UnsetType = msgspec.UNSET
 
 
 class Joined(Message, tag="joined"):
@@ -463,7 +468,7 @@ class Renewed(Message, tag="renewed"):
     ``seeds`` and ``time_s`` are as in ``Registered``; only some replies have seeds. ``period_s``:
     the tracker of a large cluster asks for this time between heartbeats that renew no lease.
     ``slow``: the node's swarms that wait for a slow or hung file server. ``plain_nodes``: as in
-    ``Registered``.
+    ``Registered``. ``rejected``: likewise, but sent only when it has changed.
     """
 
     until_s: float
@@ -476,6 +481,7 @@ class Renewed(Message, tag="renewed"):
         msgspec.UNSET
     )
     plain_nodes: bool | msgspec.UnsetType = msgspec.UNSET
+    rejected: Rejected | msgspec.UnsetType = msgspec.UNSET
 
 
 class Query(Message, tag="query"):

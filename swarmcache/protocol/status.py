@@ -56,6 +56,7 @@ class DirectoryDownload(TypedDict):
 class Gossip(TypedDict):
     others: int
     refused: dict[str, int]
+    plain_nodes: dict[str, float]  # refused for not encrypting: seconds since each was last heard
 
 
 class Histogram(TypedDict):
@@ -70,6 +71,7 @@ class TrackerSession(TypedDict):
     tracker_mend: str
     stand_in: str | None
     other_settings: list[str]
+    rejected_nodes: list[str]  # for not encrypting, as the tracker last said
 
 
 class RunningSettings(TypedDict):

@@ -170,6 +170,57 @@ def test_a_plain_node_is_refused_with_the_cause_on_both_sides(site):
         assert any("cluster.encryption" in it["do"] for it in doctor(node, site, name)["wrong"])
 
 
+def test_a_rejected_node_stays_out_of_failover_after_a_restart_and_is_named(site):
+    site.start_tracker(site.settings("prefer"))
+    member = site.start_daemon("a", site.settings("prefer"))
+    other = site.start_daemon("b", site.settings("prefer"))
+    plain = site.start_daemon("c", site.settings("off"))
+    stored = plain.cache_dir / ".swarmcache" / "rejected"
+    member.end()
+    member = site.start_daemon("a", site.settings("require"))
+    wait_until(lambda: sees(plain, other) and sees(other, member), PATIENCE_S, "gossip")
+    site.restart_tracker("require")
+    wait_until(stored.exists, PATIENCE_S, "the rejection")
+    site.tracker.end()
+    plain.end()
+    (stored.parent / "peers").write_text(f"epoch 1\n{other.address}\n{member.address}\n")
+    wait_until(lambda: member.status()["cluster"], PATIENCE_S, "an acting tracker")
+
+    plain = site.start_refused("c", "off")
+
+    def named():
+        return plain.address in member.status()["node"]["gossip"]["plain_nodes"]
+
+    wait_until(lambda: named() and sees(plain, other), PATIENCE_S, "gossip")
+    said = " ".join(member.run("status").stdout.decode().split())
+    assert f"{plain.address} (heard" in said and "0 nodes with a plain" not in said
+    report = doctor(member, site, "a")
+    assert any(plain.address in it["where"] for it in report["wrong"] if "clear" in it["what"])
+    assert not any("all connected nodes encrypt" in it["what"] for it in report["notes"])
+    assert "no failover, because the tracker has rejected" in plain.status()["reason"]
+
+    site.restart_tracker("prefer")
+    wait_until(lambda: not stored.exists(), PATIENCE_S, "the acceptance")
+
+
+def test_a_node_names_the_rejected_nodes_while_the_tracker_is_down(site):
+    site.start_tracker(site.settings("require"))
+    early = site.start_daemon("a", site.settings("require"))
+    plain = site.start_refused("c", "off")
+    for name in "ab":  # one learns it from a heartbeat, and the other as it registers
+        node = early if name == "a" else site.start_daemon(name, site.settings("require"))
+        wait_until(lambda n=node: n.status()["node"]["rejected_nodes"], PATIENCE_S, "the list")
+
+    site.tracker.end()
+
+    wait_until(lambda: not node.status()["node"]["tracker_connected"], PATIENCE_S, "the loss")
+    (wrong,) = (it for it in doctor(node, site, "b")["wrong"] if "in clear" in it["what"])
+    assert wrong["where"] == plain.address
+    plain.end()
+    site.restart_tracker("require")
+    wait_until(lambda: not node.status()["node"]["rejected_nodes"], PATIENCE_S, "an empty list")
+
+
 def test_nodes_that_refuse_each_other_are_named_until_one_is_converted(site):
     site.start_tracker(site.settings("prefer"))
     a = site.start_daemon("a", site.settings("require"))
@@ -198,6 +249,31 @@ def cluster_of(trackers, **modes):
 def test_doctor_names_the_nodes_that_are_left_at_prefer(trackers, named):
     found = check_connections(None, cluster_of(trackers, a="require", b="prefer"))
     assert [each.where for each in found if isinstance(each, Finding)] == named
+
+
+@pytest.mark.parametrize(
+    ("connected", "age_s", "listed", "named", "claims"),
+    [
+        (False, 600, None, True, False),
+        (False, 1, "nodes", False, False),
+        (True, 1, None, True, False),
+        (True, 1, "turned_away", False, True),
+        (True, 600, None, False, True),
+    ],
+)
+def test_doctor_names_the_plain_nodes_that_no_tracker_reports(
+    connected, age_s, listed, named, claims
+):
+    node = {"encryption": "require", "tracker": "head", "tracker_connected": connected}
+    node |= {"connections": {"plain": 0, "refused": 0}, "gossip": {"plain_nodes": {"b": age_s}}}
+    cluster = cluster_of("require", a="require")
+    if listed:
+        cluster[listed] = [{"node": "b", "encrypted": True}]
+
+    found = [*check_connections(node, cluster)]
+
+    assert any(it.where.startswith("b (heard") for it in found) == named
+    assert any(it.what == "all connected nodes encrypt" for it in found) == claims
 
 
 @pytest.mark.parametrize(("mode", "blamed"), [("off", []), ("prefer", ["b"])])

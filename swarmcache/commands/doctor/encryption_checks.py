@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
+from swarmcache.commands.plain_nodes import refused_plain_nodes
 from swarmcache.config import Config
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.status import Cluster, Encryption, Node
@@ -61,14 +62,23 @@ def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
         yield Note(f"{text} and {counts['refused']} refused ones", f'cluster.encryption = "{own}"')
         if cluster and trackers == "off":
             yield Note("the tracker does not encrypt", node["tracker"])
+    if refused := refused_plain_nodes(node or {}, cluster):
+        yield Finding(
+            "these nodes do not encrypt; without the tracker, they may exchange files with each"
+            " other in clear",
+            name_list(refused),
+            'stop their daemons, or set cluster.encryption = "require" there; upgrade 0.3.0 first',
+        )
     if not cluster or trackers == "off":
         return
     where = f'the tracker\'s cluster.encryption = "{trackers}"'
     if plain := [each["node"] for each in cluster["nodes"] if not each["encrypted"]]:
         yield Note(f"nodes that do not encrypt: {len(plain)}", name_list(plain))
-    elif trackers == "prefer":
+    elif node and not node["tracker_connected"]:
+        yield Note("only the tracker can list all nodes that do not encrypt", node["tracker"])
+    elif not refused and trackers == "prefer":
         yield Note('all connected nodes encrypt; only "require" refuses one that does not', where)
-    else:
+    elif not refused:
         yield Note("all connected nodes encrypt", where)
     yield from _check_modes(cluster)
 

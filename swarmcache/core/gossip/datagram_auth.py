@@ -50,6 +50,7 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from swarmcache.core.gossip.payloads import PAYLOAD_MAX_BYTES
+from swarmcache.core.gossip.plain_nodes import PlainNodes
 from swarmcache.core.gossip.records import ID_BYTES, node_id
 from swarmcache.protocol.auth import KEY_ID_BYTES, ClusterKey, Keyring
 
@@ -127,6 +128,7 @@ class DatagramAuth:
         self._sealed = 0
         self._floor = time_us
         self._senders.clear()
+        self.plain_nodes = PlainNodes()
 
     def datagrams(self, payload: bytes, node: str, time_us: int) -> list[bytes]:
         """What to send to the node with this advertised address: ``seal``, and any plain copy."""
@@ -174,6 +176,8 @@ class DatagramAuth:
             return "forged"
         is_copy = plain and self._mode != "off" and not nonce % COPY_STEP_US
         if plain and self._mode == "require":
+            if not is_copy and abs(nonce - time_us) <= SKEW_US:
+                self.plain_nodes.dropped(sender_id, payload, nonce)
             return "" if is_copy else "plain"
         self._observe_time(time_us)
         if sender_id == self._own_id:
@@ -182,7 +186,9 @@ class DatagramAuth:
             return "untimely"
         if not self._is_new(sender_id, nonce):
             return "" if is_copy else "repeated"
-        if plain and not is_copy:
+        if not plain:
+            self.plain_nodes.forget(sender_id)
+        elif not is_copy:
             self._copies_until_us = max(self._copies_until_us, float(time_us + COPIES_LINGER_US))
         return Opened(sender_id, payload)
 

@@ -21,15 +21,20 @@ from itertools import islice
 
 from swarmcache.core.tracker.events import CloseSession, SendMessage, TrackerEffect
 from swarmcache.errors import EncryptionMismatch, TurnedAway
-from swarmcache.protocol.control import PROGRESS_MAX, DiskStatus, FromTracker, NodeAddress, Refused
+from swarmcache.protocol.control import (
+    PROGRESS_MAX,
+    REJECTED_MAX,
+    DiskStatus,
+    FromTracker,
+    NodeAddress,
+    Refused,
+)
 
 NODE_SILENT_S = 30.0
 # How often a node gets gossip seeds, so that a partitioned membership merges again.
 SEEDS_EVERY_S = 10.0
-# How long the status lists a rejected daemon; it retries three times in that period. A few entries
-# are enough to show the cause.
+# How long the status lists a rejected daemon; it retries three times in that period.
 REJECTED_S = 30.0
-REJECTED_MAX = 64
 # Enough for a large cluster in which all nodes have the same address.
 INCARNATIONS_MAX = 1 << 14
 # Lost nodes are listed until the next morning at least, and even if a large cluster loses them all.

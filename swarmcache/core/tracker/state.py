@@ -57,7 +57,7 @@ from swarmcache.core.tracker.statistics import ServerStatistics, TrackerStatisti
 from swarmcache.core.tracker.swarms import STRANDED_REPORT_MAX_S, Member, Swarm, TrackerSwarms
 from swarmcache.core.tracker.view import TrackerView
 from swarmcache.core.tracker.writes import TrackerWrites, Write
-from swarmcache.errors import TurnedAway
+from swarmcache.errors import EncryptionMismatch, TurnedAway
 from swarmcache.protocol import status as doc
 from swarmcache.protocol.control import (
     PROTOCOL_VERSION,
@@ -956,6 +956,11 @@ class TrackerState:
                 for node, why in self._nodes.rejected(now_s)
             ],
         }
+
+    def rejected_for_encryption(self, now_s: float) -> list[str]:
+        """The addresses of the daemons that were recently rejected for that reason."""
+        rejected = self._nodes.rejected(now_s)
+        return [node for node, why in rejected if isinstance(why, EncryptionMismatch)]
 
     def session_of(self, node: str) -> int:
         """The session of a connected node."""

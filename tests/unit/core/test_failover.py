@@ -32,6 +32,7 @@ from swarmcache.core.failover import (
     NodeReplied,
     NodeUnreachable,
     StandInGone,
+    StoreRejection,
     TrackerGone,
     TrackerHangs,
     TrackerReached,
@@ -524,6 +525,18 @@ def test_a_node_rejected_for_its_encryption_joins_no_failover_until_it_is_accept
     machine.handle(TrackerReached(), 200.0)
     machine.handle(TrackerGone(), 200.0)
     assert joins_while_the_tracker_is_down(200) == (True, True)
+
+
+def test_a_rejection_for_encryption_is_stored_until_the_tracker_accepts_the_node():
+    def stored(machine, event):
+        return [it.barred for it in machine.handle(event, 1.0) if isinstance(it, StoreRejection)]
+
+    machine = Failover("a", "label", list, Random(1), 0.0)
+    assert stored(machine, TrackerReached()) == stored(machine, TrackerRefuses()) == []
+    assert [stored(machine, TrackerRefuses(True)) for _ in range(2)] == [[True], [True]]
+    assert stored(machine, TrackerUnreachable()) == []
+    restarted = Failover("a", "label", list, Random(1), 0.0, barred=True)
+    assert stored(restarted, TrackerReached()) == [False]
 
 
 def standing_in_second() -> tuple[Failover, str, str]:

@@ -11,9 +11,12 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
 from swarmcache.core.gossip.datagram_auth import (
     COPIES_LINGER_US,
     ENVELOPE_BYTES,
+    SKEW_US,
     DatagramAuth,
     Opened,
 )
+from swarmcache.core.gossip.payloads import encode_ping
+from swarmcache.core.gossip.plain_nodes import LISTED_US, NODES_MAX
 from swarmcache.core.gossip.records import node_id
 from swarmcache.protocol.auth import ClusterKey, Keyring
 
@@ -110,3 +113,36 @@ def test_dropping_the_encrypted_datagrams_does_not_spread_plain_ones():
     _, copy = a.datagrams(MARKER, B, NOW_US)
     assert b.open(copy, NOW_US) is not None
     assert not sends_plain(b, NOW_US)
+
+
+def ping(address, mode="off", keys=(OLD,)):
+    sender = node(address, mode, keys)
+    sender.learn(True, NOW_US)
+    return sender.datagrams(encode_ping(1, address), B, NOW_US)[-1]
+
+
+def test_require_names_a_plain_node_until_it_encrypts_or_is_silent_for_long():
+    b = node(B, "require")
+    for time_us in (NOW_US, NOW_US + 1_000_000):  # the second is a replay
+        assert b.open(ping(A), time_us) is None
+    assert b.plain_nodes.ages_s(NOW_US + 2_000_000) == {A: 2.0}
+    assert b.plain_nodes.ages_s(NOW_US + LISTED_US) == {}
+    b.open(ping(A, "require"), NOW_US)
+    assert b.plain_nodes.ages_s(NOW_US) == {}
+
+
+def test_only_a_recent_authentic_ping_of_a_plain_node_names_it():
+    b = node(B, "require")
+    b.open(ping(A, "prefer"), NOW_US)
+    b.open(ping(A, keys=[NEW]), NOW_US)
+    b.open(ping(A)[:-1] + b"2", NOW_US)
+    b.open(node(A, "off").seal(MARKER, B, NOW_US), NOW_US)
+    b.open(ping(A), NOW_US + SKEW_US + 1)
+    assert b.plain_nodes.ages_s(NOW_US) == {}
+
+
+def test_the_plain_nodes_that_were_heard_last_are_kept():
+    b, addresses = node(B, "require"), [f"n{number:03}:7381" for number in range(NODES_MAX + 2)]
+    for each in addresses:
+        b.open(ping(each), NOW_US)
+    assert [*b.plain_nodes.ages_s(NOW_US)] == addresses[2:]
