@@ -199,11 +199,14 @@ class Download:
                 reach |= peer.mask
         return self._missing & ~reach
 
-    def stranded(self) -> int:
-        """Mask of the chunks that are neither held, being read nor offered by a responsive peer."""
+    def stranded(self, *, trust_untried: bool) -> int:
+        """Mask of the chunks that are neither held, being read nor offered by a responsive peer.
+
+        With ``trust_untried``, every peer counts as responsive until a request to it fails.
+        """
         stranded = self._full & ~self.held & ~self._reading
         for peer in self.peers.values():
-            if peer.source and peer.responsive:
+            if peer.source and (peer.responsive or (trust_untried and not peer.error)):
                 stranded &= ~peer.mask
         return stranded
 

@@ -39,6 +39,9 @@ ABANDON_S = 60.0
 # fraction of ``stall_s`` if that is shorter: the rest must suffice to get a lease and read a chunk.
 UNREACHABLE_AFTER_MAX_S = 2.0
 UNREACHABLE_AFTER_FRACTION = 0.4
+# For this multiple of that time after a chunk, a download expects the peers that it has not tried
+# to work. So the peer that replaces a failed one has time to reply.
+UNTRIED_FACTOR = 1.5
 REACHABILITY_INTERVAL_S = 0.5
 
 
@@ -67,9 +70,9 @@ class Fetching:
     ``users``: the users that want it, in order of arrival. ``download``: None until space is
     reserved. ``failures``: disk errors so far. ``requests``: the start time of each waiting
     request. ``reachability_due_s``: when to look for unreachable peers; every chunk from a peer
-    postpones that. ``reading``: this node has a reader of the file version, hung or not.
-    ``slow_at_s``: when the download was last known to wait for a slow file server. ``read_error``:
-    why this node's last read failed.
+    postpones that. ``delivered_at_s``: when the last such chunk came. ``reading``: this node has a
+    reader of the file version, hung or not. ``slow_at_s``: when the download was last known to wait
+    for a slow file server. ``read_error``: why this node's last read failed.
     """
 
     version: FileVersion
@@ -82,6 +85,7 @@ class Fetching:
     missing_reported_at_s: float = 0.0
     reachability_due_s: float = 0.0
     reachability_checked: bool = False
+    delivered_at_s: float = -math.inf
     download: Download | None = None
     phase: Phase = Phase.RESERVING
     membership: Membership = Membership.NOT_JOINED
@@ -205,6 +209,10 @@ class Fetching:
     def postpone_reachability_check(self, now_s: float) -> None:
         """The download is about to join its swarm, or a peer has delivered a chunk."""
         self.reachability_due_s = now_s + self.unreachable_after_s
+
+    def trusts_untried_peers(self, now_s: float) -> bool:
+        """Whether a recent chunk shows that no firewall on this node makes its peers fail."""
+        return now_s < self.delivered_at_s + UNTRIED_FACTOR * self.unreachable_after_s
 
     def skip_reachability_timeout(self, now_s: float) -> None:
         """All neighbours are known to be unreachable: make the first check due now.

@@ -1075,6 +1075,8 @@ class NodeState:
                         event.chunk, event.node, now_s, event.turnaround_s, reused=event.reused
                     )
                     fetching.postpone_reachability_check(now_s)
+                    if not event.reused:
+                        fetching.delivered_at_s = now_s
                     if download.held != held:
                         fetching.progress_at_s = now_s
                 case ChunkCorrupt():

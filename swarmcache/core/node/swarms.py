@@ -275,10 +275,11 @@ class Swarms:
         """No peer has delivered for a while. If one is unreachable, ask to read its chunks.
 
         Neighbours that have not replied yet are named too: if the firewall is on this node, trying
-        them all would take longer than the client waits.
+        them all would take longer than the client waits. Soon after a chunk that is unlikely, so
+        what they offer is not asked for yet.
         """
-        download = fetching.download
-        stranded = download.stranded() if download is not None else 0
+        download, trusting = fetching.download, fetching.trusts_untried_peers(now_s)
+        stranded = download.stranded(trust_untried=trusting) if download is not None else 0
         outages = self.outages(fetching, now_s) if stranded else {}
         if download is None or not outages:
             return

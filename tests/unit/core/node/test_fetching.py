@@ -103,3 +103,13 @@ def test_missing_chunks_are_reported_only_after_a_stall() -> None:
     assert wanted.due_s(100.0) == 100.0 + REPORT_MISSING_S
     wanted.take_missing_report(100.0 + REPORT_MISSING_S)
     assert wanted.due_s(101.0) == 101.0 + REPORT_MISSING_S
+
+
+def test_untried_peers_are_trusted_after_a_chunk_but_not_until_the_timeout() -> None:
+    wanted = fetching()
+    assert not wanted.trusts_untried_peers(100.0)
+
+    wanted.delivered_at_s = 100.0
+
+    assert wanted.trusts_untried_peers(100.0 + wanted.unreachable_after_s)
+    assert not wanted.trusts_untried_peers(100.0 + STALL_S - wanted.unreachable_after_s)
