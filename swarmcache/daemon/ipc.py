@@ -61,7 +61,9 @@ BACKLOG_BYTES = 256 << 20  # the status of 10,000 nodes takes a few MiB
 # service may open half a million.
 USER_SHARE = 1 / 4
 OWNER_SHARE = 1 / 2  # of any other daemon, which needs the rest for connections and copies
-OWN_DESCRIPTORS = 48  # for the index, the logs, the listeners and the directories on a path
+# Kept for the index, the logs, the listeners and the directories on a path. At most half of the
+# limit is kept, or a very low one would leave no room for a single request.
+OWN_DESCRIPTORS = 48
 TOO_MANY_OPEN = "the daemon has too many of your files open: raise its limit (ulimit -Hn)"
 # Equal to the client's send timeout (SEND_MAX_S in local_socket.py).
 REQUEST_S = 10.0
@@ -352,7 +354,8 @@ class LocalServer:
         self._pending = pending
         self._descriptors: Counter[int] = Counter()  # open ones, by uid
         self._descriptors_per_user_max = descriptors_per_user_max()
-        self._descriptors_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._descriptors_max = most - min(OWN_DESCRIPTORS, most // 2)  # for all clients
         self._counting = threading.Lock()
         self.loop = asyncio.get_running_loop()
         self._own_path = path if passed is None else None
@@ -408,11 +411,8 @@ class LocalServer:
             passed = self._descriptors.total()
         # The file of each connection may be downloaded, into a partial file with a journal.
         clients = len(self.connections)
-        needed = OWN_DESCRIPTORS + passed + clients + 2 * min(passed, clients)
-        room = self._descriptors_max - needed
-        if self._descriptors_max < 2 * OWN_DESCRIPTORS:  # no wait would end, so requests must try
-            room = self._descriptors_max
-        return min(self._descriptors_per_user_max - count, room)
+        needed = passed + clients + 2 * min(passed, clients)
+        return min(self._descriptors_per_user_max - count, self._descriptors_max - needed)
 
     def _accept(self) -> None:
         try:
