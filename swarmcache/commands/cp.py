@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -110,12 +109,11 @@ class _Bar:
 
     def __init__(self, wanted: bool) -> None:
         self._tally, self._meter = CopyTally(), Meter() if wanted else None
-        self._has_bar = wanted and sys.stderr is not None and sys.stderr.isatty()
         self._started_s = time.monotonic()
         self._reported = False
 
     def show(self, progress: CopyProgress) -> None:
-        if not self._has_bar:
+        if self._meter is None or not self._meter.has_bar:
             self._report_wait(progress)
         if self._meter is not None:
             self._meter.show(self._tally.add(progress))

@@ -56,11 +56,12 @@ class Meter:
     """A bar or lines, as suits stderr. rich is imported only when a bar is first shown."""
 
     def __init__(self) -> None:
-        self._lines = None if sys.stderr is not None and sys.stderr.isatty() else ProgressLines()
+        self.has_bar = sys.stderr is not None and sys.stderr.isatty()
+        self._lines = ProgressLines()
         self._bar: TransferDisplay | None = None
 
     def show(self, figures: Figures) -> None:
-        if self._lines is not None:
+        if not self.has_bar:
             if line := self._lines.line(figures, time.monotonic()):
                 report(line)
             return

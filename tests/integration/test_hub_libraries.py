@@ -38,7 +38,7 @@ def test_a_script_loads_the_copy_without_the_hub_and_the_file_server(tmp_path):
         environ["HF_HUB_ETAG_TIMEOUT"] = environ["HF_HUB_DOWNLOAD_TIMEOUT"] = "100"
         pinned = pin(b"hf://org/model?exclude=onnx/", environ)
         with swarmcache.Client(local.start_daemon().socket) as client:
-            copy = client.get(pinned.name, strict=True)
+            copy = client.get(pinned.original, strict=True)
         directory = bytes(tmp_path / "local")
         make_hub_cache(directory, [(pinned, os.fsencode(copy))])
         environ |= job_variables([pinned], directory, environ)

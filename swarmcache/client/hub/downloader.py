@@ -24,8 +24,9 @@ from swarmcache.client.hub.tasks import Cause, Outcome, Task
 
 THREADS = 8  # as in ``snapshot_download``
 REPORT_S = 0.5
-# Where ``flock`` fails, the library uses lock files that outlive a killed process. They are removed
-# once nobody has written to the repository for so long.
+# On a file system without ``flock``, the library locks a file by creating a lock file, which a
+# killed process leaves behind. If none of a task's files has grown for this long, their lock files
+# count as abandoned and are removed.
 IDLE_S = 30.0
 ABANDONED_S = 3600.0  # the age at which the temporary file of a killed download is removed
 # Newer clients give each attempt a file of its own. Older ones resume ``BLOB.incomplete``.

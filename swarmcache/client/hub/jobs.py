@@ -45,11 +45,10 @@ _LIBRARY_CACHES = ".libraries"
 class Pinned(msgspec.Struct, frozen=True):
     """A name that is resolved for a whole job.
 
-    ``name``: what nodes pass to ``get``. ``original``: its path on the shared file system.
+    ``original``: its path on the shared file system, which nodes pass to ``get``.
     ``warning``: for the user, if not empty. ``layout``: a compressed ``_Layout``.
     """
 
-    name: bytes
     original: bytes
     asked: bytes
     commit: str
@@ -82,7 +81,7 @@ def pin(name: bytes, environ: Mapping[str, str], on_download: OnDownload | None 
         layout = zlib.compress(msgspec.msgpack.encode(_layout(result, variables)))
         path = os.fsencode(result.path)
         warning = result.warning and f"{os.fsdecode(name)!r}: {result.warning}"
-        return Pinned(path, path, name, result.commit, warning, layout)
+        return Pinned(path, name, result.commit, warning, layout)
 
     try:
         relay = None if on_download is None else lambda counts: on_download(*counts)

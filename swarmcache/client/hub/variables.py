@@ -38,7 +38,7 @@ class Variables:
             if environ.get(variable) == ours:
                 del self.environ[variable]
                 self.environ |= {} if theirs is None else {variable: theirs}
-        self.job = _job_of(environ)
+        self.job = _submission_of(environ)
         # A job that was submitted from inside ``run`` inherits the variable.
         self.commits = run.commits if self.job in ("", run.job) else {}
 
@@ -69,8 +69,12 @@ class Variables:
         return self.first(*OFFLINE_VARIABLES).upper() in ("1", "ON", "YES", "TRUE")
 
 
-def _job_of(environ: Mapping[str, str]) -> str:
-    """A name for the scheduler's job, which the tasks of an array share. Empty outside a job."""
+def _submission_of(environ: Mapping[str, str]) -> str:
+    """A name for all that was submitted together. Empty outside a job.
+
+    The ids of ``locations.jobs_of`` will not do. They tell apart the tasks of an array and the jobs
+    within a Flux job, and are not unique among clusters that share a Hub cache.
+    """
     if job := environ.get("SLURM_ARRAY_JOB_ID") or environ.get("SLURM_JOB_ID"):
         job = next(iter(slurm_components(environ)), job)
         return f"slurm {environ.get('SLURM_CLUSTER_NAME', '')} {job}"
