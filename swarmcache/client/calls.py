@@ -35,7 +35,7 @@ GRACE_S = 2.0  # how long after ``timeout_s`` the daemon's reply may arrive
 CLEANUP_S = 0.5
 SLOW_S = 2.0  # see ``Call``; at most ``GRACE_S``, so that it precedes every timeout
 POLL_S = 0.1  # how soon a waiting thread notices a cancellation
-LISTEN_S = 1.0  # the most that a suspension of the client adds to the silence of a daemon
+LISTEN_S = 1.0  # see ``AwakeClock``
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
 EXITING_MAX = 32  # more than the threads of one ``get_many``
@@ -396,14 +396,32 @@ def check_cancelled() -> None:
         raise Cancelled
 
 
-def listen_for_daemon(arrivals: poll, silence_s: float) -> list[tuple[int, int]]:
-    """``await_daemon`` for a time that passes only while this process runs.
+class AwakeClock:
+    """Measures the silence of a daemon, in seconds that pass only while this process runs.
 
-    A suspended job's daemon may be suspended with it, and cannot have answered meanwhile.
+    A suspended job's daemon may be suspended with it, and cannot have answered meanwhile. Whoever
+    waits reads this clock every ``LISTEN_S``, so a much longer gap was a suspension.
     """
-    while not (ready := await_daemon(arrivals, min(silence_s, LISTEN_S))) and silence_s > LISTEN_S:
-        silence_s -= LISTEN_S
-    return ready
+
+    def __init__(self) -> None:
+        self._awake_s, self._read_s = 0.0, time.monotonic()
+
+    def now_s(self) -> float:
+        former_s, self._read_s = self._read_s, time.monotonic()
+        self._awake_s += min(self._read_s - former_s, 2 * LISTEN_S)
+        return self._awake_s
+
+    def wait_s(self, until_s: float) -> float:
+        """How long the next wait for that time may take."""
+        return min(max(0.0, until_s - self.now_s()), LISTEN_S)
+
+
+def listen_for_daemon(arrivals: poll, silence_s: float) -> list[tuple[int, int]]:
+    """``await_daemon`` for a time on the ``AwakeClock``."""
+    clock = AwakeClock()
+    while True:
+        if (ready := await_daemon(arrivals, clock.wait_s(silence_s))) or clock.now_s() >= silence_s:
+            return ready
 
 
 def await_daemon(arrivals: poll, wait_s: float) -> list[tuple[int, int]]:

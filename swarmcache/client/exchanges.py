@@ -27,7 +27,7 @@ import stat
 import time
 from itertools import chain
 
-from swarmcache.client.calls import GRACE_S, LISTEN_S, await_daemon, current_names, is_in_branch
+from swarmcache.client.calls import GRACE_S, AwakeClock, await_daemon, current_names, is_in_branch
 from swarmcache.client.local_socket import (
     FOUND_MAX_BYTES,
     SILENCE_MAX_S,
@@ -379,7 +379,7 @@ class Exchanges:
         self._deferred: list[tuple[int, bytes]] = []
         self._on_progress = on_progress
         self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
-        self._listened_s = time.monotonic()
+        self._awake = AwakeClock()  # of each ``silent_at_s``
         self._sources: set[Source] = set()  # all open sources, so that ``close`` finds them
         self._missed: list[Exchange] = []  # open, not cached, not yet requested
         self._in_flight: dict[int, Exchange] = {}  # by the connection's file descriptor
@@ -455,15 +455,17 @@ class Exchanges:
 
     def poll_timeout_s(self) -> float:
         """Return the longest time to wait for a reply."""
-        wake_at_s = self._resume_at_s or min(each.silent_at_s for each in self._unanswered())
+        silent_at_s = min((each.silent_at_s for each in self._unanswered()), default=float("inf"))
+        wait_s, now_s = self._awake.wait_s(silent_at_s), time.monotonic()
+        if self._resume_at_s is not None:
+            wait_s = min(wait_s, self._resume_at_s - now_s)
         if self._deadline_s is not None:
-            wake_at_s = min(wake_at_s, self._deadline_s + GRACE_S)
-        return min(max(0.0, wake_at_s - time.monotonic()), LISTEN_S) + 0.001
+            wait_s = min(wait_s, self._deadline_s + GRACE_S - now_s)
+        return max(0.0, wait_s) + 0.001
 
     def receive(self, wait_s: float = 0.0) -> None:
         """Handle the replies that have arrived, and timeouts."""
         self._poll(wait_s)
-        self._discount_absence()
         if self._resume_at_s is not None and time.monotonic() >= self._resume_at_s:
             self._resume_at_s = None
         if self._timed_out():
@@ -472,13 +474,6 @@ class Exchanges:
             self._poll(0.0)
             for each, fault in self._timed_out():
                 self._time_out(each, fault)
-
-    def _discount_absence(self) -> None:
-        """A suspension of this process is no silence of the daemon; see ``listen_for_daemon``."""
-        now_s = time.monotonic()
-        absent_s, self._listened_s = now_s - self._listened_s - 2 * LISTEN_S, now_s
-        for each in self._unanswered() if absent_s > 0 else ():
-            each.silent_at_s = min(each.silent_at_s + absent_s, now_s + SILENCE_MAX_S)
 
     def _poll(self, wait_s: float) -> None:
         arrivals = select.poll()  # unlike epoll, gevent provides a cooperative poll
@@ -492,13 +487,13 @@ class Exchanges:
 
     def _timed_out(self) -> list[tuple[Exchange | LookUp, DaemonUnavailable]]:
         """Return the requests that have timed out, each with its error."""
-        now_s = time.monotonic()
-        if self._deadline_s is not None and now_s >= self._deadline_s + GRACE_S:
+        if self._deadline_s is not None and time.monotonic() >= self._deadline_s + GRACE_S:
             fault = DaemonUnavailable(
                 "the daemon did not answer in time", reason_code=ReasonCode.TIMEOUT
             )
             return [(each, fault) for each in self._unanswered()]
         fault = DaemonUnavailable(f"the daemon did not respond for {SILENCE_MAX_S:.0f} s")
+        now_s = self._awake.now_s()
         return [(each, fault) for each in self._unanswered() if now_s >= each.silent_at_s]
 
     def _has_connection(self) -> bool:
@@ -584,7 +579,7 @@ class Exchanges:
         except DaemonUnavailable as error:
             self._give_up(look_up.files, error)
             return
-        look_up.silent_at_s = time.monotonic() + SILENCE_MAX_S
+        look_up.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
         self._look_ups[look_up.connection.fileno()] = look_up
 
     def _receive_found(self, look_up: LookUp) -> None:
@@ -609,7 +604,7 @@ class Exchanges:
             self._forget(look_up).close()
             self._missed += look_up.files
             return
-        look_up.silent_at_s = time.monotonic() + SILENCE_MAX_S
+        look_up.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
         for progress in reports:
             self._report(progress)
         if found is not None:
@@ -687,7 +682,7 @@ class Exchanges:
             self._give_up([exchange], error)
             return
         exchange.attempts += 1
-        exchange.silent_at_s = time.monotonic() + SILENCE_MAX_S
+        exchange.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
         self._in_flight[exchange.connection.fileno()] = exchange
 
     def _ask_later(self, exchange: Exchange, error: NoDescriptor) -> None:
@@ -751,7 +746,7 @@ class Exchanges:
             self._fall_back(exchange, reason, ReasonCode.DAEMON_FAILED)
         else:
             exchange.reused, self._busy_since_s = False, None
-            exchange.silent_at_s = time.monotonic() + SILENCE_MAX_S
+            exchange.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
             if progress is not None:
                 exchange.progress = progress
                 self._report(progress)
@@ -881,13 +876,6 @@ def _original(exchange: Exchange, reason: str, reason_code: str) -> Answer:
     )
 
 
-def _parse_progress(line: bytes) -> dict[str, Any]:
-    with IMPORTING:
-        from swarmcache.client.progress_lines import parse_progress
-
-    return parse_progress(line)
-
-
 def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None:
     """Return the reply to a lookup, if it has arrived. Its progress is added to ``reports``.
 
@@ -901,7 +889,7 @@ def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None
         if not is_progress(line):
             return Found(line, len(look_up.files))
         if reports is not None:
-            message = _parse_progress(line)
+            message = parse_answer(line)
             exchange = look_up.files[message["index"]]
             reports.append(Progress(exchange.index, exchange.asked, message))
     return None
@@ -920,7 +908,7 @@ def _read_lines(
     for line in exchange.connection.receive():
         if not progress_wanted and is_progress(line):
             continue
-        message = _parse_progress(line) if is_progress(line) else parse_answer(line)
+        message = parse_answer(line)
         if message["answer"] != "progress":
             return progress, _read_answer(exchange, message), message.get("retry") is True
         progress = Progress(exchange.index, exchange.asked, message)

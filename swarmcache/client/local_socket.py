@@ -1,8 +1,8 @@
 """The client side of the daemon's local socket: discovery, authentication, connection pool, codec.
 
 Every import slows down a cache hit, so this file uses little even of the standard library. It
-avoids ``socket`` (4 ms), ``json`` (9 ms), ``typing`` and ``pathlib``, and parses the reply for a
-cached file by hand. ``protocol/local.py`` defines the messages.
+avoids ``socket`` (4 ms), ``json`` (9 ms), ``typing`` and ``pathlib``, and parses the replies for
+a file that gets cached by hand. ``protocol/local.py`` defines the messages.
 
 Invariant: a ``Connection`` leads to a daemon of this user or of root, through a directory that one
 of the two owns and no other user can write.
@@ -63,10 +63,10 @@ if TYPE_CHECKING:
 SILENCE_MAX_S = 30.0  # the daemon sends a line every second unless it is hung or suspended
 SEND_MAX_S = 10  # timeout for connect and send
 DESCRIPTORS_PAUSE_S = 0.01
+USE_RUN = "put 'swarmcache run' in front of the job's command"
 # The pool size, equal to the number of concurrent lookups. Hundreds of data loader workers keep
 # their pools for days, and the daemon allows 1,024 connections per user. A larger pool would not be
 # faster, because a busy client reuses each connection immediately.
-USE_RUN = "put 'swarmcache run' in front of the job's command"
 IDLE_MAX = 2
 REPLY_MAX_BYTES = 64 * 1024
 FOUND_MAX_BYTES = 2 << 20  # 192 paths of 4 kB at most, in base64
@@ -77,7 +77,7 @@ OVERFLOW_UID = "/proc/sys/kernel/overflowuid"
 _CACHED_STARTS = b'{"answer":"cached","path":"'
 _PROGRESS_STARTS = b'{"answer":"progress"'
 _FOUND_STARTS = b'{"answer":"found","paths":['
-_TRUTHS = {b"true": True, b"false": False}
+_CONSTANTS = {"true": True, "false": False, "null": None}
 _DIGITS_MAX = 19  # of a size in bytes
 
 
@@ -450,9 +450,8 @@ def path_of(text: bytes | str) -> bytes:
 
 def parse_answer(line: bytes) -> dict[str, Any]:
     """Decode one reply. Raises BadMessage."""
-    cached = _parse_cached(line)
-    if cached is not None:
-        return cached
+    if line.startswith((_CACHED_STARTS, _PROGRESS_STARTS)) and (flat := _parse_flat(line)):
+        return flat
     with IMPORTING:
         import json  # 9 ms, which a cached file does not pay
 
@@ -465,21 +464,22 @@ def parse_answer(line: bytes) -> dict[str, Any]:
     return message
 
 
-def _parse_cached(line: bytes) -> dict[str, Any] | None:
-    """Decode a ``Cached`` reply in the daemon's usual spelling; return None for anything else."""
-    if not line.startswith(_CACHED_STARTS):
+def _parse_flat(line: bytes) -> dict[str, Any] | None:
+    """Decode an object of plain strings, counts and constants; return None for anything else."""
+    # Without escapes, a quote after a comma ends a string or begins a name.
+    if not (line.startswith(b'{"') and line.endswith(b"}") and line.isascii()) or b"\\" in line:
         return None
-    path, _, rest = line[len(_CACHED_STARTS) :].partition(b'",')
-    message: dict[str, Any] = {"answer": "cached", "path": path}
-    for field in rest.removesuffix(b"}").split(b","):
-        name, _, value = field.partition(b":")
-        if value.isdigit() and len(value) <= _DIGITS_MAX:
-            found: int | None = int(value)
+    message: dict[str, Any] = {}
+    for field in line[2:-1].decode().split(',"'):
+        name, _, value = field.partition('":')
+        if value in _CONSTANTS:
+            message[name] = _CONSTANTS[value]
+        elif value.isdigit() and len(value) <= _DIGITS_MAX:
+            message[name] = int(value)
+        elif value.count('"') == 2 and value[0] == value[-1] == '"':
+            message[name] = value[1:-1]
         else:
-            found = _TRUTHS.get(value)
-        if found is None:
             return None
-        message[name.strip(b'"').decode(errors="replace")] = found
     return message
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import sys
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -29,11 +31,11 @@ sizes_bytes = st.integers(0, (1 << 63) - 1)
 def test_the_fast_parser_agrees_with_the_json_parser(answer: Cached) -> None:
     line = encode_answer(answer).rstrip(b"\n")
 
-    message, expected = parse_answer(line), json.loads(line)
+    with patch.dict(sys.modules, json=None):  # its import fails
+        message = parse_answer(line)
 
-    assert isinstance(message["path"], bytes)  # a JSON parser would have made a str of it
     assert path_of(message["path"]) == answer.path
-    assert {**message, "path": expected["path"]} == expected
+    assert message == json.loads(line)
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,7 @@ from hypothesis import strategies as st
 
 from swarmcache.client.archives.get import open_extraction_line, parse_complete
 from swarmcache.client.directories import options
-from swarmcache.client.local_socket import plain_socket_setting
-from swarmcache.client.progress_lines import parse_progress
+from swarmcache.client.local_socket import parse_answer, plain_socket_setting
 from swarmcache.commands import app
 from swarmcache.commands.app import build_app
 from swarmcache.commands.fast_parser import COMMANDS, parse
@@ -136,7 +135,7 @@ def test_the_codec_for_an_unpacked_archive_agrees_with_the_protocol(name, comple
 @given(st.text('a ,":}\\é', max_size=6), st.integers(0, 2**63), st.sampled_from([None, True]))
 def test_the_codec_for_progress_agrees_with_json(text, size_bytes, queued):
     line = encode_answer(Progress(size_bytes, 1, 0, 2, 3, text, True, queued)).rstrip()
-    assert parse_progress(line) == json.loads(line)
+    assert parse_answer(line) == json.loads(line)
 
 
 def test_the_client_and_the_protocol_allow_as_many_writable_patterns():
