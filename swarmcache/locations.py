@@ -23,6 +23,8 @@ SWARMS_DIRS = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108
 SWARM_SOCKET_NAME = "daemon.sock"
 NO_JOB = "none"
 CONFIG_FILE_MAX_BYTES = 1 << 20
+# In a cache directory: the daemon's own files. Every other reserved name begins like this.
+OWN_DIRECTORY = ".swarmcache"
 # In a user's cache directory: the result lists of bundles.
 RESULTS_DIRECTORY = ".swarmcache-bundles"
 # In a user's cache directory: output files that jobs write and ``cf -cp`` copies away.

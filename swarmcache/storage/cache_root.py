@@ -24,6 +24,7 @@ import threading
 from contextlib import ExitStack, suppress
 
 from swarmcache.errors import CacheDirUnusable, DiskFailed, LocalError
+from swarmcache.locations import OWN_DIRECTORY
 from swarmcache.storage.disk_calls import (
     OPEN_DIRECTORY,
     OPEN_READ,
@@ -54,14 +55,14 @@ class CacheRoot:
         """``make``: see ``open_cache_root``. Raises DirectoryUnusable, DiskFailed, LocalError."""
         self.path, self.fd = open_cache_root(root, make=make)
         stack.callback(os.close, self.fd)
-        self.own = os.fsdecode(self.path) + "/.swarmcache"
+        self.own = f"{os.fsdecode(self.path)}/{OWN_DIRECTORY}"
         with disk_errors(f"open {self.own}"):
             # systemd-tmpfiles(8) deletes files in /var/tmp that were not read for a month, pinned
             # or not. It skips a locked directory and everything below it.
             fcntl.flock(self.fd, fcntl.LOCK_SH)
             status = os.fstat(self.fd)
             self._device, self._inode = status.st_dev, status.st_ino
-            self._own_fd = own_fd = _open_directory(stack, ".swarmcache", self.fd)
+            self._own_fd = own_fd = _open_directory(stack, OWN_DIRECTORY, self.fd)
             check_ours(own_fd, self.own, "cache.dir", forbidden=0o077)
             self._lock_fd = self._lock(stack, own_fd)
             self.objects_fd = _open_directory(stack, "objects", own_fd)

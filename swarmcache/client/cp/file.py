@@ -20,7 +20,6 @@ mtime of an earlier file with other content, which a node may have cached.
 from __future__ import annotations
 
 import os
-import stat
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -361,20 +360,22 @@ class FileCopy:
             acl = read_acl(place.path) if place.former else None
         except OSError as error:
             self._note(f"the ACL of the replaced file could not be read: {error.strerror}")
-        self._keep_mode(source, fd)
+        mode, note = self._run.modes.of(source.real_path, os.fstat(source.fd))
+        if note:
+            self._note(note)
+        self._keep_mode(mode & 0o777, fd)
         if acl is None or place.former is None:
             return
         if place.former.st_uid != os.fstat(fd).st_uid:
             self._note("the ACL was not kept: the replaced file belonged to another user")
             return
         try:
-            acl.apply(fd, os.fstat(source.fd).st_mode)
+            acl.apply(fd, mode)
         except OSError as error:
             self._note(f"the ACL could not be kept: {error.strerror}")
 
-    def _keep_mode(self, source: Source, fd: int) -> None:
-        mode, there = (stat.S_IMODE(os.fstat(each).st_mode) & 0o777 for each in (source.fd, fd))
-        if mode != there:
+    def _keep_mode(self, mode: int, fd: int) -> None:
+        if mode != os.fstat(fd).st_mode & 0o777:
             try:
                 os.fchmod(fd, mode)
             except OSError as error:

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 
+from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.local_socket import reason_of
@@ -83,6 +84,7 @@ class Run:
         self.end_s = now_s() + self.timeout_s
         self.fault = ""
         self.cleaned: set[tuple[int, int]] = set()
+        self.modes = Modes()
         self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device
         self._slots = ExitStack()
         self._slot: Slot | None = None

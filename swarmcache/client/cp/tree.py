@@ -212,7 +212,7 @@ class TreeCopy:
             try:
                 with os.scandir(source) as listing:
                     entries = sorted((e.name, e.is_dir(follow_symlinks=False)) for e in listing)
-                directory = self._directory(source, target, real[1], parent)
+                directory = self._directory(source, target, real, parent)
             except OSError as error:
                 yield self._fail(
                     source, target, reason_of(error), parent.unit if parent else None, real[1]
@@ -232,15 +232,16 @@ class TreeCopy:
             waiting += reversed(below)
 
     def _directory(
-        self, source: bytes, target: bytes, real: bytes, parent: _Directory | None
+        self, source: bytes, target: bytes, reals: tuple[bytes, bytes], parent: _Directory | None
     ) -> _Directory:
         """Find a directory of the destination, or stage a new one. Raises OSError."""
+        real_source, real = reals
         if real in self._directories:
             return self._directories[real]
         if real in self._sources:
             raise OSError(errno.EEXIST, TAKEN)
         status = os.stat(source)
-        mode = stat.S_IMODE(status.st_mode)
+        mode, _ = self._run.modes.of(real_source, status)  # its files have the note
         closed = ~mode & stat.S_IRWXU
         path, unit = target.rstrip(b"/") or target, parent.unit if parent else None
         if parent is not None and unit is not None:

@@ -1,0 +1,64 @@
+"""The mode that ``cp`` gives to the result: that of the source or, in a cache, of its original.
+
+The modes in a cache say nothing about the originals. Its directories are sticky and admit one user
+(see ``storage/user_tree.py``), and its files are readable by all, because users share them.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+
+from swarmcache.locations import OWN_DIRECTORY
+
+PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
+_FILE_MODES = (0o444, 0o555)  # in a cache
+
+
+class Modes:
+    """Remembers which directories are in a cache, so that other sources cost no call per file."""
+
+    def __init__(self) -> None:
+        self._tops = {b"/": b""}
+
+    def of(self, real_path: bytes, status: os.stat_result) -> tuple[int, str]:
+        """Return the mode for the copy of a file or directory, and a note or ""."""
+        mode, is_directory = stat.S_IMODE(status.st_mode), stat.S_ISDIR(status.st_mode)
+        top = self._top(real_path if is_directory else os.path.dirname(real_path))
+        if not top:
+            return mode, ""
+        original = real_path[len(top) :] or b"/"
+        is_sticky = is_directory and bool(mode & stat.S_ISVTX)
+        if original.startswith(b"/" + os.fsencode(OWN_DIRECTORY)):  # such as an unpacked archive
+            return 0o755 if is_sticky else mode, ""
+        with suppress(OSError):
+            there = os.stat(original)
+            if stat.S_IFMT(there.st_mode) == stat.S_IFMT(status.st_mode):
+                return stat.S_IMODE(there.st_mode), ""
+        if is_sticky or (not is_directory and mode in _FILE_MODES):  # it may have been private
+            return mode & stat.S_IRWXU | stat.S_IWUSR, PRIVATE
+        return mode, ""  # a job has added it
+
+    def _top(self, directory: bytes) -> bytes:
+        """The user's directory of the cache in which this one is; empty if it is in none."""
+        unknown = []
+        while directory.startswith(b"/") and directory not in self._tops:
+            unknown.append(directory)
+            directory = os.path.dirname(directory)
+        top = self._tops.get(directory, b"")
+        for each in reversed(unknown):
+            top = self._tops[each] = top or (each if _is_top(each) else b"")
+        return top
+
+
+def _is_top(directory: bytes) -> bool:
+    """Whether this is ``<cache.dir>/<user>``. Another user cannot make a directory look like it."""
+    try:
+        status = os.lstat(directory)
+        if status.st_mode & (stat.S_ISVTX | stat.S_IRWXO) != stat.S_ISVTX:
+            return False
+        own = os.lstat(os.path.join(os.path.dirname(directory), os.fsencode(OWN_DIRECTORY)))
+    except OSError:
+        return False
+    return own.st_uid == status.st_uid and own.st_uid in (0, os.geteuid())
