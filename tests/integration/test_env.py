@@ -23,6 +23,8 @@ import swarmcache
 from swarmcache.client import prefetched
 from swarmcache.client.directories import agent
 from swarmcache.client.environments.prefixes import Relocation
+from swarmcache.client.environments.prompts import with_prompt
+from swarmcache.errors import NotCached
 from tests.support.local_daemons import COMMAND, LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -496,6 +498,32 @@ def test_a_packed_conda_environment_is_finished_once_for_all_jobs(client, tmp_pa
     assert not library.stat().st_mode & 0o222
     assert client.env(archive) == layer
     assert PLACEHOLDER in (plain / "lib/libssl.so").read_text()
+
+
+@pytest.mark.parametrize("packed", [False, True])
+def test_the_prompt_keeps_the_name_of_a_venv(client, source, packed):
+    with open(source / "bin/activate", "a") as script:  # as uv and virtualenv do
+        script.write('VIRTUAL_ENV_PROMPT=$(basename "$VIRTUAL_ENV")\n')
+
+    layer = client.env(pack(source) if packed else source)
+
+    assert shell('source "$1/bin/activate"; echo "$VIRTUAL_ENV_PROMPT"', layer) == ["venv"]
+
+
+def test_a_name_in_a_prompt_is_not_executed():
+    script = with_prompt(b"bin/activate", b'basename "$VIRTUAL_ENV"', "-é '$(id)`id`\n".encode())
+
+    assert shell(os.fsdecode(script)) == ["-é ___id__id__"]
+
+
+@pytest.mark.parametrize("name", ["bin/python", "pyvenv.cfg", "../requirements.txt"])
+def test_a_file_that_is_no_archive_is_answered_with_what_is_expected(client, source, name):
+    write(source.parent / "requirements.txt", "torch\n")
+
+    with pytest.raises(NotCached, match="expected the directory of an environment") as refused:
+        client.env(os.path.normpath(source / name))
+
+    assert str(refused.value).endswith(f"name '{source}' instead") == (".." not in name)
 
 
 def test_a_packed_venv_runs_from_a_cached_base_python(node, client, source):

@@ -9,6 +9,7 @@ from swarmcache.client.archives.compression import decode_streams, decoder_of
 from swarmcache.client.archives.members import Member
 from swarmcache.client.archives.streams import ArchiveFile, Stream
 from swarmcache.client.archives.tar_reader import HEADER_BYTES, is_header, tar_members
+from swarmcache.client.archives.variants import NoArchive
 from swarmcache.client.archives.zip_reader import LOCAL_MAGIC, Index, ZipReader, find_index
 from swarmcache.errors import ArchiveRefused
 
@@ -53,7 +54,7 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
         problem = "the zip file has no index, so it is truncated or the first volume of several"
         raise ArchiveRefused(problem)
     if not head:
-        raise ArchiveRefused("it is empty, and so neither a tar file nor a zip file")
+        raise NoArchive("it is empty, and so neither a tar file nor a zip file")
     return tar_members(stream, end_is_known=False)  # one without members, or a refusal
 
 

@@ -9,7 +9,7 @@ import os
 from binascii import b2a_base64
 from itertools import chain
 
-from swarmcache.client.archives.variants import SHARED, Variant
+from swarmcache.client.archives.variants import SHARED, NoArchive, Variant
 from swarmcache.client.calls import TimedOut, call
 from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer
 from swarmcache.client.local_socket import REPLY_MAX_BYTES, path_of, reason_of
@@ -111,6 +111,8 @@ def _find_or_extract(
             if is_denied(error):
                 give_up_copies(client.connections, [asked], end_s - now_s())
             raise
+        except NoArchive as error:
+            raise NotCached(variant.refusal_of_other_file(asked, error)) from error
         except SourceChanged as error:
             reason = str(error)
         except (SwarmcacheError, OSError) as error:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.client.archives.members import SECOND_NS, Kind, Member, corrupt, shown, truncated
 from swarmcache.client.archives.streams import Stream
+from swarmcache.client.archives.variants import NoArchive
 from swarmcache.errors import ArchiveRefused
 from swarmcache.units import rounded_size
 
@@ -112,7 +113,7 @@ def _next_header(stream: Stream, end_is_known: bool, *, in_member: bool) -> byte
     if offset and zeros_bytes and len(block) < HEADER_BYTES and not block.strip(b"\0\r\n"):
         return None
     if not start and (offset or block[257:262] != b"ustar"):
-        raise ArchiveRefused("it is neither a tar file (plain, gz, bz2, xz, zst) nor a zip file")
+        raise NoArchive("it is neither a tar file (plain, gz, bz2, xz, zst) nor a zip file")
     if offset - start >= 2 * HEADER_BYTES and is_header(block):
         return block
     if offset > start:

@@ -9,6 +9,7 @@ import os
 import stat
 
 from swarmcache.client.archives.names import extraction_name
+from swarmcache.errors import ArchiveRefused
 from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -18,6 +19,10 @@ if TYPE_CHECKING:
     from swarmcache.client.source import Source
 
 
+class NoArchive(ArchiveRefused):
+    """A file is of no format that archives have."""
+
+
 class Variant:
     """The read-only extraction that all jobs of a user share."""
 
@@ -25,6 +30,10 @@ class Variant:
 
     def name(self, source: Source) -> bytes:
         return extraction_name(source)
+
+    def refusal_of_other_file(self, asked: bytes, error: NoArchive) -> str:
+        """What the user is told about a file that is no archive."""
+        return f"cannot extract it: {error}"
 
     def finish(self, directory: bytes) -> None:
         """Change the unpacked files before any job sees them. Raises OSError."""

@@ -20,7 +20,7 @@ from functools import partial
 import msgspec
 
 from swarmcache.client.archives.names import extraction_name
-from swarmcache.client.archives.variants import Variant, regular_files
+from swarmcache.client.archives.variants import NoArchive, Variant, regular_files
 from swarmcache.client.calls import check_cancelled
 from swarmcache.client.environments import plan
 from swarmcache.client.environments.layer import Derived, Layer, read, remove
@@ -33,6 +33,7 @@ from swarmcache.client.environments.venvs import (
     is_venv,
     plan_venv,
 )
+from swarmcache.client.names import absolute
 from swarmcache.client.source import Source, real_path_of
 from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import ArchiveRefused
@@ -57,6 +58,15 @@ class PackedEnvironment(Variant):
     def name(self, source: Source) -> bytes:
         stem, _, version = extraction_name(source, b"environment").rpartition(b"-")
         return b"%s-%s" % (re.sub(rb"[^\w.-]", b"_", stem[:STEM_MAX_BYTES]), version)
+
+    def refusal_of_other_file(self, asked: bytes, error: NoArchive) -> str:
+        problem = "expected the directory of an environment, or a tar or zip file of one"
+        directory = os.path.dirname(absolute(asked))
+        # Its parent too, for a program in ``bin``. The file itself may be a link out of it.
+        for each in (directory, os.path.dirname(directory)):
+            if is_environment(each):
+                return f"{problem}; name {os.fsdecode(each)!r} instead"
+        return problem
 
     def finish(self, directory: bytes) -> None:
         remove(os.path.join(directory, LAYER_NAME))  # in an archive of a cached copy
@@ -95,7 +105,8 @@ def _relocate(layer: Layer) -> None:
         raise ValueError("nothing in it tells its former path; pack it with conda-pack")
     # The packers replace the environment's interpreters in shebangs by ``/usr/bin/env NAME``.
     relocation = Relocation(old, layer.path, layer.programs())
-    conversions = plan.conversions(layer, relocation, scripts, [*recorded, *placeholders])
+    named = min(former, default=layer.copy)
+    conversions = plan.conversions(layer, relocation, scripts, [*recorded, *placeholders], named)
     if UNPACK_SCRIPT in scripts:  # job scripts may still call it
         conversions[UNPACK_SCRIPT] = partial(_constant, _FINISHED)
     for name, content in plan.path_files(layer).items():

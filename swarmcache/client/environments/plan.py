@@ -7,9 +7,11 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 
 import msgspec
 
+from swarmcache.client.environments import prompts
 from swarmcache.client.environments.layer import Derived, Layer, Text, read
 from swarmcache.client.environments.prefixes import Relocation, anchored
 from swarmcache.client.environments.venvs import CONFIG, Getters, interpreters, is_venv, plan_venv
@@ -70,7 +72,8 @@ def plan_directory(layer: Layer, source: bytes, get: Getters) -> list[str]:
         if directory := os.path.dirname(name):
             layer.override(directory, None)
     recorded = [os.fsencode(each.path) for each in paths if each.has_prefix]
-    for name, convert in conversions(layer, relocation, scripts, recorded).items():
+    named = min(activated(scripts), default=source)
+    for name, convert in conversions(layer, relocation, scripts, recorded, named).items():
         # 0.3.0 may have stored it with ``/usr/bin/env`` in place of a long shebang.
         revised = name not in scripts or _OTHER_SHEBANG.match(scripts[name])
         path = os.path.join(layer.copy, name)
@@ -94,9 +97,19 @@ def plan_directory(layer: Layer, source: bytes, get: Getters) -> list[str]:
 
 
 def conversions(
-    layer: Layer, relocation: Relocation, scripts: Iterable[bytes], recorded: Iterable[bytes]
+    layer: Layer,
+    relocation: Relocation,
+    scripts: Iterable[bytes],
+    recorded: Iterable[bytes],
+    named: bytes,
 ) -> dict[bytes, Convert]:
-    """How to relocate each file. ``recorded``: those into which conda has written the prefix."""
+    """How to relocate each file. ``recorded``: those into which conda has written the prefix.
+
+    ``named``: the path after which the prompt is named.
+    """
+
+    def activation(script: bytes, content: bytes) -> bytes:
+        return prompts.with_prompt(script, relocation.text(content), os.path.basename(named))
 
     def convert(content: bytes) -> bytes:
         return relocation.binary(content) if b"\0" in content else relocation.text(content)
@@ -109,6 +122,7 @@ def conversions(
     # The interpreter derives its prefix from its real path, so it cannot be a link.
     others = files(layer, [*recorded, *interpreters(layer)])
     result: dict[bytes, Convert] = dict.fromkeys(texts, relocation.text)
+    result |= {name: partial(activation, name) for name in prompts.SCRIPTS if name in result}
     return result | dict.fromkeys(others, convert)
 
 
