@@ -19,7 +19,7 @@ from swarmcache.client.hub.lock import Lock
 from swarmcache.client.hub.name import HubName, is_commit
 from swarmcache.client.hub.repository import Repository, Tree
 from swarmcache.client.hub.tasks import Cause, Outcome, Task, run_task
-from swarmcache.client.hub.variables import Variables
+from swarmcache.client.hub.variables import OFFLINE_VARIABLES, Variables
 from swarmcache.client.hub.views import view_of
 from swarmcache.client.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
@@ -28,6 +28,11 @@ from swarmcache.errors import SourceUnreadable
 # that no scheduler has started, within the rate limit.
 RECENT_S = 60.0
 REPORT_S = 0.5
+# A look-up that takes this long to find the Hub unreachable counts for other repositories too, so
+# that a command with several names waits once. Quicker failures may concern one repository.
+HANGS_AFTER_S = 5.0
+
+_hanging: dict[str, Outcome] = {}  # the latest such look-up of this process, by endpoint
 
 OnDownload = Callable[[int, int], None]  # gets the bytes that are done, and their total
 
@@ -143,13 +148,18 @@ class Resolver:
         key = self._look_up_key(revision)
         cached = self._repository.commit_of(revision)
         usable = bool(cached) and self._repository.has_snapshot(cached)
-        outcome = self._coordination.outcome(key)
-        if outcome is None or not self._still_counts(outcome, usable=usable):
-            end_s = self._end_s
+        former, endpoint = self._coordination.outcome(key), self._variables.first("HF_ENDPOINT")
+        known = filter(None, (former, _hanging.get(endpoint)))
+        outcome = next((each for each in known if self._still_counts(each, usable=usable)), None)
+        if outcome is None:
+            end_s, began_s = self._end_s, time.monotonic()
             if usable and end_s is not None:  # leave half of the time for what the cache has
                 self._end_s = (time.monotonic() + end_s) / 2
             try:
-                outcome = self._once(key, key, outcome, lambda: self._task(revision, []), 0)
+                outcome = self._once(key, key, former, lambda: self._task(revision, []), 0)
+                was_slow = time.monotonic() >= began_s + HANGS_AFTER_S
+                if outcome.cause is Cause.UNREACHABLE and was_slow:
+                    _hanging[endpoint] = outcome
             except SourceUnreadable:
                 outcome = Outcome(time.time(), "", Cause.UNREACHABLE, "no answer in time")
             finally:
@@ -205,7 +215,8 @@ class Resolver:
     def _obstacle(self) -> tuple[str, str] | None:
         """Why the Hub is not asked, and a remedy if there is a better one than ``hf download``."""
         if self._variables.offline:
-            return "HF_HUB_OFFLINE is set", ""
+            variable = next(filter(self._variables.first, OFFLINE_VARIABLES))
+            return f"{variable} is set", ""
         if not self._writable:
             return "the cache is read-only", "ask its owner, or set HF_HUB_CACHE to one of your own"
         if find_spec("huggingface_hub") is None:

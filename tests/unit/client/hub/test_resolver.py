@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 from pathlib import Path
 
 import msgspec
@@ -10,6 +11,7 @@ import pytest
 from swarmcache.client.hub import resolver
 from swarmcache.client.hub.jobs import Pinned, job_variables, make_hub_cache, pin
 from swarmcache.client.hub.repository import Repository
+from swarmcache.client.hub.tasks import Cause, Outcome
 from swarmcache.client.hub.variables import Variables
 from swarmcache.errors import SourceUnreadable
 from tests.support.mock_hub import blob_of, commit_of, content_of, fill_cache
@@ -53,6 +55,34 @@ def test_a_partial_snapshot_serves_only_the_names_that_it_has(cache, environ):
     assert content(pin(NAME + b"?exclude=onnx/", environ)).keys() == {"config.json", "model.bin"}
     with pytest.raises(SourceUnreadable, match="select no file"):
         pin(NAME + b"?include=*.gguf", environ)
+
+
+@pytest.mark.parametrize("variable", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
+def test_the_variable_that_forbids_a_download_is_named(environ, variable):
+    with pytest.raises(SourceUnreadable, match=f"lacks it, and {variable} is set"):
+        pin(NAME, environ | {variable: "1"})
+
+
+@pytest.mark.parametrize(("hangs_after_s", "asked"), [(0.0, "ac"), (3600.0, "abc")])
+def test_a_hub_that_hangs_is_awaited_once_for_the_names_in_the_cache(
+    cache, environ, monkeypatch, hangs_after_s, asked
+):
+    tasks = []
+
+    def unreachable(task, *_):
+        tasks.append(task.repository)
+        return Outcome(time.time(), "", Cause.UNREACHABLE, "TimeoutError")
+
+    for name, value in {"run_task": unreachable, "find_spec": bool, "_hanging": {}}.items():
+        monkeypatch.setattr(resolver, name, value)
+    monkeypatch.setattr(resolver, "HANGS_AFTER_S", hangs_after_s)
+    for name in "ab":
+        fill_cache(cache, FILES, f"models--org--{name}")
+        assert "cannot be reached" in pin(f"hf://org/{name}".encode(), environ).warning
+    with pytest.raises(SourceUnreadable, match="cannot be reached"):
+        pin(b"hf://org/c", environ)
+
+    assert tasks == [f"org/{name}" for name in asked]
 
 
 def test_without_a_tree_lost_shards_and_blobs_are_noticed(cache, environ):
