@@ -53,6 +53,13 @@ def names(lines):
     return sorted(os.path.basename(line["path"]) for line in lines)
 
 
+def test_rm_says_that_a_held_directory_is_in_use(cluster, model):
+    with Client(cluster.a.socket) as client, client.hold(model, strict=True):
+        done = cluster.a.run("rm", model)
+
+    assert done.returncode == 0 and b"still using it" in done.stderr
+
+
 def test_ls_pin_verify_and_rm_mean_the_files_of_get(cluster, model):
     node, files = cluster.a, ["9f", "bin", "config", "vocab"]
     assert node.run("path", model).stdout == os.fsencode(copy := get(node, model)) + b"\n"

@@ -100,9 +100,10 @@ class StoredDirectory:
         # The names are read first, since the snapshot is removed with the copy.
         async for page in self._small_files():
             yield [Outcome(path, True, "", size_bytes) for path, size_bytes in page.files]
+        in_use = self.in_use or self.is_held()
         if not await self.context.on_disk(self.selected.remove):
             yield [Outcome(self.selected.path, False, "it is being fetched again")]
-        elif self.in_use:
+        elif in_use:
             yield [Outcome(self.selected.path, True, "a process is still using it")]
 
     async def verify(self) -> Outcomes:
