@@ -95,11 +95,15 @@ REOPEN_ATTEMPTS_MAX = 10
 
 @dataclass(frozen=True)
 class DirectoryStatus:
-    """One cache directory. ``lost``: why it is not in use; empty when it is."""
+    """One cache directory. ``lost``: why it is not in use; empty when it is.
+
+    ``unfinished_bytes``: the part of its used space that is for unfinished downloads.
+    """
 
     path: str
     disk: DiskStatus
     lost: str = ""
+    unfinished_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -690,7 +694,8 @@ class Cache:
         for directory in self._directories:
             try:
                 with directory.gate.visit():
-                    found.append(DirectoryStatus(directory.path, directory.status()))
+                    disk, unfinished_bytes = directory.status(), directory.unfinished_bytes()
+                found.append(DirectoryStatus(directory.path, disk, "", unfinished_bytes))
             except DiskFailed as error:
                 self._suspect(directory, error)
         lost = [DirectoryStatus(path, DiskStatus(), why) for path, why in self._lost.items()]

@@ -81,13 +81,13 @@ def _this_node(node: Fields, limits: Limits) -> Iterator[Line]:
         tracker = f"unreachable (acting tracker: {node['stand_in']})"
     address = node.get("address", "?")
     yield from limits.text(f"This node: {address}, tracker {tracker}, {_count(connected, 'peer')}")
-    yield from limits.text(f"Cache: {_disk_text(node.get('disk', {}))}")
     directories = node.get("directories", [])
+    yield from limits.text(f"Cache: {_disk_text(node, directories)}")
     for each in directories:
         if each.get("lost"):
             yield from limits.text(f"  lost: {each.get('path')}: {each['lost']}", ERROR)
         elif len(directories) > 1:
-            yield from limits.text(f"  {each.get('path')}: {_disk_text(each.get('disk', {}))}")
+            yield from limits.text(f"  {each.get('path')}: {_disk_text(each, [each])}")
     yield from _fallbacks("on this node", node, limits)
     if distrusted := ", ".join(str(peer.get("node")) for peer in peers if peer.get("distrusted")):
         text = f"Temporarily avoided after sending corrupt chunks: {distrusted}"
@@ -115,9 +115,17 @@ def _encryption(node: Fields | None, cluster: Fields, limits: Limits) -> Iterato
         yield from limits.text(text, WARNING if plain else "")
 
 
-def _disk_text(disk: Fields) -> str:
-    used, free, capacity = _sizes(disk, "used_bytes", "free_bytes", "capacity_bytes")
-    return f"{_count(disk.get('file_count', 0), 'file')}, {used}; disk: {free} free of {capacity}"
+def _disk_text(owner: Fields, directories: Sequence[Fields]) -> str:
+    """``owner``: a node with its cache ``directories``, or one of those."""
+    disk = owner.get("disk", {})
+    used_bytes = disk.get("used_bytes") or 0
+    unfinished_bytes = min(used_bytes, sum(it.get("unfinished_bytes", 0) for it in directories))
+    files = _count(disk.get("file_count", 0), "file")
+    text = f"{files}, {rounded_size(used_bytes - unfinished_bytes)}"
+    if unfinished_bytes:
+        text += f", and {rounded_size(unfinished_bytes)} for unfinished downloads"
+    free, capacity = _sizes(disk, "free_bytes", "capacity_bytes")
+    return f"{text}; disk: {free} free of {capacity}"
 
 
 def _fallbacks(where: str, counters: Fields, limits: Limits) -> Iterator[Line]:
@@ -173,10 +181,18 @@ def _node_order(node: Fields) -> tuple[int, list[str | int]]:
 
 
 def _node_names(nodes: Sequence[Fields]) -> dict[str, str]:
-    """By address: the host name without its domain if that is unique, or else the address."""
+    """By address: the first that is unique of the short host name, that with the port, and the
+    address. Jobs that share a swarm may run on one host."""
     hosts = {each["node"]: str(each.get("name") or "").partition(".")[0] for each in nodes}
-    uses = Counter(hosts.values())
-    return {node: host if host and uses[host] == 1 else node for node, host in hosts.items()}
+    choices = {
+        node: [host, f"{host}:{node.rpartition(':')[2]}"] if host else []
+        for node, host in hosts.items()
+    }
+    uses = Counter(name for names in choices.values() for name in names)
+    return {
+        node: next((name for name in names if uses[name] == 1), node)
+        for node, names in choices.items()
+    }
 
 
 def _nodes_summary(nodes: Sequence[Fields]) -> str:

@@ -22,6 +22,7 @@ class Directory(TypedDict):
     path: str
     disk: Disk
     lost: str  # why it is not in use; empty if it is
+    unfinished_bytes: int  # the part of ``used_bytes`` that is for unfinished downloads
 
 
 class Peer(TypedDict):

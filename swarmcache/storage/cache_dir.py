@@ -560,8 +560,8 @@ class CacheDir:
     def status(self) -> DiskStatus:
         """The disk's space; reservations count as used. Raises LocalError."""
         file_count, stored_bytes = self.index.totals()
-        for _, size in self.registry.sizes():
-            file_count += size.files
+        for record, size in self.registry.sizes():
+            file_count += size.files if record.complete else 0
             stored_bytes += size.size_bytes
         with disk_errors("query free space"):
             disk = os.fstatvfs(self.root.fd)
@@ -571,6 +571,12 @@ class CacheDir:
             used_bytes=stored_bytes + self.account.reserved_bytes(),
             file_count=file_count,
         )
+
+    def unfinished_bytes(self) -> int:
+        """The part of the used space that is reserved, or taken by incomplete directories."""
+        records = [each.record for each in self.registry.all() if not each.record.complete]
+        sizes = self.registry.charges.of(records)
+        return self.account.reserved_bytes() + sum(size.size_bytes for size in sizes)
 
     # --- eviction -----------------------------------------------------------------------------
 

@@ -1,11 +1,13 @@
 """``status`` gives a directory one total."""
 
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from swarmcache import Client
+from swarmcache.commands.status_tables import Limits, status_lines
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from tests.integration.test_directories import put
 from tests.support.box import wait_until
@@ -29,6 +31,10 @@ sys.exit(main())
 """
 
 
+def cache_line(client):
+    return list(status_lines(client.status(), Limits(200)))[1].text
+
+
 @pytest.mark.slow
 def test_two_tasks_get_one_total_of_the_packs_and_large_files(tmp_path):
     source, pause = tmp_path / "sources/model", put(tmp_path / "pause")
@@ -49,11 +55,17 @@ def test_two_tasks_get_one_total_of_the_packs_and_large_files(tmp_path):
             copies = [tasks.submit(client.get, source, strict=True) for _ in range(2)]
             try:
                 (total,), (part,) = wait_until(paused, 30, "all but the last file")
+                during = cache_line(client)
             finally:
                 pause.unlink()
             assert copies[0].result() == copies[1].result()
             assert client.status()["node"]["directory_downloads"] == []
+            after = cache_line(client)
 
+    # The snapshot of a directory counts as a file.
+    pattern = r"Cache: 2 files, (\S+) .iB, and (\S+) .iB for unfinished downloads; disk: .*"
+    assert (found := re.fullmatch(pattern, during)) and float(found[1]) < float(found[2]), during
+    assert re.fullmatch(r"Cache: 5 files, \S+ .iB; disk: .*", after)
     assert (total["path"], total["files"], total["size_bytes"]) == (str(source), 4, 3 * LARGE + 105)
     assert (total["from_file_server_bytes"], total["from_peers_bytes"]) == (LARGE + 105, 0)
     assert (part["path"], total["version_ids"]) == (f"{source}/z", [part["version_id"]])

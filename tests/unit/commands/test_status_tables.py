@@ -116,6 +116,12 @@ def test_nodes_with_one_host_name_are_shown_by_address() -> None:
     assert names == ["n1.a.cluster:7381", "n1.b.cluster:7381", "n2"]
 
 
+def test_daemons_on_one_host_are_shown_by_name_and_port() -> None:
+    members = [member("n1", node=f"10.0.0.1:{port}") for port in (40001, 40002)]
+
+    assert first_words(shown({"members": members}))[-2:] == ["n1:40001", "n1:40002"]
+
+
 def test_without_a_tracker_nodes_and_the_reason_are_shown() -> None:
     lines = shown({"members": [member("n1", state="dead", disk="sick")], "reason": "gone"})
 
