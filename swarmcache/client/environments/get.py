@@ -16,7 +16,7 @@ from swarmcache.client.environments import packed
 from swarmcache.client.environments.installed import is_missing, remove_added_packages
 from swarmcache.client.environments.layer import Layer
 from swarmcache.client.environments.plan import plan_directory
-from swarmcache.client.environments.venvs import Get, Getters, is_environment
+from swarmcache.client.environments.venvs import NO_ENVIRONMENT, Get, Getters, is_environment
 from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.source import real_path_of
@@ -39,8 +39,7 @@ def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> A
     if os.path.basename(source) == LAYER_NAME:
         return Answer(asked, source, cached=True, hit=True)
     if not is_environment(source):
-        reason = "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
-        return Answer(asked, source, reason=reason, reason_code=ReasonCode.UNCACHEABLE)
+        return Answer(asked, source, reason=NO_ENVIRONMENT, reason_code=ReasonCode.UNCACHEABLE)
     copy = get(asked, list(unneeded))
     if not copy.cached:
         return copy

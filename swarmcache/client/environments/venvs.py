@@ -21,6 +21,7 @@ from swarmcache.protocol.layers import BASE_NAME
 
 CONFIG = b"pyvenv.cfg"
 CONDA_META = b"conda-meta"
+NO_ENVIRONMENT = "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
 
 _INTERPRETER = re.compile(rb"(python|pypy)[\d.]*t?")
 _LIBRARIES = (b"lib", b"lib64")

@@ -141,10 +141,10 @@ def _problem_of(each: Input) -> str:
     except OSError as error:
         return reason_of(error) + (": all nodes must see the Hub cache" if each.pinned else "")
     if each.kind is Kind.ENVIRONMENT and os.access(each.path, os.X_OK):
-        from swarmcache.client.environments.venvs import is_environment
+        from swarmcache.client.environments.venvs import NO_ENVIRONMENT, is_environment
 
         if not is_environment(each.path):
-            return "it is not a Python environment: it has neither pyvenv.cfg nor conda-meta"
+            return NO_ENVIRONMENT
         python = os.path.join(each.path, b"bin/python")
         if os.path.islink(python) and not os.path.exists(python):  # the next in PATH would run
             return f"its base Python is missing: {os.fsdecode(os.path.realpath(python))}"
