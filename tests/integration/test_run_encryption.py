@@ -68,5 +68,5 @@ def test_a_job_does_not_start_without_the_library(tmp_path, monkeypatch, capsys)
     monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
     monkeypatch.setitem(sys.modules, "swarmcache.protocol.noise", None)
 
-    assert main.prepare_run(["no-such-program"], encrypt=True)() == 1
+    assert main.prepare_run(["sh", "-c", "exit 7"], encrypt=True)() == 1
     assert "pip install --upgrade cryptography" in capsys.readouterr().err
