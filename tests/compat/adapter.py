@@ -1,7 +1,16 @@
 """Every import of an internal module. After a move or a rename, only this file changes."""
 
+import os
+from contextlib import closing
+from unittest import mock
+
 import msgspec
 
+from swarmcache.chunks import chunk_digests
+from swarmcache.client.archives.names import extraction_name
+from swarmcache.client.hub import jobs as hub_jobs
+from swarmcache.client.hub.repository import File, Repository
+from swarmcache.client.source import open_source
 from swarmcache.commands.app import build_app
 from swarmcache.core.directories.snapshot import (
     DirectorySource,
@@ -43,7 +52,13 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
+from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, groupable
+from swarmcache.core.sharing import VACANT, Term
+from swarmcache.daemon.rejection_file import RejectionFile
+from swarmcache.net.chunk_connections import Connection
+from swarmcache.net.encrypted_data import send_encrypted
 from swarmcache.protocol import directories as trees
+from swarmcache.protocol import noise, status
 from swarmcache.protocol.auth import Acceptor, ClusterKey, Initiator, Keyring
 from swarmcache.protocol.control import (
     AboutReplicas,
@@ -80,6 +95,7 @@ from swarmcache.protocol.local import Answer, AnyRequest, decode_request, encode
 from swarmcache.protocol.local import encode_request as encode_local_request
 from swarmcache.protocol.path_digests import path_digest
 from swarmcache.storage.lease_journal import LeaseJournal
+from swarmcache.storage.meeting_place import MeetingPlace
 from swarmcache.storage.user_tree import User
 
 # Channel -> (message types, decoder, encoder). The channel names are keys in the fixtures.
@@ -98,6 +114,7 @@ CHANNELS = {
 }
 # The session of a directory. Its messages travel in frames.
 DIRECTORY_CHANNELS = {"from_client": trees.FromClient, "from_daemon": trees.FromDaemon}
+STATUS_DOCUMENT = status.Document
 SENDER, RECEIVER = "node1:7381", "node2:7381"
 
 
@@ -113,12 +130,38 @@ def open_journal(directory):
     return LeaseJournal(directory)
 
 
+def open_rejection_file(directory, config):
+    return RejectionFile([str(directory)], config)
+
+
+def vacate_term(root, name, number):
+    """Leave a meeting place as the last job of a shared swarm does."""
+    MeetingPlace(str(root), name).claim(Term(number, VACANT))
+
+
+def name_of_extraction(archive):
+    with closing(open_source(os.fsencode(archive))) as source:
+        return extraction_name(source)
+
+
+def store_hub_file_list(repository, commit, files):
+    """``files``: the size and the blob of each name."""
+    tree = {name: File(*fields) for name, fields in files.items()}
+    Repository(str(repository.parent), repository.name).set_tree(commit, tree)
+
+
+def resolve_hub_name(name, environ):
+    """The commit, and the variables that ``run`` adds to those of its job."""
+    pinned = hub_jobs.pin(name.encode(), environ)
+    return pinned.commit, hub_jobs.job_variables([pinned], None, environ)
+
+
 def digest_of_path(path):
     return path_digest(path)
 
 
-def keyring():
-    return Keyring([ClusterKey.from_secret(b"the secret of the fixtures", "compat")])
+def keyring(encryption):
+    return Keyring([ClusterKey.from_secret(b"the secret of the fixtures", "compat")], encryption)
 
 
 def node_identity():
@@ -126,21 +169,72 @@ def node_identity():
     return msgspec.msgpack.encode(NodeAddress(SENDER, 7382, "node1", "rack1"))
 
 
-def handshake_sides(purpose, identity):
+def handshake_sides(purpose, identity, modes=("off", "off")):
     return (
-        Initiator(keyring(), purpose, bytes(range(32)), identity),
-        Acceptor(keyring(), purpose, bytes(range(32, 64)), b"acceptor"),
+        Initiator(keyring(modes[0]), purpose, bytes(range(32)), identity),
+        Acceptor(keyring(modes[1]), purpose, bytes(range(32, 64)), b"acceptor"),
     )
+
+
+def fixed_ephemeral_keys():
+    """A context in which an encrypted handshake always has the same bytes."""
+    real = noise.Handshake
+
+    def fixed(*arguments, initiator):
+        key = (b"i" if initiator else b"a") * 32
+        return real(*arguments, initiator=initiator, ephemeral=key)
+
+    return mock.patch.object(noise, "Handshake", fixed)
+
+
+def skip_to_record(records, number):
+    """Continue as if this many records had been sent."""
+    records._send._n = number
+
+
+def sent_files_request(keys):
+    """What a client writes to a data connection to ask for two small files."""
+    sent = bytearray()
+    connection = Connection(mock.Mock(send=lambda data: sent.extend(data) or len(data)), None)
+    connection._keys = keys
+    connection.request(FilesRequest(bytes(range(64))))
+    return bytes(sent)
+
+
+def sent_response_data(records, data):
+    """What a server writes to an encrypted data connection after the header of a response."""
+    sent = bytearray()
+    send_encrypted(records, len(data), lambda at, part: data[at : at + len(part)], sent.extend)
+    return bytes(sent)
 
 
 def data_plane_frames():
     return {
         "chunk_request": ChunkRequest(bytes(range(32)), 3, 5).encode(),
+        "run_request": ChunkRequest(bytes(range(32)), 3, 70_000, 9).encode(),
         "files_request": FilesRequest(bytes(range(64))).encode(),
         "ok": RESPONSE.pack(OK, 262144),
         "absent": RESPONSE.pack(ABSENT, 0),
         "busy": RESPONSE.pack(BUSY, 0),
         "error": RESPONSE.pack(ERROR, 0),
+    }
+
+
+def group_of(contents):
+    """The id and the chunks of the group of these versions, in the order that nodes agree on."""
+    group = Group.of(groupable(list(contents)))
+    layout = group.layout
+    digests = {
+        index: chunk_digests(MEMBER_CHUNK_BYTES, contents[each])
+        for index, each in enumerate(group.members)
+    }
+    return {
+        "id": group.version_id,
+        "chunk_size_bytes": layout.chunk_size_bytes,
+        "chunks": [
+            [layout.length_bytes(chunk), layout.digest(chunk, digests)]
+            for chunk in range(layout.chunk_count)
+        ],
     }
 
 
@@ -157,26 +251,33 @@ def decode_frame(channel, frame):
     return message, body[message_bytes:]
 
 
-def snapshot_of(rows):
+def snapshot_of(rows, sparse=None):
     """Encode entries that are given as their fields in order."""
-    return encode_snapshot(Entry(name, Kind(kind), *rest) for name, kind, *rest in rows)
+    return encode_snapshot((Entry(name, Kind(kind), *rest) for name, kind, *rest in rows), sparse)
 
 
 def open_snapshot(data):
     return Snapshot(data)
 
 
-def tree_source(root, uid, home, identity, selection):
-    return DirectorySource(root, uid, home, identity, selection)
+def tree_source(root, uid, home, identity, selection, unneeded=()):
+    return DirectorySource(root, uid, home, identity, selection, aliased=True, unneeded=unneeded)
 
 
 def seal_datagram(payload, time_us):
-    return DatagramAuth(keyring(), SENDER, time_us - 1).seal(payload, RECEIVER, time_us)
+    return DatagramAuth(keyring("off"), SENDER, time_us - 1).seal(payload, RECEIVER, time_us)
 
 
-def open_datagram(datagram, time_us):
+def encrypt_datagram(payload, time_us):
+    """The encrypted datagram, and its copy for nodes that do not encrypt."""
+    sender = DatagramAuth(keyring("prefer"), SENDER, time_us - 1)
+    sender.learn(True, time_us)
+    return sender.datagrams(payload, RECEIVER, time_us)
+
+
+def open_datagram(datagram, time_us, encryption):
     """The id of the sender and the payload, or None."""
-    return DatagramAuth(keyring(), RECEIVER, time_us - 1).open(datagram, time_us)
+    return DatagramAuth(keyring(encryption), RECEIVER, time_us - 1).open(datagram, time_us)
 
 
 def gossip_sections(payload):

@@ -5,6 +5,7 @@ from tests.compat.frozen import RELEASES
 from tests.support.fork_server import forking_in
 
 WITHOUT_DIRECTORIES = {"efa461f"}  # 0.2.0 cached the files of a directory singly
+BEFORE_0_4 = {"efa461f", "a3ec5a5"}  # without encryption, ``run --share`` and ``hf://`` names
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -25,4 +26,12 @@ def release(request):
     ids=lambda path: path.name,
 )
 def release_with_directories(request):
+    return request.param
+
+
+@pytest.fixture(
+    scope="session",
+    params=[pytest.param(path, id=path.name) for path in RELEASES if path.name not in BEFORE_0_4],
+)
+def release_since_0_4(request):
     return request.param

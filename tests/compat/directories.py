@@ -13,7 +13,9 @@ SOURCES = {
     "directory": (b"/nfs/corpus\xff", 1000, "", "name:12", b""),
     "list": (b"/nfs/corpus", 1000, "", "name:12", bytes(range(32))),
     "local": (b"/data", 0, "host", "host:8:1:0:12", b""),
+    "base Python": (b"/nfs/python", 1000, "", "name:12", b"", (b"lib/site-packages",)),
 }
+SPARSE = {b"a/large": 4096}  # the bytes of data
 
 
 def frames():
@@ -66,13 +68,18 @@ def describe(data):
                 name: [each.pack_version(segment).version_id for segment in snapshot.segments]
                 for name, each in sources.items()
             },
+            "pack_aliases": [
+                alias and alias.version_id
+                for alias in map(sources["directory"].pack_alias, snapshot.segments)
+            ],
+            "sparse": snapshot.sparse,
         }
     )
 
 
 def write_snapshot(target):
     """Write the snapshot and, one after the other, its packs."""
-    data = adapter.snapshot_of(rows())
+    data = adapter.snapshot_of(rows(), SPARSE)
     entries = adapter.open_snapshot(data).entries()
     packs = b"".join(content(each.name, each.size_bytes) for each in entries if each.packed)
     (target / "snapshot").write_bytes(data)

@@ -23,6 +23,7 @@ import swarmcache
 TOP = Path("/run/swarmcache-compat")
 SOURCES, CACHE = TOP / "sources", TOP / "cache"
 ARCHIVE = SOURCES / "archive.tar.gz"
+ARCHIVE_NAME = TOP / "archive-name"  # the name under which the release's client has unpacked it
 IMAGE_BYTES = 64 << 20
 LISTED = [SOURCES / f"list/{number:04d}" for number in range(1000)]
 
@@ -54,6 +55,7 @@ def _write_sources():
     files |= {path: path.name.encode() for path in [*LISTED, SOURCES / "list/unlisted"]}
     files |= {data / "large": b"large\n" * 300_000, data / "tool\udcff": b"#!/bin/sh\n"}
     files |= {data / "lock.mdb": b"writable", SOURCES / "outside": b"outside"}
+    files |= {data / "builder.lock": b""}
     for path, content in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
@@ -100,8 +102,11 @@ def _unpacked(daemon):
 
     A client derives the name from the archive's device number, which differs in every mount.
     """
-    (directory,) = CACHE.glob(f"*/*/{ARCHIVE.name}-*")
-    name = base64.b64encode(os.fsencode(directory.name)).decode()
+    if ARCHIVE_NAME.exists():
+        asked = ARCHIVE_NAME.read_bytes()
+    else:  # 0.3.0 gave that name to the directory
+        (asked,) = (os.fsencode(each.name) for each in CACHE.glob(f"*/*/{ARCHIVE.name}-*"))
+    name = base64.b64encode(asked).decode()
     request = {"op": "open_private", "name": name, "size_bytes": ARCHIVE.stat().st_size}
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as replies:
         connection.connect(str(daemon.socket))
@@ -125,12 +130,14 @@ def _use(cluster, fill):
         return all(row["verified"] for row in rows) and rows
 
     rows = wait_for(listing, "the stored copies")
+    archives = [row["path"] for row in rows if row.get("unpacked")]
     for row in rows:
         if row.get("unpacked"):  # 0.3.0 lists it under its path below the user's directory
             row["path"] = row["copies"][0].removeprefix(str(CACHE / "root"))
     keys = ("path", "size_bytes", "pinned_by")
     observed = {"ls": sorted(([row[key] for key in keys] for row in rows), key=str)}
     observed |= {"answers": _request(daemon), "unpacked": _unpacked(daemon)}
+    observed["unpacked"]["listed_as"] = archives
     observed["verify"] = daemon.run("verify").returncode
     observed["contents"] = _contents(CACHE / "root")
     peer = cluster.daemon("b", **settings)
@@ -159,7 +166,10 @@ def main(action, image):
     TOP.mkdir()
     subprocess.run(["mount", "-o", "loop", image, TOP], check=True)
     if action == "fill":
+        from tests.compat import adapter
+
         _write_sources()
+        ARCHIVE_NAME.write_bytes(adapter.name_of_extraction(ARCHIVE))
     with processes.cluster() as cluster:
         observed = _use(cluster, action == "fill")
     subprocess.run(["mount", "-o", "remount,ro", TOP], check=True)  # completes the image

@@ -19,7 +19,17 @@ def main():
     import tests.compat  # noqa: F401 (the generator is this tree's, the simulator the release's)
 
     sys.path.insert(-1, str(arguments.source.resolve()))
-    from tests.compat import directories, disk_image, interfaces, live, processes, stored, wire
+    from tests.compat import (
+        directories,
+        disk_image,
+        encryption,
+        interfaces,
+        jobs,
+        live,
+        processes,
+        stored,
+        wire,
+    )
 
     if not Path(processes.PACKAGES).is_relative_to(sys.prefix):
         parser.error("run this with the Python of a non-editable installation of the release")
@@ -33,6 +43,7 @@ def main():
         "handshakes": wire.handshakes(),
         "gossip": wire.gossip(),
         "encodings": wire.encodings(),
+        "encryption": encryption.samples(),
         "directory_frames": directories.frames(),
         "snapshots": directories.write_snapshot(target),
         "disk_image": disk_image.write(target / "disk.img.xz"),
@@ -50,6 +61,9 @@ def main():
         documents["json_keys"] = live.json_keys(cluster, first, second)
         stored.write_cache(cluster.directory / "cache", target / "cache.tar.gz")
         (target / "leases").write_text(stored.write_journal(cluster.directory / "journal"))
+        documents["rejection"] = stored.write_rejection_file(cluster.directory / "rejection")
+        documents["meeting_place"] = jobs.meet(cluster.directory / "job")
+        documents["hub_cache"] = jobs.write_hub_cache(cluster.directory / "hub")
     for name, document in documents.items():
         (target / f"{name}.json").write_text(json.dumps(document, indent=1, sort_keys=True) + "\n")
 

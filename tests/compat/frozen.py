@@ -10,6 +10,27 @@ def load(release, name):
     return json.loads((release / f"{name}.json").read_text())
 
 
+def listing(top):
+    """The small text files and the symbolic links below a directory, as JSON data."""
+    return {
+        str(path.relative_to(top)): (
+            {"link": str(path.readlink())} if path.is_symlink() else {"text": path.read_text()}
+        )
+        for path in top.rglob("*")
+        if path.is_symlink() or path.is_file()
+    }
+
+
+def restore(listed, top):
+    """The reverse of ``listing``."""
+    for name, entry in listed.items():
+        (path := top / name).parent.mkdir(parents=True, exist_ok=True)
+        if "link" in entry:
+            path.symlink_to(entry["link"])
+        else:
+            path.write_text(entry["text"])
+
+
 def differences(old, new, where=""):
     """What ``new`` has removed or changed. Additional dictionary keys are not differences."""
     if isinstance(old, dict) and isinstance(new, dict):

@@ -5,12 +5,14 @@ import json
 import os
 import socket
 import sys
+import tarfile
 from contextlib import closing, contextmanager
 
+from msgspec import inspect
 from prometheus_client.parser import text_string_to_metric_families
 
 import swarmcache
-from tests.compat import processes
+from tests.compat import adapter, processes
 from tests.compat.interfaces import key_paths, present
 
 ROUTES = {
@@ -71,6 +73,9 @@ def json_keys(cluster, first, second):
     for command in ("ls", "locate", "hosts", "replicas", "verify", "pin", "unpin", "rm"):
         found[command] = _json(first, command, *files)
     _cache(first, cluster.source("directory/file", 1000).parent)
+    with tarfile.open(archive := cluster.files / "archive.tar", "w") as tar:
+        tar.add(files[0], "file")
+    first.run("get", "--extract", archive).check_returncode()
     found["ls --directories"] = _json(first, "ls", "--directories")
     found["config"] = _json(first, "config")
     found["forget"] = _json(first, "forget", *files)
@@ -93,7 +98,20 @@ def json_keys(cluster, first, second):
     # The tracker's environment names a socket without a daemon, which doctor reports.
     cluster.tracker.env["SWARMCACHE_CLUSTER__TRACKER"] = cluster.tracker.address
     found["doctor"] = _json(cluster.tracker, "doctor")
+    found["status, as declared"] = _with_every_key(inspect.type_info(adapter.STATUS_DOCUMENT))
     return {command: present(key_paths(document)) for command, document in found.items()}
+
+
+def _with_every_key(info):
+    """A document of a type. Many lists in a real status are empty unless something has failed."""
+    match info:
+        case inspect.TypedDictType():
+            return {each.name: _with_every_key(each.type) for each in info.fields}
+        case inspect.ListType():
+            return [_with_every_key(info.item_type)]
+        case inspect.UnionType():
+            return next(filter(None, map(_with_every_key, info.types)), None)
+    return None
 
 
 def _get(address, path, headers):

@@ -1,4 +1,4 @@
-"""Writes and unpacks the stored cache directory and the lease journal."""
+"""Writes and unpacks the stored cache directory, the lease journal and the rejection file."""
 
 import os
 import sqlite3
@@ -8,9 +8,11 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from swarmcache import config
 from swarmcache.chunks import FileVersion, SmallFile
 from swarmcache.disk import Cache
-from tests.compat import adapter
+from tests.compat import adapter, processes
+from tests.compat.frozen import listing
 
 CHUNK_BYTES = 256 * 1024
 SOURCES = "/nfs/corpus"
@@ -93,6 +95,21 @@ def unpack_cache(archive, root):
             index.execute(f"UPDATE {table} SET uid = ?", (os.getuid(),))
     for path in (own / "partial").iterdir():
         os.utime(path)  # Old partial files expire.
+
+
+def open_rejection_file(directory):
+    options = {"cluster.tracker": "head:7480", "cluster.secret_file": "/etc/swarmcache/secret"}
+    settings = config.load(options, {}, Path(os.devnull), uid=1000)
+    return closing(adapter.open_rejection_file(directory, settings))
+
+
+def write_rejection_file(directory):
+    """What a daemon stores when the tracker has rejected it for its encryption."""
+    directory.mkdir()
+    with open_rejection_file(directory) as file:
+        file.store(True)
+    processes.wait_for((directory / "rejected").exists, "the rejection file")
+    return listing(directory)
 
 
 def boot_id():

@@ -30,7 +30,7 @@ def test_an_old_snapshot_names_the_same_packs(release):
 
 def test_a_new_scan_is_split_into_the_same_packs(release):
     """The bytes of a snapshot depend on the zlib build, so they are not compared."""
-    new = directories.describe(adapter.snapshot_of(directories.rows()))
+    new = directories.describe(adapter.snapshot_of(directories.rows(), directories.SPARSE))
 
     assert differences(load(release, "snapshots"), new) == []
 

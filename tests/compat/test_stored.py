@@ -1,4 +1,4 @@
-"""The current code opens the cache directory and the lease journal of each release."""
+"""The current code opens the cache directory, lease journal and rejection file of each release."""
 
 import json
 import os
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat import adapter, processes, stored
+from tests.compat.frozen import load, restore
 
 
 @pytest.fixture
@@ -64,6 +65,13 @@ def test_a_daemon_lists_and_verifies_the_copies(old_cache, index):
     pinned = [os.path.basename(file["path"]) for file in files if file["pinned_by"]]
     assert pinned == (["pinned"] if index == "kept" else [])
     assert sorted(verified.stdout.splitlines()) == sorted(f"{path}: ok" for path in expected)
+
+
+def test_a_rejected_daemon_stays_rejected(release_since_0_4, tmp_path):
+    restore(load(release_since_0_4, "rejection"), tmp_path)
+
+    with stored.open_rejection_file(tmp_path) as file:
+        assert file.rejected
 
 
 def test_the_old_journal_yields_its_open_leases(release, tmp_path):

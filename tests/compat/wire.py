@@ -125,8 +125,8 @@ def handshakes():
     return {"identity": identity.hex(), "frames": frames}
 
 
-def opened(datagram):
-    sender, payload = adapter.open_datagram(datagram, TIME_US)
+def opened(datagram, encryption="off"):
+    sender, payload = adapter.open_datagram(datagram, TIME_US, encryption)
     return {"sender": sender.hex(), "sections": plain(adapter.gossip_sections(payload))}
 
 
@@ -144,6 +144,17 @@ def gossip():
     }
 
 
+def group():
+    """Small files that share a chunk, and others around the size of one."""
+    sizes = (100, 200_000, 70_000, 5, 262_143, 262_144, 7, 600_000)
+    return adapter.group_of(
+        {
+            chunks.FileVersion(b"/nfs/%d" % at, size_bytes, 7): bytes([at]) * size_bytes
+            for at, size_bytes in reversed(list(enumerate(sizes)))
+        }
+    )
+
+
 def encodings():
     """Data-plane frames, and values that all nodes must compute in the same way."""
     origins = [chunks.origin_of(home, uid) for home in ("", "host") for uid in (0, 1000)]
@@ -153,6 +164,7 @@ def encodings():
         {
             "data_plane": adapter.data_plane_frames(),
             "version_ids": {each.origin: each.version_id for each in versions},
+            "group": group(),
             "manifest_root": manifest.root,
             "chunk_sizes": [chunks.choose_chunk_size(10**power) for power in range(13)],
             "chunk_mask": chunks.mask_to_bytes(chunks.mask_of([0, 3, 17])),
