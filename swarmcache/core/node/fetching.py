@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -70,9 +70,10 @@ class Fetching:
     ``users``: the users that want it, in order of arrival. ``download``: None until space is
     reserved. ``failures``: disk errors so far. ``requests``: the start time of each waiting
     request. ``reachability_due_s``: when to look for unreachable peers; every chunk from a peer
-    postpones that. ``delivered_at_s``: when the last such chunk came. ``reading``: this node has a
-    reader of the file version, hung or not. ``slow_at_s``: when the download was last known to wait
-    for a slow file server. ``read_error``: why this node's last read failed.
+    postpones that. ``delivered_at_s``: when the last such chunk came. ``reported``: the peers that
+    were last named to the tracker as unreachable. ``reading``: this node has a reader of the file
+    version, hung or not. ``slow_at_s``: when the download was last known to wait for a slow file
+    server. ``read_error``: why this node's last read failed.
     """
 
     version: FileVersion
@@ -86,6 +87,7 @@ class Fetching:
     reachability_due_s: float = 0.0
     reachability_checked: bool = False
     delivered_at_s: float = -math.inf
+    reported: Sequence[str] = ()
     download: Download | None = None
     phase: Phase = Phase.RESERVING
     membership: Membership = Membership.NOT_JOINED

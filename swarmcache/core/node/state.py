@@ -1076,7 +1076,7 @@ class NodeState:
                     )
                     fetching.postpone_reachability_check(now_s)
                     if not event.reused:
-                        fetching.delivered_at_s = now_s
+                        self._swarms.delivered(fetching, event.node, now_s, effects)
                     if download.held != held:
                         fetching.progress_at_s = now_s
                 case ChunkCorrupt():

@@ -10,7 +10,7 @@ are known; a file version is either fetched or seeded, never both.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from swarmcache.chunks import mask_to_bytes
 from swarmcache.core.node.download import Download
@@ -291,7 +291,27 @@ class Swarms:
             view = download.peers.get(neighbour.address.node)
             if view is None or not view.responsive:
                 nodes[neighbour.address.node] = None
-        missing = Missing(version_id, mask_to_bytes(stranded), list(nodes)[:LOADS_MAX])
+        self._report(fetching, stranded, nodes, effects)
+
+    def delivered(
+        self, fetching: Fetching, node: str, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """A peer has sent a chunk. If it was reported as unreachable, correct the report, or the
+        tracker would still lease that peer's chunks to this node."""
+        fetching.delivered_at_s = now_s
+        if node not in fetching.reported or fetching.download is None:
+            return
+        if others := [other for other in self.outages(fetching, now_s) if other != node]:
+            self._report(fetching, fetching.download.stranded(trust_untried=True), others, effects)
+        else:  # only a report that names a peer replaces the previous one
+            self._report(fetching, 0, [node], effects)
+            fetching.reported = ()
+
+    def _report(
+        self, fetching: Fetching, stranded: int, nodes: Iterable[str], effects: list[NodeEffect]
+    ) -> None:
+        fetching.reported = named = list(nodes)[:LOADS_MAX]
+        missing = Missing(fetching.version.version_id, mask_to_bytes(stranded), named)
         self._session.send(missing, effects)
 
     # --- ending downloads -------------------------------------------------------------------------
