@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +14,11 @@ from swarmcache.storage.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32
+# A larger file is removed as soon as it is found, since the search alone can take long.
 _LARGE_BYTES = 1 << 20
+# Files up to this size all free one block, and are removed faster directory by directory.
+_BLOCK_BYTES = 4096
+_SORTED_FILES_MAX = 100_000  # bounds the memory
 
 
 class _Top(NamedTuple):
@@ -27,11 +32,14 @@ class _Top(NamedTuple):
 def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> None:
     """Remove as much as possible. Follows no links, and enters no other file system.
 
-    The large files go first, since the scheduler may kill a long removal.
+    The largest files go first, since the scheduler may kill a long removal.
     """
     with suppress(OSError):
         path.chmod(0o700)
-        _remove_large_files(path, on_progress)
+        for _, file in heapq.nlargest(_SORTED_FILES_MAX, _remove_large_files(path, on_progress)):
+            on_progress()
+            with suppress(OSError):
+                os.unlink(file)
         top_fd = os.open(path, OPEN_DIRECTORY)
         try:
             names = os.listdir(top_fd)
@@ -42,8 +50,11 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
         path.rmdir()
 
 
-def _remove_large_files(top: Path, on_progress: Callable[[], None]) -> None:
-    """What this cannot reach by its path, or may not remove yet, is left to ``_remove``."""
+def _remove_large_files(top: Path, on_progress: Callable[[], None]) -> Iterator[tuple[int, str]]:
+    """Yield the sizes and paths of the medium ones.
+
+    What this cannot reach by its path, or may not remove yet, is left to ``_remove``.
+    """
     device, directories = top.lstat().st_dev, [str(top)]
     while directories:
         with suppress(OSError), os.scandir(directories.pop()) as entries:
@@ -54,6 +65,8 @@ def _remove_large_files(top: Path, on_progress: Callable[[], None]) -> None:
                     directories += [entry.path] if status.st_dev == device else []
                 elif status.st_size > _LARGE_BYTES:
                     os.unlink(entry.path)
+                elif status.st_size > _BLOCK_BYTES:
+                    yield status.st_size, entry.path
 
 
 def _remove(name: str, parent_fd: int, depth: int, top: _Top) -> None:

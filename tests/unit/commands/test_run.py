@@ -312,23 +312,23 @@ def test_a_deep_and_closed_tree_is_removed_without_following_its_links(tmp_path)
     assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
 
 
-def test_a_removal_that_is_cut_short_has_freed_the_large_files(tmp_path, monkeypatch):
+def test_a_removal_that_is_cut_short_has_freed_the_largest_files(tmp_path, monkeypatch):
+    sizes = [1, 10_000, 20_000, 100_000, 500_000, 2 * MIB]
     for name in "abc":
         (tmp_path / name).mkdir()
-        (tmp_path / name / "small").write_bytes(b"x")
-        (tmp_path / name / "large").write_bytes(bytes(2 * MIB))
-    unlink = os.unlink
+        for size in sizes:
+            (tmp_path / name / str(size)).write_bytes(bytes(size))
+    unlink, allowed = os.unlink, [None] * 9
 
-    def killed_at_a_small_file(name, **options):
-        if name.endswith("small"):
-            raise KeyboardInterrupt
+    def killed_after_nine(name, **options):
+        allowed.pop()
         unlink(name, **options)
 
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(os, "unlink", killed_at_a_small_file)
+    with monkeypatch.context() as patch, pytest.raises(IndexError):
+        patch.setattr(os, "unlink", killed_after_nine)
         remove_tree(tmp_path)
 
-    assert [each.name for each in tmp_path.glob("*/*")] == ["small"] * 3
+    assert sorted(int(each.name) for each in tmp_path.glob("*/*")) == sorted(sizes[:3] * 3)
 
 
 # --- space ----------------------------------------------------------------------------------------
