@@ -77,8 +77,6 @@ def test_a_swarm_that_is_killed_just_before_the_command_ends_is_reported(site):
     text = wait_for_text(output, "\nexit ")
 
     assert "the daemon was killed" in text or "no daemon, so jobs there" in text, text
-    for path in site.leftovers():
-        os.utime(path, (0, 0))  # young directories are spared
     wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "\nexit ")
     assert site.leftovers() == []
 

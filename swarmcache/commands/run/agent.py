@@ -15,17 +15,17 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import NoReturn
 
 import msgspec
 
-from swarmcache.commands.run import messages
-from swarmcache.commands.run.directories import Directories, make_directories, remove_stale
+from swarmcache.commands.run import leftovers, messages
+from swarmcache.commands.run.directories import Directories, cache_bases, make_directories
 from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.lifetime import Lifetime
 from swarmcache.commands.run.link_directories import make_links
 from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
+from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.running_daemon import (
@@ -127,21 +127,22 @@ class _Node:
 
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
         self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
+        bases = cache_bases(plan, os.environ) if plan.daemons else []
+        parents = (place.path for place in [*socket_places(), *bases])
+        leftovers.remove_in_background(parents, plan.name, stack)
         self._links = make_links(plan, stack)
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
         self._lacks_daemon = not (plan.daemons or has_daemon)
         if self._lacks_daemon:
             send_problem("its permanent daemon does not answer", fatal=True)
-        if not plan.daemons:
-            remove_stale((Path(os.fsdecode(each)).parent for each in self._links), stack)
-        else:
+        if plan.daemons:
             # If no daemon comes up, the client must not turn to that of another run.
             self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
             if plan.options.encrypt and has_permanent_daemon():
                 send_problem(UNCOVERED)
             try:
-                directories = make_directories(plan, os.environ, stack)
+                directories = make_directories(plan, bases, stack)
                 self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
                 self.server = _Server(plan, directories)
             except (SwarmcacheError, OSError) as error:

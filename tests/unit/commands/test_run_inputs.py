@@ -5,7 +5,7 @@ import os
 import resource
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 from hypothesis import given, settings
@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from swarmcache.commands.run import handover, links
 from swarmcache.commands.run.activation import activated
-from swarmcache.commands.run.directories import remove_if_stale, stable_directory
+from swarmcache.commands.run.directories import stable_directory
 from swarmcache.commands.run.exports import with_exports
 from swarmcache.commands.run.handover import NodeInputs
 from swarmcache.commands.run.inputs import Input, Kind, misspelt, substituted
@@ -105,23 +105,6 @@ def test_a_job_takes_the_first_stable_name_that_is_free(tmp_path):
             assert stable_directory(tmp_path, ".cache", third_job) == first != second
 
     assert os.listdir(tmp_path) == []
-
-
-def test_only_an_old_directory_that_no_job_has_locked_is_removed_as_stale(tmp_path):
-    for name in ("new/target", "left"):
-        (tmp_path / name).mkdir(parents=True)
-    (tmp_path / "link").symlink_to("new/target")
-    with ExitStack() as job:
-        used = stable_directory(tmp_path, ".cache", job)
-        for path in (used, tmp_path / "left", tmp_path / "new/target"):
-            os.utime(path, (0, 0))
-
-        for path in list(tmp_path.iterdir()):
-            with suppress(OSError):
-                remove_if_stale(path)
-
-        assert {*os.listdir(tmp_path)} == {used.name, "new", "link"}
-        assert (tmp_path / "link").is_dir()
 
 
 NODES = st.lists(

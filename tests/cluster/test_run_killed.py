@@ -1,0 +1,81 @@
+"""What is left of a job that Slurm kills goes with the epilog, or else with the user's next job."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.box import wait_until
+from tests.support.run_site import SCRATCH, site_with, wait_for_text
+from tests.support.slurm import TIMEOUT_S, UID
+
+pytestmark = [pytest.mark.box, pytest.mark.slow]
+
+EPILOG = Path(sys.executable).parent / "swarmcache-slurm-epilog"
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with site_with(2, tmp_path_factory.mktemp("killed"), KillWait="1") as site:
+        yield site
+
+
+def outlast_kill_wait(site, options):
+    """Cancel a job whose tasks ignore SIGTERM. Returns their output when Slurm has ended it."""
+    task = """bash -c 'trap "" TERM; echo working on $D $(realpath $D); sleep 1000'"""
+    job, output = site.submit(f"swarmcache run {options} -- srun {task}")
+    text = wait_for_text(output, "working", 2)
+    site.slurm.call("scancel", job)
+    wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "the job to end")
+    return text
+
+
+def paths_in(text):
+    return re.findall("working on (.*)", text)
+
+
+def on_all_nodes(site, pattern):
+    roots = (Path(f"/proc/{node.keeper.pid}/root{SCRATCH}") for node in site.box.nodes)
+    return [path for root in roots for path in root.glob(pattern)]
+
+
+def test_the_next_job_at_once_gets_the_paths_of_a_killed_one_and_removes_its_files(site):
+    options = f"--data D={site.box.put('requeued', b'data')}"
+    killed = outlast_kill_wait(site, options)
+    assert all(map(site.files_on, site.box.nodes))
+
+    task = "bash -c 'echo working on $D $(realpath $D)'"
+    _, output = site.submit(f"swarmcache run {options} -- srun {task}; echo exit $?")
+
+    assert paths_in(wait_for_text(output, "exit 0")) == paths_in(killed)
+    assert site.leftovers() == []
+
+
+def test_the_next_job_finds_the_cache_of_a_killed_one_in_another_directory(site):
+    file = site.box.put("elsewhere", b"data")
+    outlast_kill_wait(site, f"--cache-dir {SCRATCH}/other --data D={file}")
+    assert len(on_all_nodes(site, "other/**/elsewhere")) == 2
+
+    wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "exit 0")
+
+    assert on_all_nodes(site, "other/*") == []
+
+
+def test_the_epilog_removes_the_files_of_a_killed_job_and_spares_those_in_use(tmp_path):
+    with site_with(2, tmp_path, KillWait="1", Epilog=str(EPILOG)) as site:
+        file, go = site.box.put("model", b"weights"), site.shared / "go"
+        wait = f"echo waiting; until [ -e {go} ]; do sleep .1; done; cat $(realpath $D)"
+        command = ["swarmcache", "run", "--keep-cache", "--data", f"D={file}", "sh", "-c", wait]
+        other = site.first.start(command, env=site.env, uid=UID)
+        wait_for_text(other.stdout_file, "waiting")
+        in_use = set(site.files_on(site.first))
+
+        killed = outlast_kill_wait(site, f"--cache-dir {SCRATCH}/other --data D={file}")
+
+        assert killed.count(f" {SCRATCH}/other/") == 2
+        assert on_all_nodes(site, "other/*") == []
+        assert [set(site.files_on(node)) for node in site.box.nodes] == [in_use, set()]
+        go.touch()
+        wait_for_text(other.stdout_file, "weights")
+        site.slurm.wait_until_idle()  # no node is drained
