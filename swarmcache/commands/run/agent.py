@@ -128,9 +128,9 @@ class _Node:
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
         self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
         bases = cache_bases(plan, os.environ) if plan.daemons else []
-        parents = (place.path for place in [*socket_places(), *bases])
-        leftovers.remove_in_background(parents, plan.name, stack)
-        self._links = make_links(plan, stack)
+        parents = socket_places()
+        leftovers.remove_in_background((each.path for each in parents + bases), plan.name, stack)
+        self._links = make_links(plan, parents, stack)
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
         self._lacks_daemon = not (plan.daemons or has_daemon)
@@ -142,7 +142,7 @@ class _Node:
             if plan.options.encrypt and has_permanent_daemon():
                 send_problem(UNCOVERED)
             try:
-                directories = make_directories(plan, bases, stack)
+                directories = make_directories(plan, parents, bases, stack)
                 self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
                 self.server = _Server(plan, directories)
             except (SwarmcacheError, OSError) as error:

@@ -52,9 +52,14 @@ def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
     return [*_chosen(plan, environ), *places.best_first(candidates, keep=plan.options.keep_cache)]
 
 
-def make_directories(plan: Plan, bases: Sequence[places.Place], stack: ExitStack) -> Directories:
-    """Create the directories, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
-    if (own := _temporary(places.socket_places(), plan.name, stack)) is None:
+def make_directories(
+    plan: Plan, parents: Sequence[places.Place], bases: Sequence[places.Place], stack: ExitStack
+) -> Directories:
+    """Create the socket's directory in one of ``parents``, and the cache's in one of ``bases``.
+
+    ``stack`` removes them. Raises DirectoryUnusable, OSError.
+    """
+    if (own := _temporary(parents, plan.name, stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
     if plan.options.keep_cache and bases and (kept := _kept(bases[0], stack)):
         return Directories(own[1], kept / "files", True, bases[0].in_memory)

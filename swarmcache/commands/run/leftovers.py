@@ -51,7 +51,7 @@ def claim(parents: Iterable[Path], locks: ExitStack, swarm: str = "") -> list[Pa
     claimed: list[Path] = []
     places = list(dict.fromkeys(parents))
     for place in places:
-        names = _names_of_swarms(place)
+        names = names_of_swarms(place, os.geteuid())
         if swarm and any(name.startswith(swarm) for name in names):
             continue
         for name in names:
@@ -69,8 +69,9 @@ def remove(claimed: Sequence[Path]) -> None:
         remove_tree(path)
 
 
-def _names_of_swarms(parent: Path) -> list[str]:
-    prefix = swarm_prefix(os.geteuid())
+def names_of_swarms(parent: Path, uid: int) -> list[str]:
+    """The names in ``parent`` that a swarm of this user may have made, in use or not."""
+    prefix = swarm_prefix(uid)
     try:
         return [name for name in os.listdir(parent) if name.startswith(prefix)]
     except OSError:

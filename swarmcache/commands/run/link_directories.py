@@ -10,18 +10,18 @@ from pathlib import Path
 from swarmcache.commands.run import links
 from swarmcache.commands.run.directories import stable_directory, temporary_directory
 from swarmcache.commands.run.messages import Plan
-from swarmcache.commands.run.places import socket_places
+from swarmcache.commands.run.places import Place, socket_places
 from swarmcache.errors import DirectoryUnusable
 
 
-def make_links(plan: Plan, stack: ExitStack) -> list[bytes]:
+def make_links(plan: Plan, parents: Sequence[Place], stack: ExitStack) -> list[bytes]:
     """Link to the originals, and return the directories, best first. ``stack`` removes them.
 
     The first has a stable name. Then comes one with the swarm's name in each place that allows it.
     """
     if not plan.options.hands_over:
         return []
-    paths = (place.path / (plan.name + links.SUFFIX) for place in socket_places())
+    paths = (place.path / (plan.name + links.SUFFIX) for place in parents)
     directories = [path for path in paths if _make(path, plan, stack)]
     if directories:
         with suppress(OSError, DirectoryUnusable):

@@ -13,13 +13,11 @@ import os
 import pwd
 import select
 from contextlib import ExitStack
-from pathlib import Path
 from typing import NoReturn
 
 from swarmcache.commands import report
 from swarmcache.commands.run import leftovers
 from swarmcache.commands.run.places import socket_places
-from swarmcache.locations import swarm_prefix
 
 # Slurm shows the node as completing meanwhile. A longer removal continues in the background.
 WAIT_MAX_S = 60.0
@@ -53,7 +51,8 @@ def _become_remover(uid: int, errors_fd: int) -> NoReturn:
         for fd in (0, 1, 2):
             os.dup2(null, fd)
         parents = [place.path for place in socket_places()]
-        if any(_has_swarm_of(uid, parent) for parent in parents):
+        # Most jobs have no swarm, and then cost the directory service nothing.
+        if any(leftovers.names_of_swarms(parent, uid) for parent in parents):
             _become_user(uid)
             with ExitStack() as locks:
                 leftovers.remove(leftovers.claim(parents, locks))
@@ -61,11 +60,6 @@ def _become_remover(uid: int, errors_fd: int) -> NoReturn:
         os.write(errors_fd, f"cannot remove the files of uid {uid}: {error}".encode())
     finally:
         os._exit(0)
-
-
-def _has_swarm_of(uid: int, parent: Path) -> bool:
-    """Most jobs have none, and then cost the directory service nothing."""
-    return any(parent.glob(f"{swarm_prefix(uid)}*"))
 
 
 def _become_user(uid: int) -> None:
