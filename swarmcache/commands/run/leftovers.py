@@ -27,10 +27,10 @@ _EMPTY_MIN_S = 60
 def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) -> None:
     """Free the leftovers' names now, and remove them in a child that ``stack`` waits for.
 
-    That can take minutes, for which the job must not wait.
+    That can take minutes, for which the job must not wait. Without a child, they stay for the next.
     """
     agent = os.getpid()
-    with ExitStack() as locks:
+    with ExitStack() as locks, suppress(OSError):
         leftovers = claim(parents, locks, swarm)
         if leftovers and (child := os.fork()):
             stack.callback(os.waitpid, child, 0)

@@ -78,6 +78,20 @@ def test_a_leftover_that_cannot_be_renamed_on_a_full_disk_is_removed(tmp_path, m
     assert os.listdir(tmp_path) == []
 
 
+def test_a_job_that_cannot_fork_leaves_the_removal_to_the_next_one(tmp_path, monkeypatch):
+    def at_the_process_limit():
+        raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
+
+    left_in(tmp_path, "stable0.cache")
+    monkeypatch.setattr(os, "fork", at_the_process_limit)
+
+    with ExitStack() as job:
+        leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", job)
+        sweep(tmp_path)
+
+    assert os.listdir(tmp_path) == []
+
+
 def test_a_removal_that_is_killed_keeps_the_link_to_the_rest(tmp_path, monkeypatch):
     sockets, base, remove_tree = tmp_path / "sockets", tmp_path / "base", leftovers.remove_tree
     (left_in(sockets, "7-ab") / leftovers.CACHE_BASE_LINK).symlink_to(base)
