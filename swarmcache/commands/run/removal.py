@@ -5,8 +5,10 @@ from __future__ import annotations
 import heapq
 import os
 import stat
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +21,9 @@ _LARGE_BYTES = 1 << 20
 # Files up to this size all free one block, and are removed faster directory by directory.
 _BLOCK_BYTES = 4096
 _SORTED_FILES_MAX = 100_000  # bounds the memory
+_THREADS = 16
+_BATCH_FILES = 32
+_STACK_BYTES = 256 << 10  # the default is ``ulimit -s``, which counts against ``ulimit -v``
 
 
 class _Top(NamedTuple):
@@ -33,13 +38,11 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
     """Remove as much as possible. Follows no links, and enters no other file system.
 
     The largest files go first, since the scheduler may kill a long removal.
+    Several threads call ``on_progress``, one at a time.
     """
     with suppress(OSError):
         path.chmod(0o700)
-        for _, file in heapq.nlargest(_SORTED_FILES_MAX, _remove_large_files(path, on_progress)):
-            on_progress()
-            with suppress(OSError):
-                os.unlink(file)
+        _unlink_concurrently(_largest_first(path, path.lstat().st_dev, on_progress))
         top_fd = os.open(path, OPEN_DIRECTORY)
         try:
             names = os.listdir(top_fd)
@@ -50,23 +53,58 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
         path.rmdir()
 
 
-def _remove_large_files(top: Path, on_progress: Callable[[], None]) -> Iterator[tuple[int, str]]:
-    """Yield the sizes and paths of the medium ones.
+def _unlink_concurrently(batches: Iterator[list[str]]) -> None:
+    """Uses threads, because an unlink may wait for the disk to read an inode or discard blocks."""
+    lock = threading.Lock()
 
-    What this cannot reach by its path, or may not remove yet, is left to ``_remove``.
-    """
-    device, directories = top.lstat().st_dev, [str(top)]
+    def unlink_batches() -> None:
+        while True:
+            with lock:
+                batch = next(batches, None)
+            if batch is None:
+                return
+            for file in batch:
+                with suppress(OSError):
+                    os.unlink(file)
+
+    with ExitStack() as stack:
+        stack.callback(threading.stack_size, threading.stack_size(_STACK_BYTES))
+        with suppress(RuntimeError):  # a limit on processes or memory is reached
+            for _ in range(_THREADS - 1):
+                (thread := threading.Thread(target=unlink_batches, daemon=True)).start()
+                stack.callback(thread.join)
+        unlink_batches()
+
+
+def _largest_first(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[list[str]]:
+    """Yield batches of paths: large files as they are found, medium ones by size, then the rest."""
+    medium: list[tuple[int, str]] = []
+    for entry in _files(top, device, on_progress):
+        with suppress(OSError):
+            if (size := entry.stat(follow_symlinks=False).st_size) > _LARGE_BYTES:
+                yield [entry.path]
+            elif size > _BLOCK_BYTES:
+                push = heapq.heappush if len(medium) < _SORTED_FILES_MAX else heapq.heappushpop
+                push(medium, (size, entry.path))
+    by_size = (file for _, file in sorted(medium, reverse=True))
+    rest = (entry.path for entry in _files(top, device, on_progress))
+    for files in (by_size, rest):
+        while batch := list(islice(files, _BATCH_FILES)):
+            on_progress()
+            yield batch
+
+
+def _files(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[os.DirEntry[str]]:
+    """What this cannot reach by its path is left to ``_remove``."""
+    directories = [str(top)]
     while directories:
         with suppress(OSError), os.scandir(directories.pop()) as entries:
             for entry in entries:
                 on_progress()
-                status = entry.stat(follow_symlinks=False)
-                if stat.S_ISDIR(status.st_mode):
-                    directories += [entry.path] if status.st_dev == device else []
-                elif status.st_size > _LARGE_BYTES:
-                    os.unlink(entry.path)
-                elif status.st_size > _BLOCK_BYTES:
-                    yield status.st_size, entry.path
+                if not entry.is_dir(follow_symlinks=False):
+                    yield entry
+                elif entry.stat(follow_symlinks=False).st_dev == device:
+                    directories.append(entry.path)
 
 
 def _remove(name: str, parent_fd: int, depth: int, top: _Top) -> None:

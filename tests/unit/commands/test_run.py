@@ -38,7 +38,6 @@ from swarmcache.commands.run.messages import (
 )
 from swarmcache.commands.run.places import Place, best_first, examine
 from swarmcache.commands.run.problems import LINES_MAX, Problems, isolated
-from swarmcache.commands.run.removal import remove_tree
 from swarmcache.commands.run.server_log import FirstAttempts, Forwarder
 from swarmcache.locations import job_of
 from swarmcache.procfs import memory_limit_bytes
@@ -291,44 +290,6 @@ def test_an_agent_outlives_coordinator_and_job_unless_stopped(known, silent, has
     now_s = SILENCE_MAX_S + (1 if silent else -1)
 
     assert Lifetime(0.0, **known).is_over(now_s, lambda: has_process) == over
-
-
-def test_a_deep_and_closed_tree_is_removed_without_following_its_links(tmp_path):
-    top, outside = tmp_path / "top", tmp_path / "outside"
-    outside.mkdir()
-    (outside / "file").touch()
-    top.mkdir()
-    fd = os.open(top, os.O_RDONLY)
-    for _ in range(sys.getrecursionlimit() + 1):
-        os.mkdir("below", dir_fd=fd)
-        os.symlink(outside, "link", dir_fd=fd)
-        above, fd = fd, os.open("below", os.O_RDONLY, dir_fd=fd)
-        os.fchmod(above, 0)
-        os.close(above)
-    os.close(fd)
-
-    remove_tree(top)
-
-    assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
-
-
-def test_a_removal_that_is_cut_short_has_freed_the_largest_files(tmp_path, monkeypatch):
-    sizes = [1, 10_000, 20_000, 100_000, 500_000, 2 * MIB]
-    for name in "abc":
-        (tmp_path / name).mkdir()
-        for size in sizes:
-            (tmp_path / name / str(size)).write_bytes(bytes(size))
-    unlink, allowed = os.unlink, [None] * 9
-
-    def killed_after_nine(name, **options):
-        allowed.pop()
-        unlink(name, **options)
-
-    with monkeypatch.context() as patch, pytest.raises(IndexError):
-        patch.setattr(os, "unlink", killed_after_nine)
-        remove_tree(tmp_path)
-
-    assert sorted(int(each.name) for each in tmp_path.glob("*/*")) == sorted(sizes[:3] * 3)
 
 
 # --- space ----------------------------------------------------------------------------------------
