@@ -9,10 +9,12 @@ from __future__ import annotations
 import fcntl
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
+from swarmcache.commands.run.messages import Leaving, Pulse
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.locations import swarm_prefix
@@ -37,7 +39,8 @@ def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) 
         elif leftovers:
             try:
                 die_with(agent)
-                remove(leftovers)
+                # After the job, the coordinator waits for as long as it hears that this advances.
+                remove(leftovers, partial(Pulse().send, Leaving()))
             finally:
                 os._exit(0)
 
@@ -63,10 +66,10 @@ def claim(parents: Iterable[Path], locks: ExitStack, swarm: str = "") -> list[Pa
     return claimed
 
 
-def remove(claimed: Sequence[Path]) -> None:
+def remove(claimed: Sequence[Path], on_progress: Callable[[], None] = lambda: None) -> None:
     """The links go last, so that the next attempt finds the rest if this one is killed too."""
     for path in sorted(claimed, key=lambda path: os.path.lexists(path / CACHE_BASE_LINK)):
-        remove_tree(path)
+        remove_tree(path, on_progress)
 
 
 def names_of_swarms(parent: Path, uid: int) -> list[str]:

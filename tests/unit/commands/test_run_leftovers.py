@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run import leftovers
+from swarmcache.commands.run import leftovers, messages
 from swarmcache.commands.run.directories import stable_directory
 from swarmcache.locations import swarm_prefix
 from tests.support.box import wait_until
@@ -92,15 +92,27 @@ def test_a_job_that_cannot_fork_leaves_the_removal_to_the_next_one(tmp_path, mon
     assert os.listdir(tmp_path) == []
 
 
+def test_the_coordinator_hears_that_the_removal_advances(tmp_path, monkeypatch, capfdbinary):
+    """Otherwise it ends the agent two minutes after a short job."""
+    left_in(tmp_path, "stable0.cache")
+    monkeypatch.setattr(messages, "ALIVE_S", 0.0)
+
+    with ExitStack() as job:
+        leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", job)
+
+    assert messages.encode(messages.Leaving()) in capfdbinary.readouterr().out
+    assert os.listdir(tmp_path) == []
+
+
 def test_a_removal_that_is_killed_keeps_the_link_to_the_rest(tmp_path, monkeypatch):
     sockets, base, remove_tree = tmp_path / "sockets", tmp_path / "base", leftovers.remove_tree
     (left_in(sockets, "7-ab") / leftovers.CACHE_BASE_LINK).symlink_to(base)
     left_in(base, "stable0.cache")
 
-    def killed_at_the_cache(path):
+    def killed_at_the_cache(path, *arguments):
         if path.parent == base:
             raise KeyboardInterrupt
-        remove_tree(path)
+        remove_tree(path, *arguments)
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(leftovers, "remove_tree", killed_at_the_cache)
