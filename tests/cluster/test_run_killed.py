@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.box import wait_until
+from tests.support.reference import DOCS
 from tests.support.run_site import SCRATCH, site_with, wait_for_text
 from tests.support.slurm import TIMEOUT_S, UID
 
@@ -21,10 +22,10 @@ def site(tmp_path_factory):
         yield site
 
 
-def outlast_kill_wait(site, options):
+def outlast_kill_wait(site, options, before=""):
     """Cancel a job whose tasks ignore SIGTERM. Returns their output when Slurm has ended it."""
     task = """bash -c 'trap "" TERM; echo working on $D $(realpath $D); sleep 1000'"""
-    job, output = site.submit(f"swarmcache run {options} -- srun {task}")
+    job, output = site.submit(f"{before}\nswarmcache run {options} -- srun {task}")
     text = wait_for_text(output, "working", 2)
     site.slurm.call("scancel", job)
     wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "the job to end")
@@ -60,6 +61,22 @@ def test_the_next_job_finds_the_cache_of_a_killed_one_in_another_directory(site)
     wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "exit 0")
 
     assert on_all_nodes(site, "other/*") == []
+
+
+def clean_up_recipe():
+    return re.search(r"    sbatch --dependency.*?\n\n", (DOCS / "run.md").read_text(), re.DOTALL)[0]
+
+
+def test_the_clean_up_job_of_the_manual_removes_the_files_of_a_killed_job(site):
+    outlast_kill_wait(site, f"--data D={site.box.put('cleaned', b'data')}", clean_up_recipe())
+
+    assert site.leftovers() == []
+
+
+def test_the_clean_up_job_of_the_manual_leaves_the_queue_if_the_job_succeeds(site):
+    wait_for_text(site.submit(clean_up_recipe())[1], "Submitted batch job")
+
+    wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "Slurm to cancel the clean-up job")
 
 
 def test_the_epilog_removes_the_files_of_a_killed_job_and_spares_those_in_use(tmp_path):
