@@ -20,12 +20,11 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from swarmcache.commands.run import places
 from swarmcache.commands.run.leftovers import CACHE_BASE_LINK
-from swarmcache.commands.run.messages import Leaving, Plan, Pulse, send_problem
+from swarmcache.commands.run.messages import Plan, clean_up_pulse, send_problem
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
@@ -101,13 +100,8 @@ def temporary_directory(path: Path, stack: ExitStack) -> None:
     """Create and lock a directory, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
     path.mkdir(0o700)
     _lock(path, stack)
-    stack.callback(_remove, path)
+    stack.callback(lambda: remove_tree(path, clean_up_pulse()))
     (path / _LOCKED).touch()
-
-
-def _remove(path: Path) -> None:
-    """The coordinator waits for as long as it hears that this advances."""
-    remove_tree(path, partial(Pulse().send, Leaving()))
 
 
 def stable_directory(parent: Path, suffix: str, stack: ExitStack) -> Path:

@@ -11,10 +11,9 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 
-from swarmcache.commands.run.messages import Leaving, Pulse
+from swarmcache.commands.run.messages import clean_up_pulse
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.locations import swarm_prefix
@@ -39,8 +38,7 @@ def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) 
         elif leftovers:
             try:
                 die_with(agent)
-                # After the job, the coordinator waits for as long as it hears that this advances.
-                remove(leftovers, partial(Pulse().send, Leaving()))
+                remove(leftovers, clean_up_pulse())
             finally:
                 os._exit(0)
 

@@ -11,7 +11,9 @@ from __future__ import annotations
 import os
 import select
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -264,6 +266,11 @@ class Pulse:
         if time.monotonic() >= self._sent_s + ALIVE_S and select.select([], [1], [], 0)[1]:
             self._sent_s = time.monotonic()
             send(report)
+
+
+def clean_up_pulse() -> Callable[[], None]:
+    """To call while a clean-up advances. The coordinator waits for as long as it hears that."""
+    return partial(Pulse().send, Leaving())
 
 
 def send_reply(reply: bytes) -> None:
