@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarmcache.chunks import mask_of
 from swarmcache.core.node.events import ChunkArrived, FetchChunk, PeerUnreachable
 from swarmcache.core.node.fetching import UNREACHABLE_AFTER_MAX_S
 from swarmcache.protocol.control import Missing
@@ -12,8 +13,8 @@ FILE = version(chunks=4)
 CHUNKS = {LOWER: (0, 1), HIGHER: (2, 3)}
 
 
-def mask_of(peers):
-    return sum(1 << chunk for peer in peers for chunk in CHUNKS[peer])
+def chunks_of(peers):
+    return mask_of(chunk for peer in peers for chunk in CHUNKS[peer])
 
 
 def stalled(peers):
@@ -38,8 +39,8 @@ def chunks_to_read_again(node, peers):
     tracker.connect(*names)
     tracker.join(*names)
     for peer in peers:
-        tracker.read(peer.node, mask_of([peer]))
-        tracker.has_read(peer.node, mask_of([peer]))
+        tracker.read(peer.node, chunks_of([peer]))
+        tracker.has_read(peer.node, chunks_of([peer]))
     for report in sent(Missing, node.seen):
         message = Missing(tracker_tests.FILE, report.wanted, report.unreachable)
         tracker.swarms.missing(ME.node, message, tracker.now_s, [])
@@ -51,8 +52,8 @@ def chunks_to_read_again(node, peers):
 def test_the_chunks_of_a_reported_peer_are_not_read_again_once_it_delivers(others):
     peers = [LOWER, *others]
     node, fetch = stalled(peers)
-    assert chunks_to_read_again(node, peers) == mask_of(peers)
+    assert chunks_to_read_again(node, peers) == chunks_of(peers)
 
     node.apply(ChunkArrived(FILE.version_id, fetch.chunk, LOWER.node))
 
-    assert chunks_to_read_again(node, peers) == mask_of(others)
+    assert chunks_to_read_again(node, peers) == chunks_of(others)
