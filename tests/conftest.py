@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from swarmcache.client import local_socket
 from swarmcache.storage.cache_dir import CacheDir
 from tests.support.box import missing
 from tests.support.disk_helpers import open_cache
@@ -89,6 +90,12 @@ def _no_settings_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in os.environ:
         if variable.startswith("SWARMCACHE_"):
             monkeypatch.delenv(variable)
+
+
+@pytest.fixture(autouse=True)
+def _no_swarms_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client without a daemon takes any swarm of its user, such as that of a parallel test."""
+    monkeypatch.setattr(local_socket, "SWARMS_DIRS", ())
 
 
 @pytest.fixture

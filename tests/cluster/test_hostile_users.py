@@ -25,7 +25,13 @@ from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
 from swarmcache.storage.user_tree import ACL_NAME, User, acl_for
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as
 from tests.support.hanging_disks import served_directory
-from tests.support.local_daemons import PACKAGE_PARENT, EndedEarly, LocalDaemons, LocalNode
+from tests.support.local_daemons import (
+    NO_SWARMS,
+    PACKAGE_PARENT,
+    EndedEarly,
+    LocalDaemons,
+    LocalNode,
+)
 
 ANN, BEN, EVE = 6001, 6002, 6003
 
@@ -661,7 +667,7 @@ print(examine(None, settings).as_dict(), file=sys.stderr)
 )
 def test_a_users_hung_file_system_blocks_no_request(root: Path, script: str, said: str) -> None:
     done = subprocess.run(
-        ["unshare", "--mount", sys.executable, "-c", MOUNTS + script, str(root)],
+        ["unshare", "--mount", sys.executable, "-c", NO_SWARMS + MOUNTS + script, str(root)],
         capture_output=True,
         text=True,
         check=False,

@@ -26,10 +26,12 @@ from tests.support.box import wait_until
 from tests.support.fork_server import NO_CERTIFICATES, Forked
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
+# For a child process, what the fixture ``_no_swarms_of_others`` does for a test's own.
+NO_SWARMS = "from swarmcache.client import local_socket; local_socket.SWARMS_DIRS = ()\n"
 COMMAND = [
     sys.executable,
     "-c",
-    f"import sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n"
+    f"import sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main; sys.exit(main())",
 ]
 # Runs a command as another user, who may be unable to read this checkout or this Python. So it
@@ -37,7 +39,7 @@ COMMAND = [
 COMMAND_AS = [
     sys.executable,
     "-c",
-    f"import contextlib, io, os, sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n"
+    f"import contextlib, io, os, sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main\n"
     "from swarmcache.commands.app import run\n"
     "from swarmcache.commands import bundle_get\n"
