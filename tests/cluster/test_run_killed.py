@@ -1,5 +1,6 @@
-"""What is left of a job that Slurm kills goes with the epilog, or else with the user's next job."""
+"""What is left of a job that Slurm kills goes with an epilog, or else with the user's next job."""
 
+import os
 import re
 import sys
 from pathlib import Path
@@ -8,12 +9,13 @@ import pytest
 
 from tests.support.box import wait_until
 from tests.support.reference import DOCS
-from tests.support.run_site import SCRATCH, site_with, wait_for_text
+from tests.support.run_site import SCRATCH, copies_in, site_with, wait_for_text
 from tests.support.slurm import TIMEOUT_S, UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 EPILOG = Path(sys.executable).parent / "swarmcache-slurm-epilog"
+STUBBORN_TASK = """bash -c 'trap "" TERM; echo working on $D $(realpath $D); sleep 1000'"""
 
 
 @pytest.fixture(scope="module")
@@ -23,9 +25,12 @@ def site(tmp_path_factory):
 
 
 def outlast_kill_wait(site, options, before=""):
-    """Cancel a job whose tasks ignore SIGTERM. Returns their output when Slurm has ended it."""
-    task = """bash -c 'trap "" TERM; echo working on $D $(realpath $D); sleep 1000'"""
-    job, output = site.submit(f"{before}\nswarmcache run {options} -- srun {task}")
+    """Cancel a job that leaves all its files. Returns its output when Slurm has ended it."""
+    # The task epilog removes nothing if squeue fails.
+    (programs := site.shared / f"bin-{os.urandom(4).hex()}").mkdir()
+    (programs / "squeue").symlink_to("/bin/false")
+    run = f"PATH={programs}:$PATH swarmcache run {options} -- srun {STUBBORN_TASK}"
+    job, output = site.submit(f"{before}\n{run}")
     text = wait_for_text(output, "working", 2)
     site.slurm.call("scancel", job)
     wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "the job to end")
@@ -39,6 +44,43 @@ def paths_in(text):
 def on_all_nodes(site, pattern):
     roots = (Path(f"/proc/{node.keeper.pid}/root{SCRATCH}") for node in site.box.nodes)
     return [path for root in roots for path in root.glob(pattern)]
+
+
+@pytest.mark.parametrize(
+    ("options", "step", "ending"),
+    [
+        ([], "", ["scancel"]),
+        # The first task of an array has an id of its own, and the last has that of the array.
+        (["-N1", "--array=1-2", "--export=PATH,SLURM_CONF"], "", ["scancel"]),
+        (["-N1", ":", "-N1"], "--het-group=0,1", ["scancel"]),
+        ([], "", ["scontrol", "requeuehold"]),
+    ],
+    ids=["cancelled", "array", "heterogeneous", "requeued"],
+)
+def test_a_job_that_outlasts_kill_wait_leaves_nothing(site, options, step, ending):
+    inputs = f"--cache-dir {SCRATCH}/own --data D={site.box.put('outlasting', b'data')}"
+    script = f"SQUEUE_PARTITION=other swarmcache run {inputs} -- srun {step} {STUBBORN_TASK}"
+    job, output = site.submit(script, "--open-mode=append", *options)
+    wait_for_text(output, "working", 2)
+    assert len(on_all_nodes(site, "own/**/outlasting")) == 2
+
+    site.slurm.call(*ending, job)
+
+    wait_until(lambda: site.slurm.call("sinfo", "-h", "-o%t") == "idle\n", TIMEOUT_S, "idle nodes")
+    site.slurm.wait_until_idle()
+    assert site.leftovers() + on_all_nodes(site, "own/*") == []
+
+
+def test_a_job_keeps_its_copies_if_only_its_swarm_is_killed(site):
+    kill = "scancel --signal=KILL $SLURM_JOB_ID.0; while squeue -hs | grep -q swarmcac; do :; done"
+    command = f"sh -c '{kill}; srun realpath -e $D'"
+    _, output = site.submit(f"swarmcache run --data D={site.box.put('kept', b'data')} -- {command}")
+
+    wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "the job to end")
+
+    assert len(copies_in(output.read_text(), "/kept")) == 2, output.read_text()
+    wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "exit 0")
+    site.wait_until_clean()
 
 
 def test_the_next_job_at_once_gets_the_paths_of_a_killed_one_and_removes_its_files(site):

@@ -48,13 +48,13 @@ def users_of_swarm(name: str, job: str) -> JobProcesses:
 
     The older ones, such as the batch script, may be waiting for the agent.
     """
-    own, in_job = read_process(os.getpid()), _in_job(job)
+    own, is_in_job = read_process(os.getpid()), in_job(job)
     since_ticks = own.start_ticks if own else 0
 
     def belongs(process: Process) -> bool:
         if any(name in value for value in process.environ.values()):  # as in SWARM_VARIABLE
             return True
-        return process.start_ticks > since_ticks and in_job(process)
+        return process.start_ticks > since_ticks and is_in_job(process)
 
     return JobProcesses(belongs)
 
@@ -65,10 +65,11 @@ def processes_of_job(job: str) -> JobProcesses:
         return JobProcesses(lambda process: process.session == os.getsid(0))
     if "SLURM_JOB_ID" in os.environ and "SLURMD_NODENAME" not in os.environ:
         return JobProcesses(lambda _: False)  # the shell of salloc can outlive its job
-    return JobProcesses(_in_job(job))
+    return JobProcesses(in_job(job))
 
 
-def _in_job(job: str) -> Callable[[Process], bool]:
+def in_job(job: str) -> Callable[[Process], bool]:
+    """Selects the processes with the job's id in their environment, or in the job's cgroup."""
     cgroup = _JOB_CGROUP.search(_cgroups("self")) if "SLURM_JOB_ID" in os.environ else None
     return lambda process: (
         job in jobs_of(process.environ) or bool(cgroup and cgroup[0] in _cgroups(process.pid))

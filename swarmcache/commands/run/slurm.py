@@ -14,9 +14,10 @@ from contextlib import suppress
 from dataclasses import replace
 
 from swarmcache.commands import report
+from swarmcache.commands.run import task_epilog
 from swarmcache.commands.run.launcher import Launcher, local_launcher
 from swarmcache.commands.run.processes import agent_command
-from swarmcache.locations import slurm_components
+from swarmcache.locations import job_of, slurm_components
 
 # Other variables describe the job's own tasks (--gpus-per-task, --mem-per-cpu, --output ...), and
 # srun would apply them to the agents.
@@ -62,10 +63,11 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
         name: value
         for name, value in environ.items()
         if not name.startswith(("SLURM_", "SRUN_")) or _VARIABLES_KEPT.fullmatch(name)
-    }
+    } | task_epilog.variables(job_of(environ))
     launchers: list[Launcher] = []
     for group, count in enumerate(counts):
         command = [*_DETACHED, "srun", f"--nodes={count}", f"--ntasks={count}", *_OPTIONS]
+        command += task_epilog.srun_options()
         command += ["--overlap"] if version >= _OVERLAP_OPTION_SINCE else []
         command += [f"--het-group={group}"] if len(counts) > 1 else []
         first = sum(counts[:group])

@@ -1,0 +1,78 @@
+"""The task epilog of the agents' Slurm step, which continues the clean-up of a killed agent.
+
+Slurm runs it as the user when an agent has exited, also after the SIGKILL that follows
+``KillWait``, and kills it after five seconds.
+
+Invariant: it removes nothing while the job may still use its copies. An agent can also be killed
+alone, as by the OOM killer, and only Slurm knows whether the job will start another step.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from swarmcache.commands.run import leftovers
+from swarmcache.commands.run.job_processes import JobProcesses, in_job
+from swarmcache.commands.run.places import socket_places
+from swarmcache.commands.run.processes import python_module
+from swarmcache.locations import SWARMS_DIRS, swarm_prefix
+
+PROGRAM = Path(__file__).with_suffix(".sh")
+_VARIABLE = "_SWARMCACHE_TASK_EPILOG"
+_WAIT_MAX_S = 5.0
+_POLL_S = 0.05
+
+
+def srun_options() -> list[str]:
+    """None if the installation has lost the program's mode, which Slurm would report each time."""
+    return [f"--task-epilog={PROGRAM}"] if os.access(PROGRAM, os.X_OK) else []
+
+
+def variables(job: str) -> dict[str, str]:
+    """For the step's environment. srun waits for the epilog, so a clean node starts no Python."""
+    patterns = " ".join(f"{shlex.quote(f'{parent}/{_prefix(job)}')}*" for parent in SWARMS_DIRS)
+    command = shlex.join([*python_module(__name__), job])
+    return {_VARIABLE: f'for path in {patterns}; do [ -e "$path" ] && exec {command}; done; exit 0'}
+
+
+def main(job: str) -> None:
+    """Waits for the job's other processes, and for the locks of those that are still exiting."""
+    end_s, processes = time.monotonic() + _WAIT_MAX_S, JobProcesses(in_job(job))
+    if not _is_completing(os.environ["SLURM_JOB_ID"]):
+        return
+    parents = [place.path for place in socket_places()]
+    while time.monotonic() < end_s:
+        if not processes.exist():
+            with ExitStack() as locks:
+                leftovers.remove(leftovers.claim(parents, locks))
+            if not any(any(parent.glob(f"{_prefix(job)}*")) for parent in parents):
+                return
+        time.sleep(_POLL_S)
+
+
+def _prefix(job: str) -> str:
+    return f"{swarm_prefix(os.geteuid())}{job}-"
+
+
+def _is_completing(job_id: str) -> bool:
+    """False if Slurm does not say so. The id of one task of an array also selects the others."""
+    with suppress(OSError, subprocess.SubprocessError):
+        listed = subprocess.check_output(
+            ["squeue", "--noheader", f"--jobs={job_id}", "--states=COMPLETING", "--format=%A"],
+            env={name: text for name, text in os.environ.items() if not name.startswith("SQUEUE_")},
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=_WAIT_MAX_S,
+        )
+        return job_id.encode() in listed.split()
+    return False
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
