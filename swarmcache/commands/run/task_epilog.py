@@ -13,9 +13,9 @@ import os
 import shlex
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from time import monotonic, sleep
 
 from swarmcache.commands.run import leftovers
 from swarmcache.commands.run.job_processes import JobProcesses, in_job
@@ -30,7 +30,7 @@ _POLL_S = 0.05
 
 
 def srun_options() -> list[str]:
-    """None if the installation has lost the program's mode, which Slurm would report each time."""
+    """Empty if the installation has lost the program's mode, which Slurm would report each time."""
     return [f"--task-epilog={PROGRAM}"] if os.access(PROGRAM, os.X_OK) else []
 
 
@@ -43,17 +43,17 @@ def variables(job: str) -> dict[str, str]:
 
 def main(job: str) -> None:
     """Waits for the job's other processes, and for the locks of those that are still exiting."""
-    end_s, processes = time.monotonic() + _WAIT_MAX_S, JobProcesses(in_job(job))
+    end_s, processes = monotonic() + _WAIT_MAX_S, JobProcesses(in_job(job))
     if not _is_completing(os.environ["SLURM_JOB_ID"]):
         return
     parents = [place.path for place in socket_places()]
-    while time.monotonic() < end_s:
+    while monotonic() < end_s:
         if not processes.exist():
             with ExitStack() as locks:
                 leftovers.remove(leftovers.claim(parents, locks))
             if not any(any(parent.glob(f"{_prefix(job)}*")) for parent in parents):
                 return
-        time.sleep(_POLL_S)
+        sleep(_POLL_S)
 
 
 def _prefix(job: str) -> str:
