@@ -46,11 +46,12 @@ class Site:
         return path
 
     def submit(
-        self, *words: str | Path, options: tuple[str, ...] = ()
+        self, *words: str | Path, options: tuple[str, ...] = (), **variables: str
     ) -> subprocess.CompletedProcess[str]:
         """`swarmcache submit` on the first node, as an ordinary user."""
         command = ["swarmcache", "submit", *options, "--", "sbatch", "--parsable", *words]
-        return self.first.run(command, env=self.slurm.env, uid=UID, timeout_s=SUBMIT_S)
+        env = self.slurm.env | variables
+        return self.first.run(command, env=env, uid=UID, timeout_s=SUBMIT_S)
 
     def occupy(self, *nodes: Host) -> list[str]:
         """Occupy these nodes with other jobs."""
@@ -143,11 +144,16 @@ def test_each_array_task_runs_near_its_file_without_waiting(
     )
 
 
-def test_no_task_of_an_undetected_array_waits(site: Site) -> None:
-    """Slurm also reads other schedulers' options in a script."""
-    file = site.put("unknown_array", MIB, site.third)
+@pytest.mark.parametrize("defaults", [(), ("SQUEUE_PARTITION",), ("SINFO_PARTITION",)], ids=str)
+def test_no_task_of_an_undetected_array_waits(site: Site, defaults: tuple[str, ...]) -> None:
+    """Slurm also reads other schedulers' options in a script.
 
-    submitted = site.submit(site.script("pbs.sh", f"#PBS -t 1-3\ncf {file}"))
+    A user's defaults for squeue and sinfo hide no job and no node.
+    """
+    file = site.put(f"unknown_array{''.join(defaults)}", MIB, site.third)
+    script = site.script("pbs.sh", f"#PBS -t 1-3\ncf {file}")
+
+    submitted = site.submit(script, **dict.fromkeys(defaults, "other"))
 
     array = submitted.stdout.strip()
     tasks = [f"{array}_{task}" for task in (1, 2, 3)]

@@ -21,6 +21,7 @@ from swarmcache.commands.run import leftovers
 from swarmcache.commands.run.job_processes import JobProcesses, in_job
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.processes import python_module
+from swarmcache.commands.slurm_queries import has_state
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
 
 PROGRAM = Path(__file__).with_suffix(".sh")
@@ -61,16 +62,8 @@ def _prefix(job: str) -> str:
 
 
 def _is_completing(job_id: str) -> bool:
-    """False if Slurm does not say so. The id of one task of an array also selects the others."""
-    with suppress(OSError, subprocess.SubprocessError):
-        listed = subprocess.check_output(
-            ["squeue", "--noheader", f"--jobs={job_id}", "--states=COMPLETING", "--format=%A"],
-            env={name: text for name, text in os.environ.items() if not name.startswith("SQUEUE_")},
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=_WAIT_MAX_S,
-        )
-        return job_id.encode() in listed.split()
+    with suppress(subprocess.TimeoutExpired):
+        return has_state(job_id, "COMPLETING")
     return False
 
 

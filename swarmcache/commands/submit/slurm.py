@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping
 from typing import ClassVar
 
 from swarmcache.client.locate import NodeBytes
+from swarmcache.commands.slurm_queries import query_environ
 from swarmcache.commands.submit.job_script import NoPreference, Submission
 from swarmcache.commands.submit.scheduler import Placement, Rankings, Scheduler, query
 
@@ -87,7 +88,7 @@ class Slurm(Scheduler):
         return found if task is None else {**found, "SLURM_ARRAY_TASK_ID": str(task)}
 
     def nodes(self) -> list[str]:
-        result = query(["sinfo", "--noheader", "--Node", "--format=%N %t"])
+        result = query(["sinfo", "--noheader", "--Node", "--format=%N %t"], env=query_environ())
         lines = [line.split() for line in _text(result.stdout).splitlines()]
         self._states = {line[0]: line[1].rstrip(USABLE_FLAGS) for line in lines if len(line) == 2}
         return list(self._states)
@@ -198,7 +199,7 @@ def _pending(job: str, ids: Collection[str]) -> list[str]:
     """
     words = ["squeue", "--noheader", "--array", f"--jobs={job}", "--states=PENDING"]
     try:
-        result = query([*words, "--format=%i"], check=False)
+        result = query([*words, "--format=%i"], env=query_environ(), check=False)
     except NoPreference:
         return sorted(ids)
     if result.returncode != 0 and b"Invalid job id" not in result.stderr:
