@@ -125,6 +125,11 @@ def swarm_owner(environ: Mapping[str, str], session: int) -> str:
     return f"{NO_JOB}-{session}" if job == NO_JOB else job
 
 
+def job_of_swarm(name: str, uid: int) -> str:
+    """The ``job_of`` of the process that started the swarm with this name."""
+    return name.removeprefix(swarm_prefix(uid)).partition("-")[0]
+
+
 def swarm_sockets(
     parent: str, names: Iterable[str], environ: Mapping[str, str], uid: int, session: int
 ) -> list[str]:

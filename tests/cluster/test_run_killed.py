@@ -3,6 +3,7 @@
 import os
 import re
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,9 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 EPILOG = Path(sys.executable).parent / "swarmcache-slurm-epilog"
 STUBBORN_TASK = """bash -c 'trap "" TERM; echo working on $D $(realpath $D); sleep 1000'"""
+KILL_SWARM = (
+    "scancel --signal=KILL $SLURM_JOB_ID.0; while squeue -hs | grep -q swarmcac; do :; done"
+)
 
 
 @pytest.fixture(scope="module")
@@ -72,8 +76,7 @@ def test_a_job_that_outlasts_kill_wait_leaves_nothing(site, options, step, endin
 
 
 def test_a_job_keeps_its_copies_if_only_its_swarm_is_killed(site):
-    kill = "scancel --signal=KILL $SLURM_JOB_ID.0; while squeue -hs | grep -q swarmcac; do :; done"
-    command = f"sh -c '{kill}; srun realpath -e $D'"
+    command = f"sh -c '{KILL_SWARM}; srun realpath -e $D'"
     _, output = site.submit(f"swarmcache run --data D={site.box.put('kept', b'data')} -- {command}")
 
     wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "the job to end")
@@ -81,6 +84,51 @@ def test_a_job_keeps_its_copies_if_only_its_swarm_is_killed(site):
     assert len(copies_in(output.read_text(), "/kept")) == 2, output.read_text()
     wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "exit 0")
     site.wait_until_clean()
+
+
+@contextmanager
+def job_without_its_swarm(site):
+    """A job between two steps, with no process on the second node. It must still read its input."""
+    name = os.urandom(4).hex()
+    file, go = site.box.put(name, b"own input\n"), site.shared / f"go-{name}"
+    wait = f"echo waiting; until [ -e {go} ]; do sleep .1; done"
+    command = f"sh -c '{KILL_SWARM}; {wait}; srun cat $D; echo ended'"
+    _, output = site.submit(f"swarmcache run --data D={file} -- {command}")
+    wait_for_text(output, "waiting")
+    try:
+        yield
+    finally:
+        go.touch()
+    assert wait_for_text(output, "ended").count("own input") == 2, output.read_text()
+
+
+def test_a_job_whose_swarm_was_killed_keeps_its_paths_when_another_starts_and_is_killed(tmp_path):
+    """The second job's agent, its task epilog and the admin's epilog all look for leftovers."""
+    with site_with(2, tmp_path, KillWait="1", Epilog=str(EPILOG)) as site:
+        site.slurm.call("scontrol", "update", "PartitionName=main", "OverSubscribe=FORCE:2")
+        inputs = f"--data D={site.box.put('second', b'other input')}"
+        with job_without_its_swarm(site):
+            before = on_all_nodes(site, "swarmcache-*")
+            job, output = site.submit(f"swarmcache run {inputs} -- srun {STUBBORN_TASK}")
+            wait_for_text(output, "working", 2)
+
+            site.slurm.call("scancel", job)
+
+            wait_until(lambda: len(site.slurm.jobs()) == 1, TIMEOUT_S, "the second job to end")
+            after = on_all_nodes(site, "swarmcache-*")
+        assert sorted(after) == sorted(before)
+        site.wait_until_clean()
+
+
+def test_the_epilog_cleans_up_after_each_component_of_a_heterogeneous_job(tmp_path):
+    with site_with(2, tmp_path, KillWait="1", Epilog=str(EPILOG)) as site:
+        command = "sh -c 'srun --het-group=0,1 pkill -KILL -f commands[.]run[.]agent; echo $D'"
+        inputs = f"--data D={site.box.put('components', b'data')}"
+        _, output = site.submit(f"swarmcache run {inputs} -- {command}", "-N1", ":", "-N1")
+
+        wait_for_text(output, ".paths/")
+
+        site.wait_until_clean()
 
 
 def test_the_next_job_at_once_gets_the_paths_of_a_killed_one_and_removes_its_files(site):

@@ -25,13 +25,12 @@ from pathlib import Path
 from swarmcache.commands.run import places
 from swarmcache.commands.run.leftovers import CACHE_BASE_LINK
 from swarmcache.commands.run.messages import Plan, clean_up_pulse, send_problem
+from swarmcache.commands.run.owners import set_owner
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
 from swarmcache.storage.own_directory import open_own_directory
 
-# An empty directory would not count as a leftover at once.
-_LOCKED = ".locked"
 _CACHE_SUFFIX = ".cache"
 
 
@@ -58,16 +57,16 @@ def make_directories(
 
     ``stack`` removes them. Raises DirectoryUnusable, OSError.
     """
-    if (own := _temporary(parents, plan.name, stack)) is None:
+    if (own := _temporary(parents, plan.name, "", stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
     if plan.options.keep_cache and bases and (kept := _kept(bases[0], stack)):
         return Directories(own[1], kept / "files", True, bases[0].in_memory)
-    if (cache := _temporary(bases, plan.name + _CACHE_SUFFIX, stack)) is None:
+    if (cache := _temporary(bases, plan.name, _CACHE_SUFFIX, stack)) is None:
         raise DirectoryUnusable(
             "found no local disk for the cache", remedy="name one with --cache-dir"
         )
     (own[1] / CACHE_BASE_LINK).symlink_to(cache[0].path.absolute())
-    files = stable_directory(cache[0].path, _CACHE_SUFFIX, stack) / "files"
+    files = stable_directory(cache[0].path, _CACHE_SUFFIX, plan.name, stack) / "files"
     return Directories(own[1], files, False, cache[0].in_memory)
 
 
@@ -82,13 +81,13 @@ def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
 
 
 def _temporary(
-    parents: Iterable[places.Place], name: str, stack: ExitStack
+    parents: Iterable[places.Place], swarm: str, suffix: str, stack: ExitStack
 ) -> tuple[places.Place, Path] | None:
     """Create a directory in the first parent that is this node's alone."""
     for parent in parents:
-        path = parent.path / name
+        path = parent.path / (swarm + suffix)
         try:
-            temporary_directory(path, stack)
+            temporary_directory(path, swarm, stack)
         except FileExistsError:
             send_problem(f"not using {parent.path}, which other nodes of this job share")
             continue
@@ -96,21 +95,21 @@ def _temporary(
     return None
 
 
-def temporary_directory(path: Path, stack: ExitStack) -> None:
+def temporary_directory(path: Path, swarm: str, stack: ExitStack) -> None:
     """Create and lock a directory, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
     path.mkdir(0o700)
     _lock(path, stack)
     stack.callback(lambda: remove_tree(path, clean_up_pulse()))
-    (path / _LOCKED).touch()
+    set_owner(path, swarm)
 
 
-def stable_directory(parent: Path, suffix: str, stack: ExitStack) -> Path:
+def stable_directory(parent: Path, suffix: str, swarm: str, stack: ExitStack) -> Path:
     """``temporary_directory`` with the first stable name that is free."""
     numbers = itertools.count()
     while True:
         path = parent / f"{swarm_prefix(os.geteuid())}stable{next(numbers)}{suffix}"
         with suppress(FileExistsError):
-            temporary_directory(path, stack)
+            temporary_directory(path, swarm, stack)
             return path
 
 

@@ -1,7 +1,8 @@
 """Finds and removes the directories of the user's swarms that were killed on this node.
 
 An agent holds an ``flock`` on each of its directories, and fills it only after it has the lock.
-So an unlocked directory with entries is a leftover. An empty one may be about to be locked.
+So an unlocked directory with entries is a leftover, unless a job still needs it (``owners``). An
+empty one may be about to be locked.
 """
 
 from __future__ import annotations
@@ -11,9 +12,11 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 
 from swarmcache.commands.run.messages import clean_up_pulse
+from swarmcache.commands.run.owners import IsNeeded, needed_by_jobs, owner_of
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.locations import swarm_prefix
@@ -23,6 +26,7 @@ from swarmcache.storage.disk_calls import OPEN_DIRECTORY
 # each job can choose.
 CACHE_BASE_LINK = "cache-base"
 _EMPTY_MIN_S = 60
+_CLAIMED_SUFFIX = ".killed"
 
 
 def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) -> None:
@@ -32,7 +36,7 @@ def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) 
     """
     agent = os.getpid()
     with ExitStack() as locks, suppress(OSError):
-        leftovers = claim(parents, locks, swarm)
+        leftovers = claim(parents, locks, needed_by_jobs(swarm), swarm)
         if leftovers and (child := os.fork()):
             stack.callback(os.waitpid, child, 0)
         elif leftovers:
@@ -43,13 +47,16 @@ def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) 
                 os._exit(0)
 
 
-def claim(parents: Iterable[Path], locks: ExitStack, swarm: str = "") -> list[Path]:
+def claim(
+    parents: Iterable[Path], locks: ExitStack, is_needed: IsNeeded, swarm: str = ""
+) -> list[Path]:
     """Lock and rename the leftovers in ``parents``, and in the places that those link to.
 
     ``swarm``: the caller's, which has no directory on this node yet. A place that has one is
     skipped: another node shares it, whose locks may not show here.
     """
     claimed: list[Path] = []
+    is_needed = cache(is_needed)  # a swarm's directories go or stay together
     places = list(dict.fromkeys(parents))
     for place in places:
         names = names_of_swarms(place, os.geteuid())
@@ -57,7 +64,7 @@ def claim(parents: Iterable[Path], locks: ExitStack, swarm: str = "") -> list[Pa
             continue
         for name in names:
             with suppress(OSError):
-                if _lock_if_left_over(place / name, locks):
+                if _lock_if_left_over(place / name, locks, is_needed):
                     claimed.append(_renamed(place / name))
                     if (base := (claimed[-1] / CACHE_BASE_LINK).readlink()) not in places:
                         places.append(base)
@@ -79,7 +86,7 @@ def names_of_swarms(parent: Path, uid: int) -> list[str]:
         return []
 
 
-def _lock_if_left_over(path: Path, locks: ExitStack) -> bool:
+def _lock_if_left_over(path: Path, locks: ExitStack, is_needed: IsNeeded) -> bool:
     """A new job may take a stable name at any time, so all is checked on the open directory.
 
     Raises OSError, also if the directory is in use.
@@ -95,14 +102,17 @@ def _lock_if_left_over(path: Path, locks: ExitStack) -> bool:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if not os.path.samestat(status, path.lstat()):
             return False
+        was_claimed = _CLAIMED_SUFFIX in path.suffixes
+        if not was_claimed and (owner := owner_of(fd)) and is_needed(owner):
+            return False
         locks.enter_context(opened.pop_all())
         return True
 
 
 def _renamed(path: Path) -> Path:
     """The new name has a dot, so that no client looks for a socket there."""
-    name = f"{swarm_prefix(os.geteuid())}{os.urandom(4).hex()}.killed"
+    name = f"{swarm_prefix(os.geteuid())}{os.urandom(4).hex()}{_CLAIMED_SUFFIX}"
     try:
-        return path.rename(path.with_name(name + path.suffix.removeprefix(".killed")))
+        return path.rename(path.with_name(name + path.suffix.removeprefix(_CLAIMED_SUFFIX)))
     except OSError:  # the disk is full
         return path

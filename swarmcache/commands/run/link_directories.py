@@ -25,7 +25,7 @@ def make_links(plan: Plan, parents: Sequence[Place], stack: ExitStack) -> list[b
     directories = [path for path in paths if _make(path, plan, stack)]
     if directories:
         with suppress(OSError, DirectoryUnusable):
-            stable = stable_directory(directories[0].parent, links.SUFFIX, stack)
+            stable = stable_directory(directories[0].parent, links.SUFFIX, plan.name, stack)
             links.point_at_originals(bytes(stable), plan.options.inputs)
             directories.insert(0, stable)
     return list(map(bytes, directories))
@@ -50,7 +50,7 @@ def make_links_for_command(plan: Plan, common: Sequence[str], stack: ExitStack) 
 
 def _make(path: Path, plan: Plan, stack: ExitStack) -> bool:
     try:
-        temporary_directory(path, stack)
+        temporary_directory(path, plan.name, stack)
         links.point_at_originals(bytes(path), plan.options.inputs)
     except (OSError, DirectoryUnusable):
         return False

@@ -1,4 +1,4 @@
-"""A Slurm epilog that removes what the swarms of the job's user have left on the node.
+"""A Slurm epilog that removes what the swarms of a job have left on the node.
 
 slurmd runs it as root when ``Epilog=`` in slurm.conf names ``swarmcache-slurm-epilog``. No process
 of a job survives ``KillWait``, and removing many files takes longer than that.
@@ -17,6 +17,7 @@ from typing import NoReturn
 
 from swarmcache.commands import report
 from swarmcache.commands.run import leftovers
+from swarmcache.commands.run.owners import needed_unless_of
 from swarmcache.commands.run.places import socket_places
 
 # Slurm shows the node as completing meanwhile. A longer removal continues in the background.
@@ -54,8 +55,10 @@ def _become_remover(uid: int, errors_fd: int) -> NoReturn:
         # Most jobs have no swarm, and then cost the directory service nothing.
         if any(leftovers.names_of_swarms(parent, uid) for parent in parents):
             _become_user(uid)
+            # The swarm of a heterogeneous job is named after the first component.
+            job = os.environ.get("SLURM_HET_JOB_ID") or os.environ.get("SLURM_JOB_ID", "")
             with ExitStack() as locks:
-                leftovers.remove(leftovers.claim(parents, locks))
+                leftovers.remove(leftovers.claim(parents, locks, needed_unless_of(job)))
     except (OSError, KeyError) as error:
         os.write(errors_fd, f"cannot remove the files of uid {uid}: {error}".encode())
     finally:

@@ -3,7 +3,7 @@
 Slurm runs it as the user when an agent has exited, also after the SIGKILL that follows
 ``KillWait``, and kills it after five seconds.
 
-Invariant: it removes nothing while the job may still use its copies. An agent can also be killed
+Invariant: it removes nothing while a job may still use its copies. An agent can also be killed
 alone, as by the OOM killer, and only Slurm knows whether the job will start another step.
 """
 
@@ -19,6 +19,7 @@ from time import monotonic, sleep
 
 from swarmcache.commands.run import leftovers
 from swarmcache.commands.run.job_processes import JobProcesses, in_job
+from swarmcache.commands.run.owners import needed_unless_of
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.processes import python_module
 from swarmcache.commands.slurm_queries import has_state
@@ -51,7 +52,7 @@ def main(job: str) -> None:
     while monotonic() < end_s:
         if not processes.exist():
             with ExitStack() as locks:
-                leftovers.remove(leftovers.claim(parents, locks))
+                leftovers.remove(leftovers.claim(parents, locks, needed_unless_of(job)))
             if not any(any(parent.glob(f"{_prefix(job)}*")) for parent in parents):
                 return
         sleep(_POLL_S)

@@ -193,7 +193,7 @@ def test_a_long_removal_shows_that_it_advances(monkeypatch, tmp_path, capfd):
     monkeypatch.setattr(messages, "ALIVE_S", 0.0)
 
     with ExitStack() as stack:
-        temporary_directory(tmp_path / "cache", stack)
+        temporary_directory(tmp_path / "cache", "swarm", stack)
         (tmp_path / "cache/file").touch()
 
     assert decode_report(capfd.readouterr().out.splitlines()[0].encode()) == Leaving()

@@ -99,10 +99,10 @@ def test_a_stored_path_never_leads_to_another_input_of_the_same_name():
 def test_a_job_takes_the_first_stable_name_that_is_free(tmp_path):
     with ExitStack() as second_job:
         with ExitStack() as first_job:
-            first = stable_directory(tmp_path, ".cache", first_job)
-            second = stable_directory(tmp_path, ".cache", second_job)
+            first = stable_directory(tmp_path, ".cache", "first", first_job)
+            second = stable_directory(tmp_path, ".cache", "second", second_job)
         with ExitStack() as third_job:
-            assert stable_directory(tmp_path, ".cache", third_job) == first != second
+            assert stable_directory(tmp_path, ".cache", "third", third_job) == first != second
 
     assert os.listdir(tmp_path) == []
 

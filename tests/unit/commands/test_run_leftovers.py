@@ -32,9 +32,13 @@ def left_in(parent, name, uid=None):
     return path
 
 
+def never_needed(_):
+    return False
+
+
 def sweep(parent, swarm=""):
     with ExitStack() as locks:
-        leftovers.remove(leftovers.claim([parent], locks, swarm))
+        leftovers.remove(leftovers.claim([parent], locks, never_needed, swarm))
 
 
 def test_only_what_no_job_has_locked_or_is_about_to_lock_is_removed(tmp_path):
@@ -45,7 +49,7 @@ def test_only_what_no_job_has_locked_or_is_about_to_lock_is_removed(tmp_path):
     (kept / "file").touch()
     (link := tmp_path / f"{PREFIX}link").symlink_to(kept)
     with ExitStack() as job:
-        used = stable_directory(tmp_path, ".cache", job)
+        used = stable_directory(tmp_path, ".cache", "swarm", job)
         for path in (used, old, kept):
             os.utime(path, (0, 0))
 
@@ -59,11 +63,11 @@ def test_a_stable_name_is_free_before_its_leftover_is_removed(tmp_path):
     left = left_in(tmp_path, "stable0.cache")
 
     with ExitStack() as locks, ExitStack() as job:
-        (claimed,) = leftovers.claim([tmp_path], locks)
+        (claimed,) = leftovers.claim([tmp_path], locks, never_needed)
 
-        assert stable_directory(tmp_path, ".cache", job) == left
+        assert stable_directory(tmp_path, ".cache", "swarm", job) == left
         assert (claimed / "file").exists()
-        assert leftovers.claim([tmp_path], locks) == []
+        assert leftovers.claim([tmp_path], locks, never_needed) == []
 
 
 def test_a_leftover_that_cannot_be_renamed_on_a_full_disk_is_removed(tmp_path, monkeypatch):
@@ -143,7 +147,7 @@ def test_jobs_that_start_and_end_together_never_remove_each_others_directories(t
                 )
             with ExitStack() as job:
                 sweep(tmp_path)
-                file = stable_directory(tmp_path, ".cache", job) / "file"
+                file = stable_directory(tmp_path, ".cache", "swarm", job) / "file"
                 file.write_text(str(seed))
                 sweep(tmp_path)
                 assert file.read_text() == str(seed)

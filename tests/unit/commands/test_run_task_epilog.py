@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run import places, task_epilog
+from swarmcache.commands.run import owners, places, task_epilog
 from swarmcache.locations import swarm_prefix
 from tests.support.wheel import build_wheel, install_wheel
 from tests.unit.commands.test_run import stand_in
@@ -27,7 +27,9 @@ def left(job, tmp_path, monkeypatch):
     monkeypatch.setattr(places, "SWARMS_DIRS", [str(tmp_path)])
     monkeypatch.setenv("SLURM_JOB_ID", job)
     monkeypatch.setenv("PATH", stand_in(tmp_path, "squeue", f"echo {job}")["PATH"])
-    return left_in(tmp_path, f"{job}-ab")
+    path = left_in(tmp_path, f"{job}-ab")
+    owners.set_owner(path, path.name)
+    return path
 
 
 def on_first_wait(monkeypatch, left, action):
@@ -51,6 +53,15 @@ def test_nothing_is_removed_unless_slurm_says_that_the_job_is_completing(job, le
     task_epilog.main(job)
 
     assert (left / "file").exists()
+
+
+def test_what_the_killed_swarm_of_another_job_has_left_stays(job, left):
+    other = left_in(left.parent, "stable0.cache")
+    owners.set_owner(other, f"{swarm_prefix(os.geteuid())}{job}1-cd")
+
+    task_epilog.main(job)
+
+    assert (left.exists(), (other / "file").exists()) == (False, True)
 
 
 def test_the_removal_waits_for_a_task_that_still_saves_its_checkpoint(job, left, monkeypatch):
