@@ -28,12 +28,16 @@ def site(tmp_path_factory):
         yield site
 
 
-def outlast_kill_wait(site, options, before=""):
-    """Cancel a job that leaves all its files. Returns its output when Slurm has ended it."""
-    # The task epilog removes nothing if squeue fails.
+def without_squeue(site):
+    """A PATH in which squeue fails, so that the task epilog removes nothing."""
     (programs := site.shared / f"bin-{os.urandom(4).hex()}").mkdir()
     (programs / "squeue").symlink_to("/bin/false")
-    run = f"PATH={programs}:$PATH swarmcache run {options} -- srun {STUBBORN_TASK}"
+    return f"{programs}:$PATH"
+
+
+def outlast_kill_wait(site, options, before=""):
+    """Cancel a job that leaves all its files. Returns its output when Slurm has ended it."""
+    run = f"PATH={without_squeue(site)} swarmcache run {options} -- srun {STUBBORN_TASK}"
     job, output = site.submit(f"{before}\n{run}")
     text = wait_for_text(output, "working", 2)
     site.slurm.call("scancel", job)
@@ -122,11 +126,13 @@ def test_a_job_whose_swarm_was_killed_keeps_its_paths_when_another_starts_and_is
 
 def test_the_epilog_cleans_up_after_each_component_of_a_heterogeneous_job(tmp_path):
     with site_with(2, tmp_path, KillWait="1", Epilog=str(EPILOG)) as site:
-        command = "sh -c 'srun --het-group=0,1 pkill -KILL -f commands[.]run[.]agent; echo $D'"
         inputs = f"--data D={site.box.put('components', b'data')}"
-        _, output = site.submit(f"swarmcache run {inputs} -- {command}", "-N1", ":", "-N1")
+        step = f"srun --het-group=0,1 {STUBBORN_TASK}"
+        script = f"PATH={without_squeue(site)} swarmcache run {inputs} -- {step}"
+        job, output = site.submit(script, "-N1", ":", "-N1")
+        wait_for_text(output, "working", 2)
 
-        wait_for_text(output, ".paths/")
+        site.slurm.call("scancel", job)
 
         site.wait_until_clean()
 
