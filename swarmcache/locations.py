@@ -127,7 +127,12 @@ def swarm_owner(environ: Mapping[str, str], session: int) -> str:
 
 def job_of_swarm(name: str, uid: int) -> str:
     """The ``job_of`` of the process that started the swarm with this name."""
-    return name.removeprefix(swarm_prefix(uid)).partition("-")[0]
+    return _owner_in(name, uid).partition("-")[0]
+
+
+def _owner_in(name: str, uid: int) -> str:
+    """The ``swarm_owner`` in the name of a swarm."""
+    return name.removeprefix(swarm_prefix(uid)).rpartition("-")[0]
 
 
 def swarm_sockets(
@@ -143,7 +148,7 @@ def swarm_sockets(
     found = []
     for name in names:
         if name.startswith(prefix) and "." not in name:
-            owner = name.removeprefix(prefix).rpartition("-")[0]
+            owner = _owner_in(name, uid)
             if not _is_another_job(owner, jobs):
                 rank = owners.index(owner) if owner in owners else len(owners)
                 found.append((rank, f"{parent}/{name}/{SWARM_SOCKET_NAME}"))
@@ -167,7 +172,7 @@ def sockets_meant_by(path: str, environ: Mapping[str, str], uid: int) -> list[st
     if not is_swarm_socket(path, uid):
         return [path]
     parent, name, file = path.rsplit("/", 2)
-    if _is_another_job(name.removeprefix(swarm_prefix(uid)).rpartition("-")[0], jobs_of(environ)):
+    if _is_another_job(_owner_in(name, uid), jobs_of(environ)):
         return []
     return [path, *(f"{other}/{name}/{file}" for other in SWARMS_DIRS if other != parent)]
 

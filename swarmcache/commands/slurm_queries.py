@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 
-QUERY_MAX_S = 5.0
+_SQUEUE_MAX_S = 5.0
 
 
 def query_environ() -> dict[str, str]:
@@ -25,7 +25,7 @@ def has_state(job_id: str, states: str) -> bool:
             env=query_environ(),
             stdin=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            timeout=QUERY_MAX_S,
+            timeout=_SQUEUE_MAX_S,
         )
     except (OSError, subprocess.CalledProcessError):
         return False

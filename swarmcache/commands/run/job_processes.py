@@ -52,11 +52,16 @@ def users_of_swarm(name: str, job: str) -> JobProcesses:
     since_ticks = own.start_ticks if own else 0
 
     def belongs(process: Process) -> bool:
-        if any(name in value for value in process.environ.values()):  # as in SWARM_VARIABLE
+        if names_swarm(process, name):
             return True
         return process.start_ticks > since_ticks and is_in_job(process)
 
     return JobProcesses(belongs)
+
+
+def names_swarm(process: Process, name: str) -> bool:
+    """Whether a variable of the process contains the swarm's name, as ``SWARM_VARIABLE`` does."""
+    return any(name in value for value in process.environ.values())
 
 
 def processes_of_job(job: str) -> JobProcesses:

@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from swarmcache.commands.run.job_processes import JobProcesses
+from swarmcache.commands.run.job_processes import JobProcesses, names_swarm
 from swarmcache.commands.slurm_queries import has_state
 from swarmcache.locations import job_of_swarm, jobs_of
 from swarmcache.procfs import Process
@@ -57,8 +57,7 @@ def needed_by_jobs(own_swarm: str) -> IsNeeded:
             if job in jobs and job != own_job:
                 return True
             # A job inherits the variables of the job that submitted it.
-            named = any(swarm in value for value in process.environ.values())
-            return named and (job in jobs or not jobs)
+            return names_swarm(process, swarm) and (job in jobs or not jobs)
 
         if JobProcesses(may_use).exist():
             return True
