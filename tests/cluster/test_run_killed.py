@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.box import wait_until
 from tests.support.reference import DOCS
-from tests.support.run_site import SCRATCH, copies_in, site_with, wait_for_text
+from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
 from tests.support.slurm import TIMEOUT_S, UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
@@ -91,13 +91,13 @@ def test_a_job_keeps_its_copies_if_only_its_swarm_is_killed(site):
 
 
 @contextmanager
-def job_without_its_swarm(site):
+def job_without_its_swarm(site, options="", padding=b""):
     """A job between two steps, with no process on the second node. It must still read its input."""
     name = os.urandom(4).hex()
-    file, go = site.box.put(name, b"own input\n"), site.shared / f"go-{name}"
+    file, go = site.box.put(name, padding + b"own input\n"), site.shared / f"go-{name}"
     wait = f"echo waiting; until [ -e {go} ]; do sleep .1; done"
-    command = f"sh -c '{KILL_SWARM}; {wait}; srun cat $D; echo ended'"
-    _, output = site.submit(f"swarmcache run --data D={file} -- {command}")
+    command = f"sh -c '{KILL_SWARM}; {wait}; srun tail -n1 $D; echo ended'"
+    _, output = site.submit(f"swarmcache run {options} --data D={file} -- {command}")
     wait_for_text(output, "waiting")
     try:
         yield
@@ -122,6 +122,24 @@ def test_a_job_whose_swarm_was_killed_keeps_its_paths_when_another_starts_and_is
             after = on_all_nodes(site, "swarmcache-*")
         assert sorted(after) == sorted(before)
         site.wait_until_clean()
+
+
+def test_a_kept_cache_is_free_only_when_the_job_of_its_killed_swarm_has_ended(tmp_path):
+    """The kept cache has room for the input of only one of the two jobs."""
+    with site_with(2, tmp_path) as site:
+        site.slurm.call("scontrol", "update", "PartitionName=main", "OverSubscribe=FORCE:2")
+        padding = b"\n" * (SCRATCH_MIB // 3 << 20)
+        inputs = f"--data D={site.box.put('second', padding)}"
+        script = f"swarmcache run --keep-cache {inputs} -- srun realpath -e {{D}}; echo exit $?"
+
+        with job_without_its_swarm(site, "--keep-cache", padding):
+            during = wait_for_text(site.submit(script)[1], "exit 0")
+        wait_until(lambda: not site.slurm.jobs(), TIMEOUT_S, "the first job to end")
+        after = wait_for_text(site.submit(script)[1], "exit 0")
+
+        assert "so this job's cache is not kept" in during
+        assert ["-kept/" in copy for copy in copies_in(during, "/second")] == [False, False]
+        assert ["-kept/" in copy for copy in copies_in(after, "/second")] == [True, True]
 
 
 def test_the_epilog_cleans_up_after_each_component_of_a_heterogeneous_job(tmp_path):

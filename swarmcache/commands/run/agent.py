@@ -25,6 +25,7 @@ from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.lifetime import Lifetime
 from swarmcache.commands.run.link_directories import make_links
 from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
+from swarmcache.commands.run.owners import needed_by_jobs
 from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.prefetch import Prefetch
 from swarmcache.commands.run.processes import die_with
@@ -128,8 +129,9 @@ class _Node:
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
         self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
         bases = cache_bases(plan, os.environ) if plan.daemons else []
-        parents = socket_places()
-        leftovers.remove_in_background((each.path for each in parents + bases), plan.name, stack)
+        parents, is_needed = socket_places(), needed_by_jobs(plan.name)
+        searched = [each.path for each in parents + bases]
+        leftovers.remove_in_background(searched, plan.name, is_needed, stack)
         self._links = make_links(plan, parents, stack)
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
@@ -142,7 +144,7 @@ class _Node:
             if plan.options.encrypt and has_permanent_daemon():
                 send_problem(UNCOVERED)
             try:
-                directories = make_directories(plan, parents, bases, stack)
+                directories = make_directories(plan, parents, bases, is_needed, stack)
                 self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
                 self.server = _Server(plan, directories)
             except (SwarmcacheError, OSError) as error:

@@ -25,7 +25,7 @@ from pathlib import Path
 from swarmcache.commands.run import places
 from swarmcache.commands.run.leftovers import CACHE_BASE_LINK
 from swarmcache.commands.run.messages import Plan, clean_up_pulse, send_problem
-from swarmcache.commands.run.owners import set_owner
+from swarmcache.commands.run.owners import IsNeeded, clear_owner, owner_of, set_owner
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
@@ -51,7 +51,11 @@ def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
 
 
 def make_directories(
-    plan: Plan, parents: Sequence[places.Place], bases: Sequence[places.Place], stack: ExitStack
+    plan: Plan,
+    parents: Sequence[places.Place],
+    bases: Sequence[places.Place],
+    is_needed: IsNeeded,
+    stack: ExitStack,
 ) -> Directories:
     """Create the socket's directory in one of ``parents``, and the cache's in one of ``bases``.
 
@@ -59,7 +63,7 @@ def make_directories(
     """
     if (own := _temporary(parents, plan.name, "", stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
-    if plan.options.keep_cache and bases and (kept := _kept(bases[0], stack)):
+    if plan.options.keep_cache and bases and (kept := _kept(bases[0], plan.name, is_needed, stack)):
         return Directories(own[1], kept / "files", True, bases[0].in_memory)
     if (cache := _temporary(bases, plan.name, _CACHE_SUFFIX, stack)) is None:
         raise DirectoryUnusable(
@@ -113,11 +117,9 @@ def stable_directory(parent: Path, suffix: str, swarm: str, stack: ExitStack) ->
             return path
 
 
-def _kept(base: places.Place, stack: ExitStack) -> Path | None:
+def _kept(base: places.Place, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> Path | None:
     path = base.path / places.kept_name()
-    try:
-        _lock(path, stack)
-    except BlockingIOError:
+    if not _take_over(path, swarm, is_needed, stack):
         send_problem(f"another job uses {path}, so this job's cache is not kept")
         return None
     if base.per_job:
@@ -128,7 +130,25 @@ def _kept(base: places.Place, stack: ExitStack) -> Path | None:
     return path
 
 
-def _lock(path: Path, stack: ExitStack) -> None:
+def _take_over(path: Path, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> bool:
+    """Own a lasting directory until ``stack`` ends. False if another job uses it."""
+    with ExitStack() as held:
+        try:
+            fd = _lock(path, held)
+        except BlockingIOError:
+            return False
+        if (owner := owner_of(fd)) and is_needed(owner):
+            return False
+        clear_owner(path)
+        with suppress(OSError):  # on a full disk, the daemon must still start and evict
+            set_owner(path, swarm)
+        held.callback(clear_owner, path)
+        stack.enter_context(held.pop_all())
+        return True
+
+
+def _lock(path: Path, stack: ExitStack) -> int:
     fd = open_own_directory(path, "--cache-dir")
     stack.callback(os.close, fd)
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    return fd

@@ -12,11 +12,10 @@ import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
-from functools import cache
 from pathlib import Path
 
 from swarmcache.commands.run.messages import clean_up_pulse
-from swarmcache.commands.run.owners import IsNeeded, needed_by_jobs, owner_of
+from swarmcache.commands.run.owners import IsNeeded, owner_of
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.locations import swarm_prefix
@@ -29,14 +28,16 @@ _EMPTY_MIN_S = 60
 _CLAIMED_SUFFIX = ".killed"
 
 
-def remove_in_background(parents: Iterable[Path], swarm: str, stack: ExitStack) -> None:
+def remove_in_background(
+    parents: Iterable[Path], swarm: str, is_needed: IsNeeded, stack: ExitStack
+) -> None:
     """Free the leftovers' names now, and remove them in a child that ``stack`` waits for.
 
     That can take minutes, for which the job must not wait. Without a child, they stay for the next.
     """
     agent = os.getpid()
     with ExitStack() as locks, suppress(OSError):
-        leftovers = claim(parents, locks, needed_by_jobs(swarm), swarm)
+        leftovers = claim(parents, locks, is_needed, swarm)
         if leftovers and (child := os.fork()):
             stack.callback(os.waitpid, child, 0)
         elif leftovers:
@@ -56,7 +57,6 @@ def claim(
     skipped: another node shares it, whose locks may not show here.
     """
     claimed: list[Path] = []
-    is_needed = cache(is_needed)  # a swarm's directories go or stay together
     places = list(dict.fromkeys(parents))
     for place in places:
         names = names_of_swarms(place, os.geteuid())

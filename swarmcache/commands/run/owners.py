@@ -8,6 +8,8 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from swarmcache.commands.run.job_processes import JobProcesses, names_swarm
@@ -28,8 +30,14 @@ def set_owner(directory: Path, swarm: str) -> None:
     (directory / _OWNER_LINK).symlink_to(swarm)
 
 
+def clear_owner(directory: Path) -> None:
+    """For a directory that outlasts its swarm."""
+    with suppress(OSError):
+        (directory / _OWNER_LINK).unlink()
+
+
 def owner_of(directory_fd: int) -> str | None:
-    """None if the directory is partly removed, or was made by version 0.4.0 or older."""
+    """None after ``clear_owner`` or a partial removal, or if 0.4.0 or older made the directory."""
     try:
         return os.readlink(_OWNER_LINK, dir_fd=directory_fd)
     except FileNotFoundError:
@@ -48,6 +56,7 @@ def needed_by_jobs(own_swarm: str) -> IsNeeded:
     """
     own_job, slurm_is_silent = job_of_swarm(own_swarm, os.geteuid()), False
 
+    @cache  # a swarm's directories go or stay together
     def is_needed(swarm: str) -> bool:
         nonlocal slurm_is_silent
         job = job_of_swarm(swarm, os.geteuid())

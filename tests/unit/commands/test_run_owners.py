@@ -1,14 +1,16 @@
-"""Whether the next `run` may remove a killed swarm's files. squeue is a stand-in."""
+"""Whether the next `run` may remove or reuse a killed swarm's files. squeue is a stand-in."""
 
+import errno
 import os
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 
 from swarmcache.commands import slurm_queries
-from swarmcache.commands.run import leftovers, owners
+from swarmcache.commands.run import directories, leftovers, owners, places
 from swarmcache.commands.run.job_processes import SWARM_VARIABLE
 from tests.unit.commands.test_run import stand_in
 from tests.unit.commands.test_run_leftovers import PREFIX, left_in
@@ -45,8 +47,9 @@ def left_by(swarm, parent, name="stable0.cache"):
 
 
 def start_run(parent, job=NEXT_JOB):
+    swarm = f"{PREFIX}{job}-ef"
     with ExitStack() as stack:
-        leftovers.remove_in_background([parent], f"{PREFIX}{job}-ef", stack)
+        leftovers.remove_in_background([parent], swarm, owners.needed_by_jobs(swarm), stack)
 
 
 @pytest.mark.parametrize(
@@ -129,3 +132,55 @@ def test_an_interrupted_removal_is_finished_without_asking_again(squeue, tmp_pat
     start_run(tmp_path)
 
     assert not claimed.exists()
+
+
+def gets_kept_cache(parent, job, stack):
+    swarm = f"{PREFIX}{job}-ef"
+    return bool(directories._kept(places.Place(parent), swarm, owners.needed_by_jobs(swarm), stack))
+
+
+def kept_by(swarm, parent):
+    (path := parent / places.kept_name()).mkdir(0o700)
+    owners.set_owner(path, swarm)
+
+
+def test_a_job_that_was_refused_the_kept_cache_does_not_block_the_next_one(squeue, tmp_path):
+    squeue("exit 1")
+    kept_by(SWARM, tmp_path)
+
+    with ExitStack() as refused, ExitStack() as later:
+        with process_with({"SLURM_JOB_ID": JOB}):
+            assert not gets_kept_cache(tmp_path, NEXT_JOB, refused)
+
+        assert gets_kept_cache(tmp_path, f"{NEXT_JOB}1", later)
+
+
+def test_a_swarm_that_ends_frees_the_kept_cache_while_its_job_continues(squeue, tmp_path):
+    calls = squeue(f"echo {JOB}")
+    with ExitStack() as stack:
+        assert gets_kept_cache(tmp_path, JOB, stack)
+
+    with ExitStack() as stack:
+        assert gets_kept_cache(tmp_path, NEXT_JOB, stack)
+    assert calls.read_text() == ""
+
+
+def test_the_kept_cache_names_the_swarm_that_took_it_over(squeue, tmp_path):
+    squeue("true")
+    kept_by(SWARM, tmp_path)
+
+    with ExitStack() as stack:
+        assert gets_kept_cache(tmp_path, NEXT_JOB, stack)
+
+        stack.callback(os.close, fd := os.open(tmp_path / places.kept_name(), os.O_RDONLY))
+        assert owners.owner_of(fd) == f"{PREFIX}{NEXT_JOB}-ef"
+
+
+def test_the_kept_cache_is_used_on_a_disk_that_is_too_full_for_the_link(tmp_path, monkeypatch):
+    def disk_is_full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(Path, "symlink_to", disk_is_full)
+
+    with ExitStack() as stack:
+        assert gets_kept_cache(tmp_path, JOB, stack)
