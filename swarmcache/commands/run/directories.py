@@ -25,7 +25,7 @@ from pathlib import Path
 from swarmcache.commands.run import places
 from swarmcache.commands.run.leftovers import CACHE_BASE_LINK
 from swarmcache.commands.run.messages import Plan, clean_up_pulse, send_problem
-from swarmcache.commands.run.owners import IsNeeded, clear_owner, owner_of, set_owner
+from swarmcache.commands.run.owners import IsNeeded, clear_owner, is_reserved, set_owner
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.locations import SWARMS_DIRS, swarm_prefix
@@ -137,7 +137,7 @@ def _take_over(path: Path, swarm: str, is_needed: IsNeeded, stack: ExitStack) ->
             fd = _lock(path, held)
         except BlockingIOError:
             return False
-        if (owner := owner_of(fd)) and is_needed(owner):
+        if is_reserved(fd, is_needed):
             return False
         clear_owner(path)
         with suppress(OSError):  # on a full disk, the daemon must still start and evict

@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from swarmcache.commands.run.messages import clean_up_pulse
-from swarmcache.commands.run.owners import IsNeeded, owner_of
+from swarmcache.commands.run.owners import IsNeeded, is_reserved
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.removal import remove_tree
 from swarmcache.locations import swarm_prefix
@@ -103,7 +103,7 @@ def _lock_if_left_over(path: Path, locks: ExitStack, is_needed: IsNeeded) -> boo
         if not os.path.samestat(status, path.lstat()):
             return False
         was_claimed = _CLAIMED_SUFFIX in path.suffixes
-        if not was_claimed and (owner := owner_of(fd)) and is_needed(owner):
+        if not was_claimed and is_reserved(fd, is_needed):
             return False
         locks.enter_context(opened.pop_all())
         return True

@@ -44,6 +44,12 @@ def owner_of(directory_fd: int) -> str | None:
         return None
 
 
+def is_reserved(directory_fd: int, is_needed: IsNeeded) -> bool:
+    """Whether a directory whose lock was free must stay with its owner's job. Raises OSError."""
+    owner = owner_of(directory_fd)
+    return owner is not None and is_needed(owner)
+
+
 def needed_unless_of(ended_job: str) -> IsNeeded:
     """For an epilog, which knows about no other job than its own."""
     return lambda swarm: job_of_swarm(swarm, os.geteuid()) != ended_job

@@ -90,7 +90,7 @@ def test_a_job_that_cannot_fork_leaves_the_removal_to_the_next_one(tmp_path, mon
     monkeypatch.setattr(os, "fork", at_the_process_limit)
 
     with ExitStack() as job:
-        leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", lambda _: False, job)
+        leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", never_needed, job)
         sweep(tmp_path)
 
     assert os.listdir(tmp_path) == []
@@ -102,7 +102,7 @@ def test_the_coordinator_hears_that_the_removal_advances(tmp_path, monkeypatch, 
     monkeypatch.setattr(messages, "ALIVE_S", 0.0)
 
     with ExitStack() as job:
-        leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", lambda _: False, job)
+        leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", never_needed, job)
 
     assert messages.encode(messages.Leaving()) in capfdbinary.readouterr().out
     assert os.listdir(tmp_path) == []
