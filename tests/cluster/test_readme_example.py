@@ -14,7 +14,7 @@ from tests.support import nfs
 from tests.support.box import REPOSITORY
 from tests.support.mock_hub import fill_cache
 from tests.support.run_site import SCRATCH, SSH, SSHD, copies_in, site_with, text_of, wait_for_text
-from tests.support.slurm import UID
+from tests.support.slurm import SYSTEM_PATH, UID
 
 pytestmark = [*nfs.MARKS, pytest.mark.conda]
 
@@ -74,7 +74,7 @@ def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_clean
         (work / "train.sh").chmod(0o755)
         script = f"command -v swarmcache\n{EXAMPLE.replace('/nfs', str(export))}"
         hub = {"HF_HUB_CACHE": str(export / "hub"), "HF_HUB_OFFLINE": "1"}
-        job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:/usr/bin:/bin", **hub)
+        job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:{SYSTEM_PATH}", **hub)
         text = wait_for_text(output, "training", 2)
 
         site.slurm.call("scancel", job)

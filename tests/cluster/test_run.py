@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.box import SFTP_PORT, wait_until
 from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
-from tests.support.slurm import UID, USER
+from tests.support.slurm import SYSTEM_PATH, UID, USER
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
@@ -238,7 +238,7 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
         """echo "$(hostname) $(find $1 -type f -exec cat {} +) $(realpath $CORPUS)"
         python -c 'import sys; print(sys.prefix)'; swarmcache --version"""
     )
-    script = f"""export SLURM_CONF={site.env["SLURM_CONF"]} PATH=/usr/bin:/bin TMPDIR={SCRATCH}
+    script = f"""export SLURM_CONF={site.env["SLURM_CONF"]} PATH={SYSTEM_PATH} TMPDIR={SCRATCH}
         SWARMCACHE_CONFIG=/run/settings.toml {SWARMCACHE} run --env {venv} \
             --data CORPUS={file.parent} -- srun /bin/sh {task} {{CORPUS}}; echo exit $?"""
 

@@ -7,7 +7,7 @@ import pytest
 from swarmcache.commands.run.lifetime import SILENCE_MAX_S
 from tests.support.box import wait_until
 from tests.support.run_site import copies_in, site_with, text_of, wait_for_text
-from tests.support.slurm import TIMEOUT_S, UID
+from tests.support.slurm import TIMEOUT_S, UID, is_older_than
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
@@ -73,6 +73,26 @@ def test_a_cancelled_job_saves_its_checkpoint_on_each_node(site):
     for node in nodes:
         training.finish_on(node)
     site.wait_until_clean()
+
+
+def test_a_cancelled_job_saves_its_checkpoint_if_slurm_signals_all_its_processes(tmp_path):
+    """The swarm's srun gets SIGTERM too, but cannot kill a step of a job that is ending."""
+    if is_older_than(23, 11):
+        pytest.skip("SignalChildrenProcesses needs Slurm 23.11; set WITH_SLURM")
+    with site_with(2, tmp_path, cgroup_conf="SignalChildrenProcesses=yes") as site:
+        training = Training(site)
+        child = """sh -c 'trap "echo signalled; exit" TERM; echo working; sleep 1000 & wait'"""
+        job, output = site.submit(f"{child} & swarmcache run -- srun {training.task}; true")
+        wait_for_text(output, "working", 3)
+        has_tracker = any((each / "tracker").exists() for each in site.files_on(site.first))
+
+        site.slurm.call("scancel", job)
+
+        wait_for_text(output, "signalled")
+        site.shell(f"sleep {SILENCE_MAX_S + 1}")  # the task is slow
+        for node in site.box.nodes if has_tracker else site.box.nodes[::-1]:
+            training.finish_on(node)
+        site.wait_until_clean()
 
 
 def test_a_checkpoint_that_a_cancelled_job_writes_into_a_copy_is_saved(site):

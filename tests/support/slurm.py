@@ -13,7 +13,9 @@ cgroup v1 hierarchy without controllers, which leaves the machine's own cgroups 
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Mapping
@@ -24,8 +26,12 @@ from tests.support.box import Box, Host, Process, wait_until
 
 # Debian packages: munge, slurmctld, slurmd, slurm-client.
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch", "scontrol", "squeue", "sinfo")
-# An ordinary user's PATH may lack the sbin directories. Jobs inherit the submitter's PATH.
-PATH = f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin"
+PREFIX = os.environ.get("WITH_SLURM")
+assert not PREFIX or Path(PREFIX, "sbin/slurmd").exists(), f"no Slurm in WITH_SLURM={PREFIX}"
+# Slurm and the system's programs, without swarmcache. A user's PATH may lack the sbin directories.
+SYSTEM_PATH = (f"{PREFIX}/bin:{PREFIX}/sbin:" if PREFIX else "") + "/usr/bin:/bin:/usr/sbin:/sbin"
+# Jobs inherit the submitter's PATH.
+PATH = f"{Path(sys.executable).parent}:{SYSTEM_PATH}:/usr/local/bin"
 TIMEOUT_S = 30.0
 # An existing account, because slurmd looks up the user of each job.
 USER, UID = "daemon", 1
@@ -36,6 +42,14 @@ Where = tuple[str, str]
 def missing_programs() -> list[str]:
     """The Slurm programs that are not installed."""
     return [program for program in PROGRAMS if shutil.which(program, path=PATH) is None]
+
+
+def is_older_than(year: int, month: int) -> bool:
+    """Whether a Slurm is installed, and its release is older than this one."""
+    if missing_programs():
+        return False
+    text = subprocess.check_output(["slurmd", "-V"], env={"PATH": PATH}, text=True)
+    return [int(number) for number in re.findall(r"\d+", text)[:2]] < [year, month]
 
 
 def _remove_cgroups(root: Path) -> None:
@@ -57,16 +71,23 @@ class Slurm:
     """The controller and its nodes. The constructor returns once all nodes are idle.
 
     `weights`: by node name; Slurm prefers the idle node with the lowest weight. `settings` replace
-    or extend those of slurm.conf.
+    or extend those of slurm.conf, and `cgroup_conf` is added to cgroup.conf.
     """
 
-    def __init__(self, box: Box, weights: Mapping[str, int], prolog: str, **settings: str) -> None:
+    def __init__(
+        self,
+        box: Box,
+        weights: Mapping[str, int],
+        prolog: str,
+        cgroup_conf: str = "",
+        **settings: str,
+    ) -> None:
         self._box = box
         config, self._key = box.directory / "slurm.conf", box.directory / "munge.key"
         self.env = {"SLURM_CONF": str(config), "PATH": PATH}
         config.write_text(self._settings(weights, {"Prolog": prolog, **settings}))
         config.with_name("cgroup.conf").write_text(
-            f"CgroupPlugin=cgroup/v1\nCgroupMountpoint={CGROUPS}\n"
+            f"CgroupPlugin=cgroup/v1\nCgroupMountpoint={CGROUPS}\n{cgroup_conf}\n"
         )
         self._key.write_bytes(os.urandom(1024))
         self._key.chmod(0o400)
