@@ -47,6 +47,11 @@ class Training:
         assert (self._results / node.name).read_bytes() == self.model.read_bytes()
 
 
+def nodes_with_tracker_first(site):
+    on_first = any((each / "tracker").exists() for each in site.files_on(site.first))
+    return site.box.nodes if on_first else site.box.nodes[::-1]
+
+
 @pytest.fixture(scope="module", params=["cgroup", "linuxproc"])
 def site(request, tmp_path_factory):
     tracking = f"proctrack/{request.param}"
@@ -63,10 +68,8 @@ def test_a_cancelled_job_saves_its_checkpoint_on_each_node(site):
     training = Training(site)
     job, output = site.submit(f"swarmcache run -- sh -c '{site.step.format(training.task)}'; true")
     wait_for_text(output, "working", 2)
-    nodes = site.box.nodes[::-1]
     # The orphaned srun is a process of the job on the first node, until all tasks have exited.
-    if not site.orphans and any((each / "tracker").exists() for each in site.files_on(site.first)):
-        nodes = site.box.nodes
+    nodes = site.box.nodes[::-1] if site.orphans else nodes_with_tracker_first(site)
 
     site.slurm.call("scancel", job)
 
@@ -84,13 +87,13 @@ def test_a_cancelled_job_saves_its_checkpoint_if_slurm_signals_all_its_processes
         child = """sh -c 'trap "echo signalled; exit" TERM; echo working; sleep 1000 & wait'"""
         job, output = site.submit(f"{child} & swarmcache run -- srun {training.task}; true")
         wait_for_text(output, "working", 3)
-        has_tracker = any((each / "tracker").exists() for each in site.files_on(site.first))
+        nodes = nodes_with_tracker_first(site)
 
         site.slurm.call("scancel", job)
 
         wait_for_text(output, "signalled")
         site.shell(f"sleep {SILENCE_MAX_S + 1}")  # the task is slow
-        for node in site.box.nodes if has_tracker else site.box.nodes[::-1]:
+        for node in nodes:
             training.finish_on(node)
         site.wait_until_clean()
 
