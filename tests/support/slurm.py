@@ -28,10 +28,11 @@ from tests.support.box import Box, Host, Process, wait_until
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch", "scontrol", "squeue", "sinfo")
 PREFIX = os.environ.get("WITH_SLURM")
 assert not PREFIX or Path(PREFIX, "sbin/slurmd").exists(), f"no Slurm in WITH_SLURM={PREFIX}"
+_PREFIX_PATH = f"{PREFIX}/bin:{PREFIX}/sbin:" if PREFIX else ""
 # Slurm and the system's programs, without swarmcache. A user's PATH may lack the sbin directories.
-SYSTEM_PATH = (f"{PREFIX}/bin:{PREFIX}/sbin:" if PREFIX else "") + "/usr/bin:/bin:/usr/sbin:/sbin"
+SYSTEM_PATH = f"{_PREFIX_PATH}/usr/bin:/bin:/usr/sbin:/sbin"
 # Jobs inherit the submitter's PATH.
-PATH = f"{Path(sys.executable).parent}:{SYSTEM_PATH}:/usr/local/bin"
+PATH = f"{Path(sys.executable).parent}:{_PREFIX_PATH}/usr/local/bin:{SYSTEM_PATH}"
 TIMEOUT_S = 30.0
 # An existing account, because slurmd looks up the user of each job.
 USER, UID = "daemon", 1
