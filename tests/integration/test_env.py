@@ -528,7 +528,7 @@ def test_a_file_that_is_no_archive_is_answered_with_what_is_expected(client, sou
 
 def test_a_packed_venv_runs_from_a_cached_base_python(node, client, source):
     archive = pack(source, "envs/train")
-    assert b"use swarmcache env" in node.run("get", "--extract", archive).stderr
+    assert node.run("get", "--extract", archive).returncode == 0
 
     layer = client.env(archive)
 

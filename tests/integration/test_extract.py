@@ -224,8 +224,6 @@ REFUSED = {
     "parent": (tar(member("a/../../x")), "leads outside"),
     "absolute": (tar(member("/nonexistent/x")), "leads outside"),
     "zip parent": (zipped(("../x", 0, b"")), "leads outside"),
-    "absolute link": (tar(link("l", "/nonexistent")), "leads outside"),
-    "links": (tar(link("d/up", ".."), link("l", "d/up/..")), "leads outside"),
     "through a link": (tar(link("l", ".."), member("l/x")), "not a directory"),
     "link for a directory": (tar(member("l/x"), link("l", "..")), "both a directory and"),
     "hard link": (tar(member("h", kind=tarfile.LNKTYPE, target="../x")), "leads outside"),
@@ -249,6 +247,33 @@ def test_a_bad_archive_is_refused_and_leaves_nothing(node, client, tmp_path, cas
         client.extract(archive)
 
     assert unpacked(node, archive) == []
+
+
+@pytest.mark.parametrize("options", [(), ("--writable", "*")])
+def test_links_may_lead_outside_and_are_never_followed(node, tmp_path, options):
+    (outside := tmp_path / "outside").mkdir()
+    (file := outside / "file").write_bytes(b"kept")
+    file.chmod(0o400)
+    outside.chmod(0o500)
+    targets = {"file": str(file), "directory": str(outside), "up": "../..", "lost": f"{file}.new"}
+    members = [link(*each) for each in targets.items()]
+    members += [member("second", kind=tarfile.LNKTYPE, target="file")]
+    members += [link("replaced", str(file)), member("replaced", b"new")]
+    archive = saved(tmp_path, tar(*members))
+
+    def times():  # a read changes the first; a write, a new mode or a hard link the second
+        return [(each.stat().st_atime_ns, each.stat().st_ctime_ns) for each in (outside, file)]
+
+    before = times()
+    done = node.run("get", "--extract", *options, archive)
+
+    assert done.returncode == 0, done.stderr
+    (top,) = unpacked(node, archive)
+    links = {each.name: os.readlink(each) for each in top.iterdir() if each.is_symlink()}
+    assert links == targets | {"second": str(file)}
+    assert (top / "replaced").read_bytes() == b"new"
+    assert [node.run(command, archive).returncode for command in ("verify", "rm")] == [0, 0]
+    assert not top.exists() and times() == before
 
 
 def zeros(tmp_path, size_bytes):

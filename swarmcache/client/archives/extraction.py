@@ -178,7 +178,7 @@ class Extraction:
 
         file = ArchiveFile(fd, Limits(self._limit_bytes, on_step))
         unpacker = Unpacker(file, directory, self._reserve)
-        unpacker.unpack(links_may_leave=self._variant.links_may_leave)
+        unpacker.unpack()
         return unpacker
 
     def _reserve(self, size_bytes: int, inodes: int) -> None:

@@ -9,7 +9,6 @@ of members.
 
 from __future__ import annotations
 
-import errno
 import marshal
 import os
 import stat
@@ -23,11 +22,9 @@ from swarmcache.client.archives.members import BLOCK_BYTES, Kind, Member, disk_b
 from swarmcache.client.archives.streams import ArchiveFile
 from swarmcache.errors import ArchiveRefused
 
-LINKS_FOLLOWED_MAX = 40  # as in Linux
 PATH_MAX_BYTES = 4095  # as in Linux
 KNOWN_DIRECTORIES_MAX = 2048  # each saves a call of lstat
 PENDING_IN_MEMORY_BYTES = 1 << 20
-_NO_LINK = (errno.EINVAL, errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG)
 
 
 class Unpacker:
@@ -43,10 +40,9 @@ class Unpacker:
         self._reserve = reserve
         self._directories = {b""}  # some of those that were checked
 
-    def unpack(self, *, links_may_leave: bool = False) -> None:
-        """Raises ArchiveRefused and OSError. After a failure, links may lead anywhere."""
-        # Directories and symbolic links are finished last: each new entry changes the time of a
-        # directory, and may change where a link leads.
+    def unpack(self) -> None:
+        """Raises ArchiveRefused and OSError."""
+        # Directories get their times last, because each new entry changes them.
         directory = os.fsdecode(self._root)
         with tempfile.SpooledTemporaryFile(PENDING_IN_MEMORY_BYTES, dir=directory) as pending:
             try:
@@ -62,7 +58,7 @@ class Unpacker:
             while pending.tell() < end:
                 record = pending.read(int.from_bytes(pending.read(2)))
                 name, mtime_ns = marshal.loads(record)  # noqa: S302  # written by ``_add``
-                self._finish(name, mtime_ns, links_may_leave)
+                self._set_time(name, mtime_ns)
 
     def _add(self, member: Member, pending: IO[bytes]) -> None:
         name, kind = _relative(member.name), member.kind
@@ -73,6 +69,8 @@ class Unpacker:
         if kind is Kind.DIRECTORY:
             if not self._make_directories(name) and name:
                 self._count(BLOCK_BYTES, inodes=0)  # so that the limit ends repetitions
+            record = marshal.dumps((name, member.mtime_ns))
+            pending.write(len(record).to_bytes(2) + record)
         elif not name or (member.name.endswith(b"/") and kind is Kind.FILE):
             raise _both_kinds(member.name)
         else:
@@ -84,23 +82,14 @@ class Unpacker:
             self._count(BLOCK_BYTES)
             if kind is Kind.SYMLINK:
                 self._symlink(name, member.target)
-            elif not stat.S_ISLNK(self._link(name, _relative(member.target))):
-                return
-        record = marshal.dumps((name, member.mtime_ns))
-        pending.write(len(record).to_bytes(2) + record)
+                self._set_time(name, member.mtime_ns)
+            else:
+                self._link(name, _relative(member.target))
 
-    def _finish(self, name: bytes, mtime_ns: int, links_may_leave: bool) -> None:
+    def _set_time(self, name: bytes, mtime_ns: int) -> None:
         self._limits.on_step()
-        mode = self._mode(name)
-        if stat.S_ISLNK(mode) and not (links_may_leave or self._stays_inside(name)):
-            target = os.readlink(self._root + name)
-            raise ArchiveRefused(
-                f"its link {shown(name)} leads outside, to {shown(target)}",
-                remedy="for a packed environment, use swarmcache env",
-            )
-        if not stat.S_ISREG(mode):  # or else a later member has replaced it
-            with suppress(PermissionError, OverflowError):  # the daemon may own the top
-                os.utime(self._root + name, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
+        with suppress(PermissionError, OverflowError):  # the daemon may own the top
+            os.utime(self._root + name, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
     def _admit(self, size_bytes: int, inodes: int) -> None:
         self._limits.check_size(size_bytes)
@@ -151,8 +140,7 @@ class Unpacker:
         self._remove(name)
         os.symlink(target, self._root + name)
 
-    def _link(self, name: bytes, first: bytes) -> int:
-        """Return the mode of the linked entry."""
+    def _link(self, name: bytes, first: bytes) -> None:
         self._make_directories(first.rpartition(b"/")[0])  # checks the parents
         if not (mode := self._mode(first)) or stat.S_ISDIR(mode):
             problem = f"its hard link {shown(name)} leads to no earlier file: {shown(first)}"
@@ -160,7 +148,6 @@ class Unpacker:
         if first != name:
             self._remove(name)
             os.link(self._root + first, self._root + name, follow_symlinks=False)
-        return mode
 
     def _write(self, name: bytes, member: Member) -> None:
         """Like cached files, the result is read-only and never setuid or setgid."""
@@ -191,37 +178,6 @@ class Unpacker:
                 os.utime(fd, ns=(member.mtime_ns, member.mtime_ns))
         finally:
             os.close(fd)
-
-    def _stays_inside(self, name: bytes) -> bool:
-        """Resolve a link as the kernel would, but also through names that do not exist yet."""
-        *resolved, base = name.split(b"/")
-        rest, followed = [base], 0
-        while rest and followed <= LINKS_FOLLOWED_MAX:  # the kernel gives up on a loop, too
-            part = rest.pop()
-            if part == b"..":
-                if not resolved:
-                    return False
-                resolved.pop()
-            elif part in (b"", b"."):
-                continue
-            elif (target := self._target(b"/".join([*resolved, part]))) is None:
-                resolved.append(part)
-            elif target.startswith(b"/"):
-                return False
-            else:
-                followed += 1
-                rest += target.split(b"/")[::-1]
-        return True
-
-    def _target(self, name: bytes) -> bytes | None:
-        """A name that is too long is no link, because each was created by this same path."""
-        self._limits.on_step()
-        try:
-            return os.readlink(self._root + name)
-        except OSError as error:
-            if error.errno in _NO_LINK:
-                return None
-            raise
 
 
 def _relative(name: bytes) -> bytes:

@@ -53,8 +53,6 @@ _BYTECODE_HEADER = struct.Struct("<4xIII")  # PEP 552: flags, and the source's m
 class PackedEnvironment(Variant):
     """An extraction apart from that of ``get --extract``, since jobs may install into it."""
 
-    links_may_leave = True  # to the base Python
-
     def name(self, source: Source) -> bytes:
         stem, _, version = extraction_name(source, b"environment").rpartition(b"-")
         return b"%s-%s" % (re.sub(rb"[^\w.-]", b"_", stem[:STEM_MAX_BYTES]), version)

@@ -173,8 +173,10 @@ REFUSED = {
     "link without a target": (link("l", "") + END, "invalid target"),
     "directory on a link": (link("l", ".") + header("l", tarfile.DIRTYPE) + END, "not a directory"),
     "hard link through a link": (link("l", "..") + link("h", "l/archive", HARD) + END, "below 'l'"),
-    "moved link": (link("d/l", "../a") + link("h", "d/l", HARD) + END, "link 'h' leads outside"),
-    "link through a missing name": (link("l", "missing/../..") + END, "leads outside"),
+    "file below a hard link to a link": (
+        link("l", "..") + link("h", "l", HARD) + member("h/x") + END,
+        "below 'h'",
+    ),
     "parent by backslashes": (zipped({b"..\\x": b""}, system=0), "leads outside"),
     "parent by a field": (zipped({b"a": b""}, extra=unicode_field(b"a", "../x")), "leads outside"),
     "file named /": (zipped({b"/": b"data"}), "both a directory and a file"),

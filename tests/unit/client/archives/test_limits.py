@@ -195,7 +195,6 @@ IDLE = {
     "zeros": lambda: bomb(member("f")),
     "empty frames": lambda: bomb(member("f"), zstd.compress(b"")),
     "top directories": lambda: header(".", tarfile.DIRTYPE) * 1000 + END,
-    "long links": lambda: link("l", "x/../" * 800) + END,
     "index": lambda: raw_zip(0, b"", 0, entries=1000),
 }
 
