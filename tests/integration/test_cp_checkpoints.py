@@ -16,7 +16,7 @@ import pytest
 import swarmcache
 from swarmcache.client.cp import publication, staging, temp_files
 from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
+from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.cp import run_cp
 from swarmcache.commands.doctor.clean import clean
@@ -273,6 +273,88 @@ def test_a_growing_log_and_a_moved_marker_withhold_nothing(local, remote):
 
     assert errors(cp(local, remote.parent, on_progress=once_at(b"2/shards/0", go_on))) == {}
     assert (remote / "latest").read_text() == "step3"
+
+
+def append(path, content):
+    with path.open("ab") as file:
+        file.write(content)
+
+
+LOGS = {
+    "slurm-7.out": "\x1b[32m 10%|█\b\r".encode(),
+    "job.o7": b"caf\xe9\n" * 200_000,
+    "metrics.jsonl": b'{"loss": 1}\n{"lo',
+    "metrics.csv": b"step,loss\r\n",
+    "stderr": b"",
+    "rotated.log": bytes(SHARD_BYTES),
+    "events.out.tfevents.1.node": b"\x18\0\0\0",
+    "run-1.wandb": b":W&B\xe1\xbe\0",
+}
+
+
+@pytest.mark.parametrize("name", LOGS)
+@pytest.mark.parametrize("while_read", [True, False])
+def test_a_growing_log_is_copied_up_to_the_length_that_it_had(local, tmp_path, name, while_read):
+    (log := local / name).write_bytes(LOGS[name])
+    before, trigger = visible(local), name.encode() if while_read else b"3/shards/1"
+
+    def grow(progress):
+        if progress.source.endswith(trigger):
+            append(log, b"more")
+
+    outcomes = cp(local, tmp_path / "new", on_progress=grow)
+
+    assert errors(outcomes) == {}
+    assert visible(tmp_path / "new") == before
+    assert [(each.source, each.notes) for each in outcomes if each.notes] == [(bytes(log), [GROWN])]
+
+
+@pytest.mark.parametrize("redirection", [">", ">>", "| tee"])
+@pytest.mark.parametrize("source", [".", "output"])
+def test_the_output_of_a_running_program_is_copied(local, tmp_path, redirection, source):
+    command, pipe = f"cat {redirection} output", subprocess.PIPE
+    (log := local / "output").touch()
+    with subprocess.Popen(["sh", "-c", command], cwd=local, stdin=pipe, stdout=pipe) as job:
+
+        def step():
+            size_bytes, end_s = log.stat().st_size, time.monotonic() + 60
+            os.write(job.stdin.fileno(), b"step\n")
+            while log.stat().st_size == size_bytes:
+                assert time.monotonic() < end_s
+                time.sleep(0.001)
+
+        step()
+        outcomes = cp(f"{local}/{source}", tmp_path, on_progress=once_at(b"output", step))
+        job.communicate()
+
+    assert errors(outcomes) == {}
+    assert (tmp_path / "output").read_bytes() == b"step\n"
+    assert [note for each in outcomes for note in each.notes] == [GROWN]
+    assert "the source has changed since" in [each.not_registered for each in outcomes]
+
+
+@pytest.mark.parametrize("content", ["f", "first", "other", "another run"])
+def test_a_log_that_is_rewritten_while_it_is_read_fails(local, remote, content):
+    (log := local / "train.log").write_text("first")
+    os.utime(log, (1, 1))
+
+    outcomes = cp(local, remote, on_progress=once_at(b".log", lambda: log.write_text(content)))
+
+    assert errors(outcomes)["train.log"] == "the source was changed while it was copied"
+
+
+@pytest.mark.parametrize("trigger", [b"model", b"3/shards/1"])
+@pytest.mark.parametrize(
+    "start", [b"", b"PK\3\4", b"\0 \0\0\0\0\0\0{" + b" " * SHARD_BYTES], ids=len
+)
+def test_a_growing_checkpoint_is_withheld_with_its_markers(local, remote, trigger, start):
+    (model := local / "step3" / "model").write_bytes(start)
+
+    outcomes = cp(local, remote.parent, on_progress=once_at(trigger, lambda: append(model, b"\0")))
+
+    assert set(errors(outcomes)) == {"model", "step3", "latest", "best"}
+    assert {path.name for path in remote.glob("step*")} == {"step1", "step2"}
+    assert_resumable(remote)
 
 
 def test_a_large_marker_comes_with_what_it_points_to(local, remote):

@@ -13,8 +13,9 @@ slot.
 A file server that hangs keeps the temporary file: the copy removes it when the server answers or,
 if this process has ended by then, the next copy into that directory does.
 
-Invariant: a destination is either unchanged or a complete copy. A copy never gets the size and
-mtime of an earlier file with other content, which a node may have cached.
+Invariant: a destination is either unchanged or a complete copy; that of a growing log ends at the
+length that the log had. A copy never gets the size and mtime of an earlier file with other content,
+which a node may have cached.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from swarmcache.client.calls import POLL_S, check_cancelled
 from swarmcache.client.cp.acl import read_acl
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
+from swarmcache.client.cp.source_changes import GROWN, has_grown, is_log
 from swarmcache.client.cp.target import LATER_MTIME, Target
 from swarmcache.client.cp.temp_files import (
     CREATE,
@@ -55,6 +57,8 @@ _ZEROS = bytes(PIECE_BYTES)
 
 class FileCopy:
     """The copy of one file."""
+
+    _found: os.stat_result  # of the source, before its first byte is read
 
     def __init__(
         self,
@@ -128,11 +132,11 @@ class FileCopy:
                 source, place = self._open(stack, target)
                 fd = self._transfer(stack, source, place, write)
                 with copy_errors("examine the copy"):
-                    status, read = os.fstat(fd), os.fstat(source.fd)
+                    status = os.fstat(fd)
         except (SourceUnreadable, CopyFailed) as error:
             self.outcome.record(error)
             return None
-        return Written(self.outcome, place.path, staged, status, read, self._digest.digest())
+        return Written(self.outcome, place.path, staged, status, self._found, self._digest.digest())
 
     def _open(self, stack: ExitStack, target: bytes) -> tuple[Source, Target]:
         """Raises SourceUnreadable, CopyFailed."""
@@ -154,7 +158,8 @@ class FileCopy:
         place.check_rights()
         slot = self._run.slot(place.directory_fd)
         self._wait(slot)  # can take hours, in which source and destination may change
-        source.size_bytes = os.fstat(source.fd).st_size
+        self._found = os.fstat(source.fd)
+        source.size_bytes = self._found.st_size
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
         place.recheck(source)
         same_fd = self._same(stack, slot, source, place)
@@ -246,16 +251,12 @@ class FileCopy:
         status = os.fstat(source.fd)
         mtime_ns = status.st_mtime_ns
         if place.predecessors.clash:
-            self._note(LATER_MTIME)
+            self.outcome.note(LATER_MTIME)
             mtime_ns = place.predecessors.later_than_all(mtime_ns)
         try:
             os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
         except OSError as error:
-            self._note(f"the mtime could not be kept: {error.strerror}")
-
-    def _note(self, note: str) -> None:
-        if note not in self.outcome.notes:
-            self.outcome.notes.append(note)
+            self.outcome.note(f"the mtime could not be kept: {error.strerror}")
 
     def _remove(self, name: str, place: Target) -> None:
         try:
@@ -266,15 +267,15 @@ class FileCopy:
 
     def _copy_bytes(self, slot: Slot, source: Source, fd: int) -> None:
         """Copy and hash the source block by block, preserving holes. Raises CopyFailed."""
-        found = os.fstat(source.fd)
-        sparse = found.st_blocks * 512 < found.st_size
+        sparse = self._found.st_blocks * 512 < source.size_bytes
         buffer = memoryview(bytearray(PIECE_BYTES))
         offset = last_bytes = 0
         writeback = self._run.writeback_for(os.fstat(fd).st_dev)
         writeback.begin_file()
         while True:
             with copy_errors("read the source"):
-                piece = buffer[: os.preadv(source.fd, [buffer], offset)]
+                room = buffer[: source.size_bytes - offset]
+                piece = buffer[: os.preadv(source.fd, [room], offset)]
             self._wait(slot)  # after the read, which may have outlasted the slot
             writeback.before_write()
             if not piece:
@@ -296,27 +297,37 @@ class FileCopy:
             writeback.flush(fd)
         self._show(offset)
         self._ends[offset - last_bytes] = bytes(buffer[:last_bytes])
-        if offset != source.size_bytes or self._is_changed(slot, source, found):
+        if offset != source.size_bytes or self._is_changed(slot, source):
             raise CopyFailed("the source was changed while it was copied")
 
-    def _is_changed(self, slot: Slot, source: Source, found: os.stat_result) -> bool:
-        """Whether the source may have changed since it had the status ``found``. Raises CopyFailed.
+    def _is_changed(self, slot: Slot, source: Source) -> bool:
+        """Whether the source may have changed, other than by growing as a log. Raises CopyFailed.
 
         An unlink, rename or new link changes only the ctime, but so does a write followed by a
-        reset of the mtime. In that case the source is hashed again: equal digests prove a
-        consistent copy.
+        reset of the mtime. In that case, and for a log, the source is hashed again: equal digests
+        prove a consistent copy.
         """
-        status = os.fstat(source.fd)
-        if (status.st_size, status.st_mtime_ns) != (found.st_size, found.st_mtime_ns):
-            return True
-        if status.st_ctime_ns == found.st_ctime_ns:
-            return False
+        with copy_errors("read the source"):
+            has_more = bool(os.pread(source.fd, 1, source.size_bytes))
+        found, status = self._found, os.fstat(source.fd)
+        is_written = (status.st_size, status.st_mtime_ns) != (found.st_size, found.st_mtime_ns)
+        if is_written:
+            if not is_log(self.outcome.source):
+                return True
+        elif has_more or status.st_ctime_ns == found.st_ctime_ns:
+            return has_more  # the size is wrong, as in /proc
         digest = blake3()
         for offset in range(0, source.size_bytes, PIECE_BYTES):
             with copy_errors("read the source"):
-                digest.update(os.pread(source.fd, PIECE_BYTES, offset))
+                digest.update(os.pread(source.fd, PIECE_BYTES, offset)[: found.st_size - offset])
             self._wait(slot)  # raises at the deadline
-        return digest.digest() != self._digest.digest()
+        if digest.digest() != self._digest.digest():
+            return True
+        # A new status, because an append sets the mtime before the size.
+        if is_written and has_grown(found, os.fstat(source.fd)):
+            self.outcome.note(GROWN)
+            return False
+        return is_written
 
     def _finish(self, slot: Slot, source: Source, place: Target, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
@@ -359,20 +370,20 @@ class FileCopy:
         try:
             acl = read_acl(place.path) if place.former else None
         except OSError as error:
-            self._note(f"the ACL of the replaced file could not be read: {error.strerror}")
+            self.outcome.note(f"the ACL of the replaced file could not be read: {error.strerror}")
         mode, note = self._run.modes.of(source.real_path, os.fstat(source.fd))
         if note:
-            self._note(note)
+            self.outcome.note(note)
         self._keep_mode(mode & 0o777, fd)
         if acl is None or place.former is None:
             return
         if place.former.st_uid != os.fstat(fd).st_uid:
-            self._note("the ACL was not kept: the replaced file belonged to another user")
+            self.outcome.note("the ACL was not kept: the replaced file belonged to another user")
             return
         try:
             acl.apply(fd, mode)
         except OSError as error:
-            self._note(f"the ACL could not be kept: {error.strerror}")
+            self.outcome.note(f"the ACL could not be kept: {error.strerror}")
 
     def _keep_mode(self, mode: int, fd: int) -> None:
         if mode != os.fstat(fd).st_mode & 0o777:

@@ -23,6 +23,7 @@ from swarmcache.errors import (
 from swarmcache.protocol.local import OfferReplica, decode_cache_answer, encode_request
 
 _OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_CHANGED = "the source has changed since"
 _OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
 
 
@@ -46,8 +47,8 @@ def offer(run: Run, outcome: CopyOutcome, digest: bytes, file_fd: int, source_fd
     """Offer an open copy, and record a failure in ``outcome``."""
     if outcome.size_bytes > SMALL_MAX_BYTES:
         run.close()  # building a replica is slow and needs no slot
-    if run.fault:
-        outcome.not_registered = run.fault
+    if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:
+        outcome.not_registered = run.fault or _CHANGED
         return
     try:
         answers = reply_stream.ask(
@@ -72,7 +73,7 @@ def offer_published(run: Run, written: Written) -> None:
             source = open_source(outcome.source)
             stack.callback(source.close)
             if _has_changed(source.fd, written.source_status):
-                raise CopyFailed("the source has changed since")
+                raise CopyFailed(_CHANGED)
             offer(run, outcome, written.digest, _reopen(stack, written), source.fd)
     except (SourceUnreadable, CopyFailed) as error:
         outcome.not_registered = str(error)

@@ -39,6 +39,10 @@ class CopyOutcome:
     notes: list[str] = field(default_factory=list)
     errno: int | None = None
 
+    def note(self, note: str) -> None:
+        if note not in self.notes:
+            self.notes.append(note)
+
     def record(self, error: Exception) -> None:
         self.error = str(error)
         self.errno = error.__cause__.errno if isinstance(error.__cause__, OSError) else None

@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
+from swarmcache.client.daemon_client import open_source
+from swarmcache.errors import SourceUnreadable
+
 MARKER_MAX_BYTES = 4096
+GROWN = "its source is still growing, and was copied as a log, up to the length that it had"
+_LOG_NAME = re.compile(rb"tfevents|\.(log|wandb)$")
+_BINARY = re.compile(rb"[\x00-\x06]")  # terminal output has later control characters
+_SAMPLE_BYTES = 8192  # binary formats have such bytes in their header, and raw numbers soon after
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +25,24 @@ class History:
     listed: os.stat_result
     read: os.stat_result
     last: os.stat_result
+
+
+def is_log(path: bytes) -> bool:
+    """Whether the beginning of this file is of use without the rest, unlike that of a checkpoint.
+
+    How it was opened does not tell: ``>`` and ``tee`` open a log as a program opens a checkpoint.
+    """
+    if _LOG_NAME.search(os.path.basename(path)):
+        return True
+    try:
+        with closing(open_source(path)) as source:
+            return not _BINARY.search(os.pread(source.fd, _SAMPLE_BYTES, 0))
+    except (OSError, SourceUnreadable):
+        return False
+
+
+def has_grown(before: os.stat_result, after: os.stat_result) -> bool:
+    return before.st_ino == after.st_ino and before.st_size < after.st_size
 
 
 def is_rewritten(before: os.stat_result, after: os.stat_result) -> bool:
@@ -31,11 +58,8 @@ def outdated(files: Sequence[History]) -> list[int]:
     One rewritten file, such as a marker, does no harm if all that was read is older than its new
     content. Several large ones show that a checkpoint is being saved over the one that was read.
     """
-    newest_ns = max((each.read.st_ctime_ns for each in files if not _grows(each)), default=0)
+    steady = (each for each in files if not has_grown(each.listed, each.last))
+    newest_ns = max((each.read.st_ctime_ns for each in steady), default=0)
     rewritten = {at: each for at, each in enumerate(files) if is_rewritten(each.read, each.last)}
     is_saving = sum(each.read.st_size > MARKER_MAX_BYTES for each in rewritten.values()) > 1
     return [at for at, each in rewritten.items() if is_saving or each.last.st_ctime_ns <= newest_ns]
-
-
-def _grows(file: History) -> bool:
-    return file.listed.st_ino == file.last.st_ino and file.listed.st_size < file.last.st_size

@@ -35,7 +35,15 @@ from swarmcache.client.cp.publication import (
 )
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, History, is_rewritten, outdated
+from swarmcache.client.cp.source_changes import (
+    GROWN,
+    MARKER_MAX_BYTES,
+    History,
+    has_grown,
+    is_log,
+    is_rewritten,
+    outdated,
+)
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import LATER_MTIME, TAKEN, real_place
 from swarmcache.client.local_socket import reason_of
@@ -180,11 +188,17 @@ class TreeCopy:
                 yield self._fail(source, target, "it was removed during the copy", unit)
         files = [(each, unit) for unit in self._units for each in unit.files]
         histories = []
-        for file, _ in files:
+        for file, unit in files:
             source, last = file.outcome.source, file.source_status
             with suppress(OSError):  # its copy is complete, so a removal does no harm
                 last = os.stat(source)
             histories.append(History(self._listed[source], file.source_status, last))
+            if has_grown(file.source_status, last):
+                if is_log(source):
+                    file.outcome.note(GROWN)
+                else:
+                    reason = "it is still being written, and is not a log"
+                    yield self._fail(source, file.outcome.destination, reason, unit)
         for file, unit in map(files.__getitem__, outdated(histories)):
             reason = "it was overwritten during the copy"
             yield self._fail(file.outcome.source, file.outcome.destination, reason, unit)
