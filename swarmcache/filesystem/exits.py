@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import inspect
 import io
 import os
 import sys
@@ -11,14 +12,11 @@ import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from opcode import opmap
 from types import FrameType
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from swarmcache.client.open_files import close_before_exit
-
-_CALL_EXIT_WITH_EXCEPTION = opmap["WITH_EXCEPT_START"]
 
 
 class Unfinished(Protocol):
@@ -38,13 +36,19 @@ def failing_block() -> tuple[int, int] | None:
 
     Wrappers such as fsspec's ``OpenFile`` and pandas' ``IOHandles`` only call ``close``, however
     their block ends. ``sys.exception()`` alone does not tell: it is also set in an ``except``
-    clause, where a program may well close a complete file.
+    clause, where a program may well close a complete file. Such a clause is below the line that
+    raised, whereas a block is left on the line of its ``with`` or ``async with`` (PEP 626).
     """
-    frame: FrameType | None = sys._getframe() if sys.exception() else None
-    while frame is not None:
-        if frame.f_code.co_code[frame.f_lasti] == _CALL_EXIT_WITH_EXCEPTION:
-            return id(frame), frame.f_lasti
-        frame = frame.f_back
+    raised_at: dict[FrameType, int] = {}
+    error, seen = sys.exception(), set()
+    while error is not None and id(error) not in seen:  # an ``__exit__`` may raise another one
+        seen.add(id(error))
+        for frame, line in traceback.walk_tb(error.__traceback__):
+            raised_at.setdefault(frame, line)
+        error = error.__context__
+    for frame, line in traceback.walk_stack(inspect.currentframe()) if raised_at else ():
+        if line and line <= (raised_at.get(frame) or 0):
+            return id(frame), line
     return None
 
 

@@ -1,8 +1,10 @@
 """zarr, xarray, pyarrow and pandas on ``swarmcache://`` URLs."""
 
+import asyncio
 import gc
 import os
 import pickle
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -109,3 +111,27 @@ def test_a_failure_in_pandas_publishes_no_partial_file(url, tmp_path):
     assert pd.read_pickle(f"{url}/x.pkl.gz").equals(good)
     assert pd.read_parquet(f"{url}/x.parquet").equals(good)
     assert sorted(os.listdir(tmp_path)) == ["x.parquet", "x.pkl.gz"]
+
+
+def test_pandas_saves_in_an_except_clause_after_pyarrow_was_interrupted(url, tmp_path):
+    import pandas as pd
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    table = pa.table(frame := pd.DataFrame({"n": [1, 2]}))
+
+    async def fail():
+        async with AsyncExitStack() as stack:
+            writer = pq.ParquetWriter(f"fsspec+{url}/half.parquet", table.schema)
+            stack.enter_context(writer).write_table(table)
+            raise KeyError
+
+    try:
+        asyncio.run(fail())
+    except KeyError:
+        frame.to_csv(f"{url}/x.csv.gz", index=False)
+        frame.to_parquet(f"{url}/x.parquet")
+
+    assert sorted(os.listdir(tmp_path)) == ["x.csv.gz", "x.parquet"]
+    assert pd.read_csv(tmp_path / "x.csv.gz").equals(frame)
+    assert pd.read_parquet(tmp_path / "x.parquet").equals(frame)

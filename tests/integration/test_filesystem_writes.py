@@ -1,5 +1,6 @@
 """Writes through fsspec that fail, are interrupted or are left open. No daemon is needed."""
 
+import asyncio
 import bz2
 import errno
 import gc
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
 import fsspec
@@ -49,6 +50,15 @@ def in_a_stack(fs, path):
         yield stack.enter_context(by_url(fs, path, "wb"))
 
 
+@contextmanager
+def in_a_generator(fs, path):
+    file = fs.open(path, "wb")
+    try:
+        yield file
+    finally:
+        file.close()
+
+
 def unzip(data):
     return zipfile.ZipFile(io.BytesIO(data)).read("file")
 
@@ -67,6 +77,7 @@ WAYS = {
     "own wrapper": (lambda fs, path: io.TextIOWrapper(fs.open(path, "wb")), bytes),
     "closing": (lambda fs, path: closing(fs.open(path, "wb")), bytes),
     "stack": (in_a_stack, bytes),
+    "generator": (in_a_generator, bytes),
 }
 each_way = pytest.mark.parametrize("way", WAYS)
 
@@ -131,6 +142,78 @@ def test_a_file_is_published_while_an_exception_is_handled(fs, path):
     except StopIteration:
         file.close()
     assert path.read_bytes() == b"new"
+
+
+@each_way
+def test_an_exception_in_an_async_block_publishes_nothing(fs, path, way, caplog):
+    async def fail():
+        async with AsyncExitStack() as stack:
+            write(stack.enter_context(WAYS[way][0](fs, path)))
+            stack.push_async_callback(asyncio.sleep, 0)
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        asyncio.run(fail())
+
+    assert path.read_bytes() == b"old"
+    assert "its block ended with KeyError" in caplog.text
+
+
+def test_a_cancellation_that_becomes_another_exception_publishes_nothing(fs, path):
+    @asynccontextmanager
+    async def opened():
+        file = fs.open(path, "wb")
+        try:
+            async with asyncio.timeout(0):
+                yield file
+        finally:
+            file.close()
+
+    async def wait():
+        async with opened() as file:
+            write(file)
+            await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(wait())
+
+    assert path.read_bytes() == b"old"
+
+
+def test_a_failing_block_on_one_line_publishes_nothing(fs, path):
+    with pytest.raises(KeyError), by_url(fs, path, "w") as file: write(file), {}[0]  # noqa: E701 # fmt: skip
+
+    assert path.read_bytes() == b"old"
+
+
+@each_way
+def test_except_and_finally_clauses_can_write_and_close_files(fs, path, way):
+    opener, decode = WAYS[way]
+
+    def fail():
+        with opener(fs, path) as file:
+            write(file, "half")
+            raise KeyError
+
+    def work():
+        earlier = (stack := ExitStack()).enter_context(opener(fs, path))
+        try:
+            fail()
+        except KeyError:
+            with opener(fs, path) as file:
+                write(file)
+            with pytest.raises(KeyError):
+                fail()
+            assert decode(path.read_bytes()) == b"new"
+            raise
+        finally:
+            write(earlier, "last")
+            stack.close()
+
+    with pytest.raises(KeyError):
+        work()
+
+    assert decode(path.read_bytes()) == b"last"
 
 
 def test_a_failed_write_that_is_ignored_fails_the_close(fs, path):
