@@ -366,16 +366,22 @@ class GrowExtraction(Request, tag="grow_private"):
 
 
 class CommitExtraction(Request, tag="commit_private"):
-    """Complete the directory or, with ``abort``, remove it."""
+    """Complete the directory or, with ``abort``, remove it. ``take_pins``: those offered."""
 
     abort: bool = False
+    take_pins: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class ExtractionAt(Struct, tag_field="answer", tag="private_directory"):
-    """Final: the reply to each request about an extraction."""
+    """Final: the reply to each request about an extraction.
+
+    ``offers_pins``: an extraction that 0.3.0 made of the same source is pinned. Only the client
+    knows whether the new one succeeds it, or is for one job alone.
+    """
 
     path: bytes
     complete: bool = False
+    offers_pins: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Cached(Struct, tag_field="answer", tag="cached"):

@@ -146,9 +146,23 @@ def _use(cluster, fill):
     with swarmcache.Client(peer.socket) as client:
         answer = client.get(SOURCES / "data", strict=True)
     observed["read_by_a_peer_bytes"] = answer.from_file_server_bytes
+    if not fill:
+        observed["pins"] = _pins_after_unpacking(daemon)
     daemon.process.terminate()
     assert daemon.process.wait() == 0
     return observed
+
+
+def _pins_after_unpacking(daemon):
+    """Pin the stored extraction. Then a job unpacks the archive for itself, and one for all."""
+    daemon.run("pin", ARCHIVE).check_returncode()
+    kinds = {
+        daemon.run("get", "--extract", *options, ARCHIVE).stdout.strip(): kind
+        for kind, options in {"writable": ["--writable", "*"], "shared": []}.items()
+    }
+    rows = json.loads(daemon.run("ls", "--directories", "--json", ARCHIVE).stdout)
+    unpacked = (row for row in rows if row.get("unpacked"))
+    return {kinds.get(row["copies"][0], "stored"): row["pinned_by"] for row in unpacked}
 
 
 def _nodes(daemon):

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from swarmcache.client import open_files
 from swarmcache.client.archives.streams import ArchiveFile, Limits
 from swarmcache.client.archives.unpack import Unpacker
-from swarmcache.client.archives.variants import Variant
+from swarmcache.client.archives.variants import SHARED, Variant
 from swarmcache.client.calls import check_cancelled
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.exchanges import Answer, Exchanges, Progress
@@ -116,7 +116,9 @@ class Extraction:
             with suppress(SwarmcacheError):  # so that nothing is left when the caller is told
                 self._ask(CommitExtraction(abort=True), timed=False)
             raise
-        answer = archive.at(self._ask(CommitExtraction(), timed=False).path)
+        is_shared = name == SHARED.name(self._source)
+        commit = CommitExtraction(take_pins=directory.offers_pins and is_shared)
+        answer = archive.at(self._ask(commit, timed=False).path)
         answer.cached, answer.hit, answer.size_bytes = True, False, unpacker.size_bytes
         if self._why_original:
             answer.reason = f"unpacked from the original path: {self._why_original}"

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from msgspec import UNSET
+
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.ipc import LocalConnection
 from swarmcache.errors import LocalError, UsageError
@@ -68,13 +70,13 @@ class ExtractionHandler:
                 if path is not None:
                     return [ExtractionAt(path, complete=True)]
                 if other is None or other is awaited:
-                    return [ExtractionAt(await self._begin(connection, key, request))]
+                    return [await self._begin(connection, key, request)]
             await self._await_session(connection, awaited := other)
         return []
 
     async def _begin(
         self, connection: LocalConnection, key: _Key, request: OpenExtraction
-    ) -> bytes:
+    ) -> ExtractionAt:
         arguments = (connection.user, request.name, request.size_bytes, 1, request.source or b"")
         build = await self._run(connection, self._extractions.begin, *arguments)
         session = _Session(connection, key, build, request.size_bytes)
@@ -83,7 +85,7 @@ class ExtractionHandler:
             connection.on_closed[self] = lambda: self._context.spawn(self._end(connection))
         else:
             await self._end(connection)
-        return build.path
+        return ExtractionAt(build.path, offers_pins=bool(build.predecessors) or UNSET)
 
     async def _await_session(self, waiter: LocalConnection, session: _Session) -> None:
         """Wait until a session ends, or its client has been silent for ``get.stall``.
@@ -122,6 +124,9 @@ class ExtractionHandler:
         try:
             if not request.abort:
                 await self._run(connection, build.commit)
+                if request.take_pins:
+                    with suppress(LocalError):  # then the predecessor stays pinned
+                        await self._run(connection, build.take_pins)
         finally:
             await self._end(connection)
         return [ExtractionAt(build.path, complete=not request.abort)]

@@ -113,6 +113,14 @@ class ExtractionBuild:
         self._record = record = cached.record
         self._ended = False
         self.path = disk.copy_path(record)
+        # The pinned extractions that 0.3.0 made of this source, which no later client asks for.
+        self.predecessors = [
+            (other, each)
+            for other in disk.holds.disks
+            for each in other.all()
+            if (old := each.record).pinned_by and old.source and not old.archive
+            if (old.user, old.source) == (record.user, record.source)
+        ]
         self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
         try:
             record.created_s = time.time()
@@ -166,6 +174,18 @@ class ExtractionBuild:
             disk.save(self._cached)
         self._end()
         return self.path
+
+    def take_pins(self) -> None:
+        """Move the predecessors' pins here, after ``commit``. A crash may leave both pinned."""
+        for disk, old in self.predecessors:
+            with self._disk.lock:
+                self._record.pinned_by = sorted({*self._record.pinned_by, *old.record.pinned_by})
+            with self._disk.gate.visit():
+                self._disk.save(self._cached)
+            with disk.lock:
+                old.record.pinned_by = []
+            with disk.gate.visit():
+                disk.save(old)
 
     def abort(self) -> None:
         """Remove the directory; does nothing after ``commit``."""

@@ -101,3 +101,27 @@ def test_an_extraction_of_0_3_0_is_a_hit_until_it_is_edited(reopen, removed_befo
         (path / "sub/a").write_bytes(b"edited")
 
     assert lookup(cache, name) is None
+
+
+def test_only_the_pins_of_0_3_0_on_the_same_source_move_and_they_survive_a_crash(reopen):
+    def records():
+        return [each.record for disk in cache.trees.disks() for each in disk.all()]
+
+    def committed(name, source):
+        build = Extractions(cache.trees).begin(ME, name, 4096, 3, source)
+        build.commit()
+        return build
+
+    cache = reopen()
+    for name, source in {b"old": b"/a", b"other": b"/b", b"recent": b"/a"}.items():
+        committed(name, source)
+    for record in records():
+        record.pinned_by = [0, 7]
+        record.archive = b"recent" if record.archive == b"recent" else b""
+    cache = reopen()
+
+    committed(b"new", b"/a").take_pins()
+
+    cache = reopen(killed=True)
+    pins = {os.path.basename(each.root).split(b"-")[0]: each.pinned_by for each in records()}
+    assert pins == {b"old": [], b"other": [0, 7], b"recent": [0, 7], b"new": [0, 7]}
