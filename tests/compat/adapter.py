@@ -1,6 +1,7 @@
 """Every import of an internal module. After a move or a rename, only this file changes."""
 
 import os
+import sys
 from contextlib import closing
 from unittest import mock
 
@@ -137,6 +138,17 @@ def open_rejection_file(directory, config):
 def vacate_term(root, name, number):
     """Leave a meeting place as the last job of a shared swarm does."""
     MeetingPlace(str(root), name).claim(Term(number, VACANT))
+
+
+def slurm_epilog(sockets):
+    """The installed epilog's command, with a directory in place of /var/tmp."""
+    code = (
+        "import importlib.metadata as m, swarmcache.commands.run.places as places\n"
+        f"places.SWARMS_DIRS = [{str(sockets)!r}]\n"
+        "(epilog,) = m.entry_points(name='swarmcache-slurm-epilog')\n"
+        "raise SystemExit(epilog.load()())"
+    )
+    return [sys.executable, "-c", code]
 
 
 def name_of_extraction(archive):

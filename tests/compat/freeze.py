@@ -48,6 +48,7 @@ def main():
         "snapshots": directories.write_snapshot(target),
         "disk_image": disk_image.write(target / "disk.img.xz"),
         "commands": interfaces.commands(),
+        "entry_points": interfaces.entry_points(),
         "settings": interfaces.settings(file=HERE / "settings.toml"),
         "python_api": interfaces.python_api(),
         "simulations": interfaces.simulation_commands(),
@@ -63,6 +64,7 @@ def main():
         (target / "leases").write_text(stored.write_journal(cluster.directory / "journal"))
         documents["rejection"] = stored.write_rejection_file(cluster.directory / "rejection")
         documents["meeting_place"] = jobs.meet(cluster.directory / "job")
+        documents["job_directories"] = jobs.directories(cluster.directory / "node")
         documents["hub_cache"] = jobs.write_hub_cache(cluster.directory / "hub")
     for name, document in documents.items():
         (target / f"{name}.json").write_text(json.dumps(document, indent=1, sort_keys=True) + "\n")

@@ -2,7 +2,7 @@
 
 import dataclasses
 import enum
-import importlib
+import importlib.metadata
 import inspect
 import os
 import re
@@ -37,6 +37,12 @@ def key_paths(value, path=""):
         return set()
     paths = {f"{path}.{key}": each for key, each in value.items()}
     return set(paths).union(*(key_paths(each, key) for key, each in paths.items()))
+
+
+def entry_points():
+    """The programs and plug-ins that an installation has, if they can be loaded."""
+    points = importlib.metadata.distribution("swarmcache").entry_points
+    return present(f"{each.group} {each.name}" for each in points if each.load())
 
 
 def present(names):

@@ -1,9 +1,10 @@
-"""What jobs leave for each other on the shared file system, where two releases can meet."""
+"""What jobs leave for each other on a node or the shared file system, where releases can meet."""
 
 import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 from tests.compat import adapter, processes
 from tests.compat.frozen import listing, restore
@@ -20,6 +21,7 @@ JOBS = {
     "lsf": {"LSB_JOBID": "17"},
     "flux": {"FLUX_JOB_ID": "f18"},
 }
+KILLED_JOB = "900000019"
 _UID = "-@UID@/"
 _JOB = """
 import glob, json, os, subprocess, sys
@@ -36,6 +38,57 @@ print(json.dumps({"key_tags": node["key_tags"], "terms": terms}))
 """
 
 
+def environment(home):
+    """That of a user without settings, on a node without a daemon or Slurm's programs."""
+    env = {"HOME": str(home), "PATH": str(home), "SSL_CERT_FILE": os.devnull}
+    return env | {"SWARMCACHE_CONFIG": os.devnull, "SWARMCACHE_SOCKET": str(home / "no-daemon")}
+
+
+def slurm_job(number):
+    """The variables of a job with one node."""
+    return {"SLURM_JOB_ID": number, "SLURM_JOB_NUM_NODES": "1", "SLURMD_NODENAME": "node1"}
+
+
+def directories(top):
+    """The records in the directories of a running job, which are what a killed one leaves."""
+    return {"temporary": _records(top / "a"), "kept": _records(top / "b", "--keep-cache")}
+
+
+def _records(base, *options):
+    base.mkdir(parents=True)
+    (base / "input").touch()
+    command = [*processes.COMMAND, "run", *options, "--interface", "lo", "--cache-dir", base]
+    command += [
+        "--data",
+        f"A={base}/input",
+        "--",
+        "/bin/sh",
+        "-c",
+        "echo $SWARMCACHE_SOCKET; read x",
+    ]
+    env, pipe = environment(base) | slurm_job(KILLED_JOB), subprocess.PIPE
+    with subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, text=True) as job:
+        own = Path(job.stdout.readline()).parent
+        found = {
+            f"{place}/{path.relative_to(parent)}": {"link": os.readlink(path)}
+            for place, parent in {"sockets": own.parent, "base": base}.items()
+            for owner in parent.glob("swarmcache-*/")
+            if (owner / ".owner").resolve().name == own.name
+            for path in owner.iterdir()
+            if path.is_symlink()
+        }
+    text = json.dumps(found).replace(str(base), "@BASE@")
+    return json.loads(text.replace(f"swarmcache-{os.geteuid()}-", "swarmcache-@UID@-"))
+
+
+def restore_directories(records, top):
+    """Creates ``top/sockets``, which stands for /var/tmp, and ``top/base``, for the caches."""
+    text = json.dumps(records).replace("@BASE@", f"{top}/base")
+    restore(json.loads(text.replace("@UID@", str(os.geteuid()))), top)
+    for directory in top.glob("*/swarmcache-*"):
+        directory.chmod(0o700)
+
+
 def meet(home):
     """The terms of the meeting place as a job sees them, and the fingerprint of its key.
 
@@ -46,12 +99,10 @@ def meet(home):
     (root / "secret").touch(0o600)
     (root / "secret").write_bytes(bytes(range(32)))
     adapter.vacate_term(root, "ended", 7)
-    env = {"HOME": str(home), "PATH": os.defpath, "SSL_CERT_FILE": os.devnull}
-    env |= {"SWARMCACHE_CONFIG": os.devnull, "SWARMCACHE_SOCKET": str(home / "no-daemon")}
     options = ["--share", "sweep", "--encrypt", "--interface", "lo", "--cache-dir", home]
     job = [sys.executable, "-I", "-c", _JOB, root, *processes.COMMAND]
     command = [*processes.COMMAND, "run", *options, "--", *job]
-    return json.loads(subprocess.check_output(command, env=env))
+    return json.loads(subprocess.check_output(command, env=environment(home)))
 
 
 def resolve(cache, variables):

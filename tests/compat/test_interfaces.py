@@ -10,6 +10,11 @@ from tests.compat import interfaces
 from tests.compat.frozen import RELEASES, differences, load
 
 
+@pytest.mark.slow
+def test_the_entry_points_still_exist(release_since_0_4):
+    assert differences(load(release_since_0_4, "entry_points"), interfaces.entry_points()) == []
+
+
 def test_commands_keep_their_options(release):
     assert differences(load(release, "commands"), interfaces.commands()) == []
 

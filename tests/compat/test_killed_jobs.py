@@ -1,0 +1,47 @@
+"""What a killed job of a release has left on a node stays while it is needed, and no longer."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.compat import adapter, jobs, processes, stored
+from tests.compat.frozen import listing, load
+from tests.support import fork_server
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("cache", ["temporary", "kept"])
+def test_the_epilog_removes_the_temporary_directories_of_its_own_job(
+    release_since_0_4, tmp_path, cache
+):
+    def epilog(job):
+        env = {"SLURM_JOB_UID": str(os.geteuid()), "SLURM_JOB_ID": job}
+        fork_server.run(adapter.slurm_epilog(tmp_path / "sockets"), env=env, check=True)
+
+    jobs.restore_directories(load(release_since_0_4, "job_directories")[cache], tmp_path)
+    before, kept = listing(tmp_path), list(tmp_path.glob("base/*-kept"))
+
+    epilog("1")
+    assert listing(tmp_path) == before != {}
+    epilog(jobs.KILLED_JOB)
+    assert list(tmp_path.glob("*/*")) == kept
+
+
+def test_a_kept_cache_is_reserved_for_its_job_and_then_opens_whole(release_since_0_4, tmp_path):
+    def verified_by_a_job():
+        command = [sys.executable, "-c", fork_server.MAIN, "run", "--keep-cache", "--cache-dir"]
+        command += [kept.parent, "--interface", "lo", "--", *processes.COMMAND, "verify"]
+        env = jobs.environment(tmp_path)
+        done = fork_server.run(command, env=env, stdout=subprocess.PIPE, text=True, check=True)
+        return set(done.stdout.splitlines())
+
+    jobs.restore_directories(load(release_since_0_4, "job_directories")["kept"], tmp_path)
+    (kept,) = tmp_path.glob("base/*")
+    stored.unpack_cache(release_since_0_4 / "cache.tar.gz", kept / "files")
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=jobs.slurm_job(jobs.KILLED_JOB)):
+        assert verified_by_a_job() == set()
+    assert verified_by_a_job() == {f"{stored.SOURCES}/{name}: ok" for name in stored.COMPLETE}
