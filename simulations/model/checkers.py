@@ -211,7 +211,8 @@ class Watch:
             )
             since_s = now_s
             if former is not None and not excused and former.is_unchanged(begun, count, node.stops):
-                since_s = former.since_s
+                # A wait for a slot may begin and end between two polls.
+                since_s = max(former.since_s, node.queued_s.get(version.version_id, 0.0))
             self._waits[key] = Wait(begun, count, node.stops, since_s)
             asked_s = max(self._clients.asked_s(node, version), since_s)
             in_time = now_s - asked_s <= STUCK_MAX_S

@@ -35,6 +35,7 @@ from swarmcache.protocol.control import (
     BetweenNodes,
     FromTracker,
     Register,
+    Renewed,
     ToTracker,
     decode_between_nodes,
     decode_from_tracker,
@@ -86,8 +87,7 @@ class ControlPlane:
                             dispatch(node, event)
             else:
                 for node in receivers:
-                    if node.session == session:
-                        post(node, event)
+                    self._message_from_tracker_arrives((node, session, event))
 
     def send_to_peer(self, node: Node, other: Node, message: BetweenNodes) -> None:
         """Send one message to a peer, subject to faults."""
@@ -167,9 +167,11 @@ class ControlPlane:
         arriving = (node, session, TrackerMessage(message))
         self._wires.send(host.name, node.name, self._message_from_tracker_arrives, arriving)
 
-    def _message_from_tracker_arrives(self, arrived: tuple[Node, int, TrackerMessage]) -> None:
+    def _message_from_tracker_arrives(self, arrived: tuple[Node, int | None, NodeEvent]) -> None:
         node, session, sent = arrived
         if node.session == session:
+            if isinstance(sent, TrackerMessage) and isinstance(sent.message, Renewed):
+                node.queued_s.update(dict.fromkeys(sent.message.waiting, self._engine.now_s))
             self._runtime.post(node, sent)
 
     # --- connections -----------------------------------------------------------------------------

@@ -94,6 +94,8 @@ class Node:
         self.connected: dict[str, int] = {}  # connection id by peer, as seen from this side
         self.upload_slots = UploadSlots(self.settings.uploads_max)
         self.distrusted: set[str] = set()
+        # When the tracker's last notice arrived that a file version waits for a slot.
+        self.queued_s: dict[bytes, float] = {}
         self.pending_io: Counter[bytes] = Counter()
         self.inbox: list[tuple[Callable[[Any], None], object]] = []
 
