@@ -62,6 +62,22 @@ def test_an_announcement_from_before_both_downloads_restarted_is_ignored() -> No
 
 
 @pytest.mark.slow
+def test_a_wait_for_a_slot_between_two_polls_restarts_the_stall_timeout() -> None:
+    """Identified by its seed, because it needs 31 faults."""
+    assert run_seed(700365).failure is None
+
+
+@pytest.mark.slow
+def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
+    """Identified by its seed, because it depends on the timing of many jobs."""
+    bug = PlantedBug("it waits", "core.node.download:Download._ask", "if peer.error:", "if False:")
+
+    assert run_seed(700333).failure is None
+    with planted(bug):
+        assert "reads chunks that a peer holds" in (run_seed(700333).failure or "")
+
+
+@pytest.mark.slow
 def test_the_campaign_command_passes_and_reports_its_totals(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -11,6 +11,9 @@ for chunks that no neighbour in this rack has or is fetching (``rack_view.py``);
 rarest, so they come first. A new chunk is first announced to one peer of each other rack,
 round-robin, so that the peers there need not agree on which of them fetches it.
 
+A *retry* is a request to a peer whose last one failed, and will probably time out too. So that it
+does not delay the other peers, they get one more stream meanwhile, and it may be hedged at once.
+
 Invariant: every chunk is in exactly one of the four states; a chunk is requested only from a peer
 that announced it with the expected digest, at most once per peer, and from two peers concurrently
 only when nothing else is left to request.
@@ -135,7 +138,7 @@ class Download:
         window: int,
         rack: str,
     ) -> None:
-        """``window``: the most streams, equal to a peer's number of upload slots.
+        """``window``: the most streams without a retry, equal to a peer's number of upload slots.
         ``rack``: this node's rack."""
         self.version = version
         self._version_id = version.version_id
@@ -155,6 +158,7 @@ class Download:
         self._reading = 0
         self._flights: dict[int, dict[str, float]] = {}  # by the first chunk of the run
         self._run_lengths: dict[int, int] = {}  # likewise
+        self._retried = 0  # the chunks in flight that were requested in a retry
         self.run_length = 1  # of new requests, at most
         self.older: tuple[tuple[bytes, ...], ...] = ()  # see ``SpaceReserved``
         self._streams: dict[int, Stream] = {}
@@ -297,8 +301,8 @@ class Download:
         if not mask or not peer.source:
             return False
         self._picker.add(mask)
-        may_request = len(self._streams) < self._window or peer.depth > 1
-        return may_request and bool(mask & self._missing)
+        may_request = len(self._streams) < self._streams_max or peer.depth > 1
+        return may_request and bool(mask & (self._missing | self._retried))
 
     def peer_brings(self, node: str, chunks: Sequence[int], now_s: float) -> None:
         """A neighbour in this rack has requested chunks from another rack; see ``RackView``."""
@@ -444,7 +448,7 @@ class Download:
         """The requests to send now: the first of up to ``streams_max`` new streams, then those that
         fill the pipelines. They count as in flight from here on."""
         requests: list[FetchChunk] = []
-        for _ in range(min(streams_max, self._window - len(self._streams))):
+        while len(requests) < streams_max and len(self._streams) < self._streams_max:
             request = self._next_request(now_s) or self._next_hedge(now_s)
             if request is None:
                 break
@@ -517,7 +521,7 @@ class Download:
         while ends_s and ends_s[0] <= now_s:
             heapq.heappop(ends_s)
         # With a full window, the next request follows the end of another one.
-        if ends_s and ends_s[0] < at_s and len(self._streams) < self._window:
+        if ends_s and ends_s[0] < at_s and len(self._streams) < self._streams_max:
             at_s = ends_s[0]
         may_hedge = self._flights and self.hedges < self._hedges_max
         if may_hedge and not self._missing & self._picker.available:
@@ -533,6 +537,10 @@ class Download:
     def _is_small(self) -> bool:
         """Whether the swarm has had few neighbours throughout."""
         return self._neighbours_most <= FEW_NEIGHBOURS_MAX
+
+    @property
+    def _streams_max(self) -> int:
+        return self._window + bool(self._retried)
 
     def _haves(self, mask: int) -> list[Have]:
         chunks = chunks_in(mask)
@@ -603,6 +611,7 @@ class Download:
             return 0.0
         if not flights:
             lacking = self._run(chunk) & ~self.held
+            self._retried &= ~self._run(chunk)
             del self._flights[chunk], self._run_lengths[chunk]
             self._bringing &= ~lacking
             if lacking := lacking & ~self._reading:
@@ -658,12 +667,14 @@ class Download:
         """The peers that can take a request now and have a wanted chunk. ``elsewhere``: the chunks
         wanted from other racks."""
         peers = self.peers.values()
+        may_retry = len(self._streams) < self._window
         usable = [
             peer
             for peer in peers
             if peer.not_before_s <= now_s
             and peer.source
             and peer.mask & (wanted if peer.near else elsewhere)
+            and (may_retry or not peer.error)
         ]
         streams_max = 1
         if len(usable) < self._window:
@@ -746,14 +757,19 @@ class Download:
         if self._missing & self._picker.available or self.hedges >= self._hedges_max:
             return None
         overdue_s = now_s - self._hedge_after_s()
-        late = [(since_s, chunk) for since_s, chunk in self._asked_once() if since_s <= overdue_s]
-        for _, chunk in sorted(late):
+        late = [
+            (since_s, chunk)
+            for since_s, chunk in self._asked_once()
+            if since_s <= overdue_s or self._retried >> chunk & 1
+        ]
+        for since_s, chunk in sorted(late):
             asked, run = self._flights[chunk], self._run(chunk)
             others = [
                 peer
                 for peer in self._usable(now_s, run, run)
                 if peer.address.node not in asked and peer.mask & run == run
                 if peer.runs or run == 1 << chunk
+                if since_s <= overdue_s or not peer.error
             ]
             if others:
                 self.hedges += 1
@@ -790,12 +806,14 @@ class Download:
         """Request the run from ``chunk`` on, on ``stream`` or on a new one."""
         node, count = peer.address.node, self._run_lengths[chunk]
         if stream is None:
-            number = next(each for each in range(self._window) if each not in self._streams)
+            number = next(each for each in range(self._streams_max) if each not in self._streams)
             stream = self._streams[number] = Stream(node, number)
             peer.streams += 1
         self._flights.setdefault(chunk, {})[node] = now_s
         self._stream_of[chunk, node] = stream
         stream.requests[chunk] = len(stream.requests) + 1
+        if peer.error:
+            self._retried |= self._run(chunk)
         if self._rack and not peer.near:
             self._bringing |= self._run(chunk) & ~self.held
         length_bytes = self.layout.run_bytes(chunk, count)
@@ -820,6 +838,7 @@ class Download:
         for chunk in self._flights:
             assert not requested & self._run(chunk), "two runs overlap"
             requested |= self._run(chunk)
+        assert not self._retried & ~requested, "a retry has no request"
         known = requested | self._fresh
         assert not self._bringing & ~known, (
             "an incoming chunk is neither in flight nor waiting to be announced"

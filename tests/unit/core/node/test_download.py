@@ -79,6 +79,7 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
         self.count = chunk_count
         self.now_s = 0.0
         self.flying: set[tuple[int, str]] = set()
+        self.has_retried = False
         self.lease: tuple[int, int] | None = None
         self.announced: dict[str, dict[int, bytes]] = {}
         self.sources: set[str] = set()
@@ -128,7 +129,8 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
         for request in requests:
             self._check_request(request)
             self.flying.add((request.chunk, request.address.node))
-        assert len(self.flying) <= WINDOW
+            self.has_retried |= bool(self.download.peers[request.address.node].error)
+        assert len(self.flying) <= WINDOW + self.has_retried
 
     def _check_request(self, request: FetchChunk) -> None:
         chunk, node = request.chunk, request.address.node
@@ -476,6 +478,36 @@ def test_a_slow_request_is_hedged_only_when_nothing_else_is_left() -> None:
     assert [chunk for chunk, _ in asked(download, 9.0, room=1)] == [1]
     assert [chunk for chunk, _ in asked(download, 9.0, room=1)] == [0]
     assert asked(download, 99.0) == [], "the third one"
+
+
+def retrying(peers: str) -> Download:
+    """At 9 s all streams hold retries to peer a. No peer has announced the last two chunks."""
+    download = fresh(WINDOW + 2, peers=peers)
+    announce(download, "a", *range(WINDOW))
+    for chunk, node in asked(download):
+        download.peer_failed(chunk, node, 2.0)
+    assert len(asked(download, 9.0)) == WINDOW
+    return download
+
+
+@pytest.mark.parametrize("chunk", [0, WINDOW], ids=["the same chunk", "another chunk"])
+def test_retries_do_not_delay_a_request_to_another_peer(chunk: int) -> None:
+    download = retrying("ab")
+
+    assert download.peer_has("b", [chunk], right(chunk))
+    assert asked(download, 9.0) == [(chunk, "b")]
+    download.check()
+
+
+def test_retries_add_one_stream_which_no_failing_peer_gets() -> None:
+    download = retrying("abc")
+    announce(download, "b", WINDOW, WINDOW + 1)
+    ((chunk, _),) = asked(download, 9.0)
+    download.peer_failed(chunk, "b", 9.0)
+
+    assert asked(download, 10.5) == []
+    announce(download, "c", chunk)
+    assert asked(download, 10.5) == [(chunk, "c")]
 
 
 def test_a_hedge_is_due_at_the_wake_up_time() -> None:
