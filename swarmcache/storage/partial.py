@@ -215,7 +215,10 @@ class Partial:
             try:
                 with disk_errors("share blocks with another file"):
                     cloned = clone(self.file.fd, fd)
-                    return cloned and os.fstat(self.file.fd).st_size == self.layout.size_bytes
+                    if cloned and os.fstat(self.file.fd).st_size != self.layout.size_bytes:
+                        os.ftruncate(self.file.fd, self.layout.size_bytes)  # the source has grown
+                        return False
+                    return cloned
             finally:
                 self._end_use()
 

@@ -13,7 +13,8 @@ from swarmcache.errors import SourceUnreadable
 
 MARKER_MAX_BYTES = 4096
 GROWN = "its source is still growing, and was copied as a log, up to the length that it had"
-_LOG_NAME = re.compile(rb"tfevents|\.(log|wandb)$")
+# Binary formats that only grow: those of training metrics and of trajectories.
+_LOG_NAME = re.compile(rb"tfevents|\.(log|wandb|dcd|edr|trr|xtc)$")
 _BINARY = re.compile(rb"[\x00-\x06]")  # terminal output has later control characters
 _SAMPLE_BYTES = 8192  # binary formats have such bytes in their header, and raw numbers soon after
 
