@@ -8,8 +8,8 @@ An outdated copy is replaced by a symbolic link to its source: that needs no tra
 that opens the path later still finds a file. The next ``get`` of it restores a copy. A pinned or
 held replica cannot be removed, so the caller updates it instead.
 
-A copy is either a hard link to a replica or a read-only small file of a cached directory. Only the
-daemon can tell the latter from a read-only file of the job, which it leaves alone.
+A copy is either a hard link to a replica or a small file of a cached directory. Only the daemon can
+always tell the latter from a file of the job, which it leaves alone.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from itertools import islice
 from swarmcache.client.link_names import replace_link
 from swarmcache.client.local_socket import SILENCE_MAX_S, Connections
 from swarmcache.client.source import open_source
+from swarmcache.copies import is_alike, was_written
 from swarmcache.errors import SourceUnreadable, SwarmcacheError
 from swarmcache.lazy_imports import IMPORTING
 from swarmcache.locations import LINK_PREFIX
@@ -102,12 +103,15 @@ class Siblings:
             return False
         path = self._entry(name)
         is_link = stat.S_ISLNK(entry.st_mode)
+        if is_link and os.readlink(path) == self._source(name):
+            return False
         try:
             copy = os.stat(path) if is_link else entry
         except OSError:
             return False
         plain = copy.st_nlink < 2
-        if not stat.S_ISREG(copy.st_mode) or (plain and copy.st_mode & 0o222):
+        written = copy.st_mode & 0o222 and (is_link or was_written(copy))
+        if not stat.S_ISREG(copy.st_mode) or (plain and written):
             return False  # a file of the job
         if is_link and not os.path.realpath(path).startswith(os.path.realpath(self._user_dir)):
             return False
@@ -122,9 +126,7 @@ class Siblings:
             source.close()
         if is_link and not os.path.realpath(path).endswith(source.real_path):
             return True
-        # The cache disk may store whole seconds only.
-        same_mtime = copy.st_mtime_ns in (now.st_mtime_ns, now.st_mtime_ns // 10**9 * 10**9)
-        return not same_mtime or now.st_size != copy.st_size or now.st_ctime_ns > copy.st_ctime_ns
+        return not is_alike(copy, now) or now.st_ctime_ns > copy.st_ctime_ns
 
     def _remove(self, connections: Connections, copies: dict[bytes, int]) -> None:
         """Have the daemon replace these inodes, but not a version that has replaced one since."""

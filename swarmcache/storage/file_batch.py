@@ -135,7 +135,7 @@ class FileBatch:
         """Stage a file; returns its row."""
         version, layout = self._wanted[file.version_id]
         name = file.version_id.hex()
-        mode = mode_for(version.executable)
+        mode = mode_for(version.executable, editable=self._objects.editable)
         fd = os.open(name, _NEW, mode, dir_fd=self._partial_fd)
         try:
             write_all(fd, file.data, 0)

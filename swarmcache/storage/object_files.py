@@ -47,6 +47,12 @@ class ObjectFiles:
     def __init__(self, fd: int) -> None:
         """``fd``: the directory ``objects/``; the caller keeps ownership."""
         self.fd = fd
+        # Set for the cache of one job, whose copies are writable: when that job began.
+        self.editable_since_ns: int | None = None
+
+    @property
+    def editable(self) -> bool:
+        return self.editable_since_ns is not None
 
     # --- metadata ---------------------------------------------------------------------------------
 
@@ -101,7 +107,8 @@ class ObjectFiles:
         status = self.status(version_id)
         if status is not None and not has_mode(status, executable):
             with disk_errors("change the mode of a replica"):
-                os.chmod(object_name(version_id), mode_for(executable), dir_fd=self.fd)
+                mode = mode_for(executable, editable=self.editable)
+                os.chmod(object_name(version_id), mode, dir_fd=self.fd)
 
     def manifest(self, version_id: bytes) -> tuple[FileVersion, Manifest] | None:
         """The decoded manifest; None if it is missing, corrupt or another file's."""
@@ -224,9 +231,9 @@ class ObjectFiles:
             unlink_if_there(name, self.fd)
 
 
-def mode_for(executable: bool | None) -> int:
-    """The mode of a copy; never writable, setuid or setgid."""
-    return EXECUTABLE if executable else READ_ONLY
+def mode_for(executable: bool | None, *, editable: bool = False) -> int:
+    """The mode of a copy; never setuid or setgid."""
+    return (EXECUTABLE if executable else READ_ONLY) | (stat.S_IWUSR if editable else 0)
 
 
 def has_mode(status: os.stat_result, executable: bool | None) -> bool:
@@ -234,15 +241,15 @@ def has_mode(status: os.stat_result, executable: bool | None) -> bool:
     return executable is None or executable == bool(status.st_mode & stat.S_IXUSR)
 
 
-def finish(fd: int, mtime_ns: int, executable: bool | None = None) -> None:
-    """Give a complete file the mtime of its source and make it read-only.
+def finish(fd: int, mtime_ns: int, executable: bool | None = None, *, editable: bool) -> None:
+    """Give a complete file the mtime of its source and the mode of a copy.
 
     With ``executable`` None it stays as executable as it is. Raises OSError.
     """
     status = os.fstat(fd)
     if status.st_mtime_ns != mtime_ns:
         os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
-    mode = mode_for(has_mode(status, True) if executable is None else executable)
+    mode = mode_for(has_mode(status, True) if executable is None else executable, editable=editable)
     if stat.S_IMODE(status.st_mode) != mode:
         os.fchmod(fd, mode)
 

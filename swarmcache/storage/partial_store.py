@@ -286,7 +286,7 @@ class PartialStore:
         """Set a complete file's final mtime and mode, and return its row."""
         version = partial.version
         fd = partial.file.fd
-        finish(fd, version.mtime_ns, version.executable)
+        finish(fd, version.mtime_ns, version.executable, editable=self._store.objects.editable)
         now_s = time.time()
         return Replica(
             version.version_id,

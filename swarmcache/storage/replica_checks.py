@@ -198,7 +198,7 @@ class ReplicaChecks:
                     self._store.quarantine(replica)
                     return False
                 # A power cut may have lost the mtime or the mode.
-                finish(fd, replica.stamp.mtime_ns)
+                finish(fd, replica.stamp.mtime_ns, editable=self._objects.editable)
                 stamp = Stamp.of(os.fstat(fd))
                 self._index.settle(version_id, stamp, Trust.WRITTEN, verified_s=time.time())
                 return True

@@ -78,6 +78,11 @@ class ReplicaStore:
         stamp = self.objects.stamp(version_id)
         if stamp == replica.stamp:
             return replica
+        since_ns = self.objects.editable_since_ns
+        changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
+        if stamp and changed and since_ns is not None and stamp.ctime_ns >= since_ns:
+            self._leave_to_job(version_id)
+            return None
         log.warning(
             "the copy of %s was modified (%s, expected %s); quarantined",
             os.fsdecode(replica.path),
@@ -86,6 +91,18 @@ class ReplicaStore:
         )
         self.quarantine(replica)
         return None
+
+    def _leave_to_job(self, version_id: bytes) -> None:
+        """Forget a replica that the cache's job has changed. Its link stays, as the job's file."""
+        self.sources.withhold(version_id)
+        self.lock.close_later(fd := self.objects.keep(version_id))
+        self.objects.remove(version_id)
+        with suppress(OSError):
+            os.utime(f"/proc/self/fd/{fd}")  # see ``copies.was_written``
+        self.sources.uncache(version_id)
+        self.index.delete(version_id)
+        with self._damaged_lock:
+            self._damaged[version_id] = None
 
     def other_versions(self, version: FileVersion) -> list[bytes]:
         """The other cached versions of this source. A file at the same path on another file system,

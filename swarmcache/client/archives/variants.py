@@ -26,8 +26,6 @@ class NoArchive(ArchiveRefused):
 class Variant:
     """The read-only extraction that all jobs of a user share."""
 
-    links_may_leave = False
-
     def name(self, source: Source) -> bytes:
         return extraction_name(source)
 
@@ -43,11 +41,12 @@ class Writable(Variant):
     """An extraction for one call, in which the files that match a glob may be written.
 
     No other call gets it, so none sees the edits of a job that overlaps with it or was killed.
+    ``shared``: it takes the place of the read-only one instead, in the cache of a single job.
     """
 
-    def __init__(self, globs: Sequence[bytes]) -> None:
+    def __init__(self, globs: Sequence[bytes], *, shared: bool = False) -> None:
         self._globs = globs
-        self._token = os.urandom(16)
+        self._token = b"" if shared else os.urandom(16)
 
     def name(self, source: Source) -> bytes:
         return extraction_name(source, self._token)

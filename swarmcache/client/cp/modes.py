@@ -10,6 +10,7 @@ import os
 import stat
 from contextlib import suppress
 
+from swarmcache.copies import is_user_directory, was_written
 from swarmcache.locations import OWN_DIRECTORY
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
@@ -36,7 +37,10 @@ class Modes:
             there = os.stat(original)
             if stat.S_IFMT(there.st_mode) == stat.S_IFMT(status.st_mode):
                 return stat.S_IMODE(there.st_mode), ""
-        if is_sticky or (not is_directory and mode in _FILE_MODES):  # it may have been private
+        is_copy = mode in _FILE_MODES or (
+            mode ^ stat.S_IWUSR in _FILE_MODES and not was_written(status)
+        )
+        if is_sticky or (not is_directory and is_copy):  # it may have been private
             return mode & stat.S_IRWXU | stat.S_IWUSR, PRIVATE
         return mode, ""  # a job has added it
 
@@ -48,17 +52,5 @@ class Modes:
             directory = os.path.dirname(directory)
         top = self._tops.get(directory, b"")
         for each in reversed(unknown):
-            top = self._tops[each] = top or (each if _is_top(each) else b"")
+            top = self._tops[each] = top or (each if is_user_directory(each) else b"")
         return top
-
-
-def _is_top(directory: bytes) -> bool:
-    """Whether this is ``<cache.dir>/<user>``. Another user cannot make a directory look like it."""
-    try:
-        status = os.lstat(directory)
-        if status.st_mode & (stat.S_ISVTX | stat.S_IRWXO) != stat.S_ISVTX:
-            return False
-        own = os.lstat(os.path.join(os.path.dirname(directory), os.fsencode(OWN_DIRECTORY)))
-    except OSError:
-        return False
-    return own.st_uid == status.st_uid and own.st_uid in (0, os.geteuid())

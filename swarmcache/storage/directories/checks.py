@@ -23,7 +23,6 @@ from swarmcache.storage.directories.user_files import (
     is_stored_time,
     is_writable,
 )
-from swarmcache.storage.object_files import mode_for
 from swarmcache.storage.user_tree import User
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
@@ -93,7 +92,7 @@ class CopyCheck:
         """
         record, uid = self._record, os.geteuid()
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
-        modes = [stat.S_IFREG | mode_for(executable) for executable in (False, True)]
+        modes = [stat.S_IFREG | mode for mode in self._files.modes]
         untouched: list[Entry] = []
         rest: list[Examined] = []
         for entry, status in zip(entries, self._files.statuses(record.root, entries), strict=True):

@@ -180,7 +180,8 @@ class Plan:
             self._record.path_of(entry.name), status
         ):
             return Found.REPLICA
-        return Found.WRITABLE if is_writable(status) else Found.OTHER
+        declared = is_writable(status) and self._record.is_writable(entry.name)
+        return Found.WRITABLE if declared or self._files.is_of_job(status) else Found.OTHER
 
     def _require(self, entry: Entry, status: os.stat_result | None) -> None:
         """Refuse early what the build would find out when it comes to the entry."""

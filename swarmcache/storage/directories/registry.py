@@ -161,7 +161,8 @@ class Registry:
         ]
 
     def files(self, user: User, *, chmod: bool = True) -> UserFiles:
-        return UserFiles(self.replicas.root, self.replicas.tree, user, chmod=chmod)
+        root, tree, objects = self.replicas.root, self.replicas.tree, self.replicas.objects
+        return UserFiles(root, tree, user, chmod=chmod, editable=objects.editable)
 
     def copy_path(self, record: Record) -> bytes:
         return self.replicas.tree.path(record.user, record.root)

@@ -10,11 +10,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
+from swarmcache.copies import REPLACED_DIRECTORY
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.locations import ASIDE_PREFIX
 from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
-from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
+from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.disk_calls import Stamp
 from swarmcache.storage.replica_store import ReplicaStore
 from swarmcache.storage.user_links import UserLinks
@@ -90,7 +91,7 @@ class Remover:
 
         def stays(path: bytes) -> bool:
             status = files.status(path)
-            foreign = status is None or status.st_uid != os.geteuid() or is_writable(status)
+            foreign = status is None or status.st_uid != os.geteuid() or files.is_of_job(status)
             return foreign or bool(self.replica_at(path, status))
 
         self.erase(files, record.user, record.root, stays)
@@ -160,6 +161,9 @@ class Remover:
     def replace(self, files: UserFiles, user: User, path: bytes, scratch: str) -> None:
         """``UserFiles.rename``, also over a link to a replica."""
         with self.replicas.lock, self._replacing(files, user, [path]):
+            if files.editable and files.is_of_job(files.status(path)):  # ``run`` saves it
+                with files.new_hard_link(path) as changed:
+                    files.rename(changed, b"/" + REPLACED_DIRECTORY + path)
             files.rename(scratch, path)
 
     def _swap_in(self, files: UserFiles, user: User, path: bytes, aside: bytes) -> None:

@@ -74,7 +74,7 @@ def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
         return False
     with disk.visiting(user, f"look at the copy of {os.fsdecode(version.path)}") as files:
         status = files.status(version.path)
-        if status is None or not stat.S_ISREG(status.st_mode) or is_writable(status):
+        if status is None or not stat.S_ISREG(status.st_mode) or files.is_of_job(status):
             return False
         return not disk.remover.replica_at(version.path, status)
 
@@ -94,7 +94,7 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
         if version_id := disk.remover.replica_at(path, status):
             if disk.is_held_singly(version_id) or user.uid in replicas.index.pinned_by(version_id):
                 return
-        elif is_writable(status) or is_directory(status) or not is_listed(disk, user, path):
+        elif files.is_of_job(status) or is_directory(status) or not is_listed(disk, user, path):
             return
         redirect_links(disk, files, user, [path])
         disk.owners.mark(user, path)
@@ -168,10 +168,11 @@ def _clear(disk: Registry, user: User, path: bytes, owner: CachedDirectory | Non
         status = files.status(path)
         if owner is None or status is None:
             return []
-        if is_writable(status):
-            if owner.record.is_writable(owner.record.name_of(path) or b""):
+        if is_writable(status) and owner.record.is_writable(owner.record.name_of(path) or b""):
+            if not disk.remover.replica_at(path, status):
                 root = os.fsdecode(owner.record.root)
                 raise CacheDirUnusable(f"it is a writable file in the copy of {root!r}: get that")
+        elif files.is_of_job(status):
             return []
         if is_directory(status):
             disk.remover.link_to_original(files, owner.record, path, path)

@@ -19,7 +19,7 @@ from swarmcache.locations import LINK_MTIME_NS
 from swarmcache.storage.directories.owners import ScanView, outdated
 from swarmcache.storage.directories.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.user_files import UserFiles, is_writable
+from swarmcache.storage.directories.user_files import UserFiles
 
 
 def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:
@@ -168,7 +168,7 @@ class Surveyor:
         if stat.S_ISLNK(status.st_mode):
             to_source = self._files.link_text(path) == path
             return first or bool(listing) or to_source or _is_clients_link(status)
-        if is_writable(status):  # a job may have created it after the source lost it
+        if self._files.is_of_job(status):  # a job may have created it after the source lost it
             left = self._cached.owns(path)
             return left or any(each.is_writable(each.name_of(path) or b"") for each in listing)
         return bool(listing or self._disk.remover.replica_at(path, status))

@@ -20,6 +20,7 @@ from functools import cached_property
 from typing import Self
 
 from swarmcache import procfs
+from swarmcache.copies import was_written
 from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.cache_root import CacheRoot
@@ -63,8 +64,19 @@ class UserFiles:
     """A context manager for one thread; it keeps the last directory open. Methods raise OSError,
     and those that create something CacheDirUnusable as well."""
 
-    def __init__(self, root: CacheRoot, tree: UserTree, user: User, *, chmod: bool = True) -> None:
-        """``chmod``: if false, ``make_removable`` does nothing."""
+    def __init__(
+        self,
+        root: CacheRoot,
+        tree: UserTree,
+        user: User,
+        *,
+        chmod: bool = True,
+        editable: bool = False,
+    ) -> None:
+        """``chmod``: if false, ``make_removable`` does nothing. ``editable``: see ``copies``."""
+        self.editable = editable
+        # The modes of new copies, by whether they are executable.
+        self.modes = [mode_for(each, editable=editable) for each in (False, True)]
         self._root = root
         self._chmod = chmod
         self._tree = tree
@@ -179,11 +191,18 @@ class UserFiles:
         return data
 
     def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
-        """Whether this is a read-only file of the daemon's with the entry's size and mtime."""
-        if status is None or status.st_mode != stat.S_IFREG | mode_for(entry.executable):
+        """Whether this is a file of the daemon's with the entry's mode, size and mtime."""
+        modes = (self.modes[entry.executable], mode_for(entry.executable))
+        if status is None or status.st_mode ^ stat.S_IFREG not in modes:
             return False
         same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
         return same and has_mtime(status, entry)
+
+    def is_of_job(self, status: os.stat_result | None) -> bool:
+        """Whether this file may have content that a job has written."""
+        if status is None or not is_writable(status):
+            return False
+        return not self.editable or was_written(status)
 
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
@@ -219,13 +238,13 @@ class UserFiles:
     # --- writing ------------------------------------------------------------------------------
 
     def create(self, top: bytes, files: Iterable[tuple[Entry, memoryview]]) -> set[bytes]:
-        """Write read-only files without a name, and then link them. It needs no lock or rename.
+        """Write files without a name, and then link them. It needs no lock or rename.
 
         Returns the names of those that were created: not if a name exists, or if the file system
         cannot do this. Most of the time of a new copy is spent here, hence the few calls.
         """
         created: set[bytes] = set()
-        modes, now_ns = (mode_for(False), mode_for(True)), time.time_ns()
+        modes, now_ns = self.modes, time.time_ns()
         opened, parent_fd = None, -1
         for entry, data in files:
             parent, _, name = entry.name.rpartition(b"/")
@@ -274,7 +293,7 @@ class UserFiles:
             yield scratch
 
     def _finish(self, fd: int, entry: Entry, writable: bool) -> None:
-        mode = mode_for(entry.executable)
+        mode = self.modes[entry.executable]
         can_give = self._daemon_uid in (0, self._user.uid)
         if writable:
             mode |= 0o200 if can_give else 0o222  # the directory's ACL keeps other users out

@@ -104,11 +104,11 @@ class Writer:
                     links[path] = b"" if real else text
         for path in reversed(present):
             lost = target is not None and path not in links
-            if lost and not is_writable(files.status(path)):
+            if lost and not files.is_of_job(files.status(path)):
                 self._disk.remover.remove_one(files, record.user, path)
         for path, text in links.items():
             status = files.status(path)
-            replaceable = not (is_directory(status) or is_writable(status))
+            replaceable = not (is_directory(status) or files.is_of_job(status))
             if text and replaceable and files.link_text(path) != text:
                 with files.new_symlink(text, LINK_MTIME_NS) as scratch:
                     self._disk.remover.replace(files, record.user, path, scratch)
