@@ -54,6 +54,7 @@ class Pinned(msgspec.Struct, frozen=True):
     commit: str
     warning: str
     layout: bytes
+    hub_answered: bool = False
 
 
 class _Layout(msgspec.Struct):
@@ -75,13 +76,14 @@ def pin(name: bytes, environ: Mapping[str, str], on_download: OnDownload | None 
 
     def resolve(report: Callable[[tuple[int, int]], None] | None) -> Pinned:
         show = None if report is None else lambda *counts: report(counts)
-        (result,) = Resolver([parse(name)], variables, None, show).resolve()
+        resolver = Resolver([parse(name)], variables, None, show)
+        (result,) = resolver.resolve()
         if isinstance(result, SourceUnreadable):
             raise result
         layout = zlib.compress(msgspec.msgpack.encode(_layout(result, variables)))
         path = os.fsencode(result.path)
         warning = result.warning and f"{os.fsdecode(name)!r}: {result.warning}"
-        return Pinned(path, name, result.commit, warning, layout)
+        return Pinned(path, name, result.commit, warning, layout, resolver.hub_answered())
 
     try:
         relay = None if on_download is None else lambda counts: on_download(*counts)
@@ -123,25 +125,30 @@ def make_hub_cache(directory: bytes, copies: Sequence[tuple[Pinned, bytes]]) -> 
 
 
 def job_variables(
-    pins: Sequence[Pinned], directory: bytes | None, environ: Mapping[str, str]
+    pins: Sequence[Pinned],
+    directory: bytes | None,
+    environ: Mapping[str, str],
+    *,
+    by_name: bool = True,
 ) -> dict[str, str]:
     """The variables to add to the job's. ``directory``: that of ``make_hub_cache`` on all nodes.
 
     Without it, scripts load by name from the user's Hub cache. It is worth a call without pins too:
     that undoes what a job has inherited from the ``run`` inside which it was submitted.
+    Unless the job loads ``by_name``, Hugging Face's variables stay the user's.
     """
     variables = Variables(environ)
     names = [parse(each.asked) for each in pins]
     libraries = [each for each in LIBRARY_VARIABLES if variables.first(each)]
     wanted: dict[str, str] = {}
-    if pins and directory is not None:
+    if by_name and pins and directory is not None:
         top = os.fsdecode(directory)
         wanted = {each: top for each in CACHE_VARIABLES if variables.first(each)}
         wanted[CACHE_VARIABLES[0]] = top
         wanted |= {each: f"{top}/{_LIBRARY_CACHES}/{each}" for each in libraries}
     # Offline, ``load_dataset`` does not look into the Hub cache. So only a model is a reason.
     findable = any(name.kind == "model" for name in names) and (bool(wanted) or not libraries)
-    if findable and not variables.first(*OFFLINE_VARIABLES):
+    if by_name and findable and not variables.first(*OFFLINE_VARIABLES):
         wanted[OFFLINE_VARIABLES[0]] = "1"
     if not pins and variables.commits:  # a ``run`` inside another one
         return {}

@@ -116,6 +116,14 @@ class Resolver:
             self._publish(commit)
         return results
 
+    def hub_answered(self) -> bool:
+        """After ``resolve``: whether the Hub has answered this call, or the first of its job."""
+        revision = self._first.revision
+        latest = self._coordination.outcome(self._look_up_key(revision))
+        if self._obstacle() or self._warning or latest is None or not latest.commit:
+            return False
+        return not is_commit(revision) or abs(self._began_s - latest.ended_s) <= RECENT_S
+
     # --- the commit and its files -----------------------------------------------------------------
 
     def _commit(self) -> str:
