@@ -21,6 +21,7 @@ from swarmcache.client.link_names import replace_link
 from swarmcache.client.local_socket import reason_of
 from swarmcache.client.source import is_directory, real_path_of
 from swarmcache.client.transient import is_transient
+from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,
@@ -29,7 +30,7 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.locations import LINK_PREFIX
+from swarmcache.locations import LINK_MTIME_NS, LINK_PREFIX
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -258,6 +259,7 @@ def mirror(client: Client, listing: Listing, answers: list[Answer], made: list[b
     targets = dict(zip(listing.link_targets, copies[len(listing.names) :], strict=True))
     links = {name: text or targets[name] for name, text in listing.links.items()}
     try:
+        _make_directory(root, made)
         former, emptied = _compare(root, listing)
         for name in reversed(emptied):  # children first
             _remove_if_empty(os.path.join(root, name))
@@ -286,6 +288,10 @@ def _root_of_copies(listing: Listing, copies: list[bytes]) -> bytes:
 
 def _make_directory(path: bytes, made: list[bytes]) -> None:
     """Make a directory and those above it, where they are not there yet. Raises OSError."""
+    # Nothing may be written through a link to a neighbour's original.
+    for each in reversed(list(with_ancestors(path))):
+        if os.path.islink(each) and os.lstat(each).st_mtime_ns == LINK_MTIME_NS:
+            os.unlink(each)
     missing = []
     while not os.path.isdir(path):
         missing.append(path)

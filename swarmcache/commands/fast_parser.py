@@ -89,6 +89,7 @@ RUN: Options = {
     "--env": ("env", str),
     "--data": ("data", str),
     "--extract": ("extract", str),
+    **{option: GET[option] for option in ("--max-stale", "--writable", "--extract-limit")},
 }
 # The arguments of these parameters are collected. Of any other, the last one counts.
 _REPEATABLE = ("writable", "prefetch", "env", "data", "extract")

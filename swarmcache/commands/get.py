@@ -56,7 +56,7 @@ def prepare_get(
     client, end = Client(socket, config_file), b"\0" if nul else b"\n"
     options = directory_options(max_stale, writable)
     if extract:
-        limit_bytes, globs = _limit_bytes(extract_limit), options.writable if options else []
+        limit_bytes, globs = extract_limit_bytes(extract_limit), options.writable if options else []
         return lambda: print_answers(
             lambda on_progress: _extracted(client, files, timeout, limit_bytes, globs, on_progress),
             strict=strict,
@@ -93,7 +93,8 @@ def directory_options(max_stale: str | None, writable: list[str] | None) -> Dire
         raise BadOption("--writable", error) from error
 
 
-def _limit_bytes(text: str | None) -> int | None:
+def extract_limit_bytes(text: str | None) -> int | None:
+    """Raises BadOption."""
     if text is None:
         return None
     from swarmcache.quantities import parse_size

@@ -10,6 +10,7 @@ from swarmcache.commands.get import prepare_get
 from swarmcache.commands.options import (
     BundleOption,
     ConfigOption,
+    ExtractLimitOption,
     MaxStaleOption,
     NullOption,
     ProgressOption,
@@ -28,14 +29,6 @@ ExtractOption = Annotated[
         help="Each FILE is a tar or zip archive: unpack it in the cache and print the directory."
         " If that fails, print nothing for it and exit with 1. With --writable, each call gets a"
         " new directory. For a packed environment, see env.",
-    ),
-]
-ExtractLimitOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="SIZE",
-        help="Refuse an archive that unpacks to more, such as 500GiB. Default: 200 times its"
-        " size, and at least 1GiB.",
     ),
 ]
 

@@ -44,6 +44,14 @@ MaxStaleOption = Annotated[
         " scanning it again.",
     ),
 ]
+ExtractLimitOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SIZE",
+        help="Refuse an archive that unpacks to more, such as 500GiB. Default: 200 times its"
+        " size, and at least 1GiB.",
+    ),
+]
 WritableOption = Annotated[
     list[str] | None,
     typer.Option(

@@ -1,6 +1,7 @@
 """`run`, `start` and `stop` as an ordinary user without settings, on four nodes of a real Slurm."""
 
 import os
+import random
 import re
 import signal
 import socket
@@ -495,3 +496,24 @@ def test_a_daemon_that_dies_is_reported_while_the_job_runs_and_its_copies_stay(s
     os.kill(run.pid, signal.SIGINT)
     run.wait(30)
     assert site.leftovers() == []
+
+
+def test_bwa_finds_its_index_and_the_index_of_samtools_is_saved(site):
+    bases = "".join(random.Random(1).choices("ACGT", k=5000))
+    reference = site.box.put("ref.fa", f">c1\n{bases}\n".encode())
+    reads = site.box.put("reads.fa", f">r\n{bases[200:300]}\n".encode())
+    work = site.shared / "genomics"
+    _, output = site.submit(
+        f"""(set -e; mkdir {work}; cd {work}; bwa index -p hg {reference}; cp {reference} hg.fa
+        bwa index hg.fa; bwa mem hg {reads} | samtools sort -o s.bam
+        swarmcache run --data PREFIX=hg --data REF=hg.fa --data BAM=s.bam -- srun sh -ec '
+            bwa mem $PREFIX {reads}; bwa mem $REF {reads}; samtools index $BAM
+            realpath $PREFIX.bwt'
+        set -- swarmcache-saved-*/*/by-path{work}/s.bam.bai; echo saved $#; cp $1 .
+        swarmcache run --data BAM=s.bam -- srun samtools view {{BAM}} c1:250-260); echo exit $?"""
+    )
+
+    text = wait_for_text(output, "exit ")
+
+    assert text.endswith("exit 0\n") and "\nsaved 4\n" in text, text
+    assert text.count("r\t0\tc1\t201\t") == 12 and len(copies_in(text, work / "hg.bwt")) == 4, text

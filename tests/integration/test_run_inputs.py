@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
-from tests.support.mock_hub import commit_of, fill_cache
+from tests.support.mock_hub import MockHub, commit_of, fill_cache
 
 pytestmark = pytest.mark.slow
 
@@ -79,7 +79,6 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
     ("option", "text"),
     [
         ("--data=D=imgae", "--data D: '{}/imgae': No such file"),
-        ("--prefetch=imgae", "--prefetch: '{}/imgae': No such file"),
         ("--extract=A=image", "--extract A: '{}/image': cannot extract it"),
         ("--env=.", "it is not a Python environment"),
         ("--env=broken", "its base Python is missing: /no/python"),
@@ -163,3 +162,146 @@ def test_the_daemon_of_the_node_protects_the_copies_while_the_job_runs(node, tmp
 
     assert in_use(json.loads(done.stdout)) >= {"image", "images.tar", "venv"}, done.stdout
     wait_until(lambda: not in_use(node.listed("-d")), 30, "the end of the job's use")
+
+
+@pytest.fixture(params=["own daemon", "permanent daemon"])
+def socket(request):
+    return request.getfixturevalue("node").socket if request.param == "permanent daemon" else None
+
+
+def write(directory, files):
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+LARGE = "x" * (2 << 20)
+
+
+def test_missing_prefetch_paths_are_warnings(node, tmp_path):
+    options = ["--prefetch=last.ckpt", "--prefetch=hf://org/absent"]
+
+    done = run(tmp_path, *options, "echo", "started", socket=node.socket)
+
+    assert (done.returncode, done.stdout) == (0, "started\n")
+    assert "last.ckpt" in done.stderr and "org/absent" in done.stderr
+
+
+def test_results_beside_and_above_inputs_are_saved(socket, tmp_path):
+    write(tmp_path, {"p/raw/a": "a", "p/old/b": "b", "q/reads.fq": "r", "q/other": "o"})
+    task = """set -e; swarmcache get --strict p/old/b q/other; rm q/other; mkdir {D}/../results
+        printf 1 | tee {F}.html {D}.tar {D}/../results/n {D}/../old/n {D}/../../top
+        printf 2 > $(dirname $(dirname {F}))/summary"""
+
+    done = run(tmp_path, "--data=D=p/raw", "--data=F=q/reads.fq", "sh", "-c", task, socket=socket)
+
+    assert done.returncode == 0, done.stderr
+    names = ["q/reads.fq.html", "p/raw.tar", "p/results/n", "p/old/n", "top"]
+    expected = {f"by-path{tmp_path}/{name}": "1" for name in names}
+    assert saved_below(tmp_path) == expected | {"by-path/summary": "2"}
+    assert "--data F: the job wrote 'reads.fq.html'" in done.stderr
+
+
+def test_changed_copies_are_saved_but_not_for_a_new_mode(socket, tmp_path):
+    write(tmp_path, {"d/same": "s", "d/sub/edited": "e", "d/large": LARGE, "f/one": "1"})
+    subprocess.run(["tar", "cf", "d.tar", "-C", "d", "."], cwd=tmp_path, check=True)
+    task = "set -e; chmod -R u+wx {D} {F} {A}; printf + | tee -a {D}/sub/edited {A}sub/edited {F}"
+    options = ["--data=D=d", "--data=F=f/one", "--extract=A=d.tar"]
+
+    done = run(tmp_path, *options, "sh", "-c", task, socket=socket)
+
+    assert done.returncode == 0, done.stderr
+    assert saved_below(tmp_path) == {"D/sub/edited": "e+", "A/sub/edited": "e+", "F/one": "1+"}
+
+
+def test_changes_survive_later_requests_and_do_not_reach_the_next_job(tmp_path):
+    write(tmp_path, {"d/small": "s", "d/large": LARGE, "x/y/got": "g", "x/y/asked": "a"})
+    task = """set -e; swarmcache get --strict d/small
+        printf + | tee {D}/small {D}/large $(swarmcache get x/y/got x/y/asked)
+        sleep .1; swarmcache verify || true; test $(cat {D}/large) = +; swarmcache get --strict d"""
+
+    first = run(tmp_path, "--keep-cache", "--data=D=d", "sh", "-c", task)
+    task = "set -e; paths=$(swarmcache get --strict x/y/*); cat {D}/* $paths"
+    second = run(tmp_path, "--keep-cache", "--data=D=d", "sh", "-c", task)
+
+    assert (first.returncode, second.returncode) == (0, 0), first.stderr + second.stderr
+    saved = {os.path.basename(name): text for name, text in saved_below(tmp_path).items()}
+    assert saved == dict.fromkeys(["small", "large", "got", "asked"], "+")
+    assert second.stdout.replace(LARGE, "L") == "Lsag" and "saved" not in second.stderr
+
+
+def test_copies_of_the_inputs_can_be_edited_and_a_kept_cache_is_not_read_again(tmp_path):
+    write(tmp_path, {"d/small": "s", "d/large": LARGE, "f/one": "1"})
+    pack(tmp_path)
+    options = ["--keep-cache", "--data=D=d", "--data=F=f/one", "--extract=A=images.tar"]
+
+    for _ in range(2):
+        done = run(tmp_path, *options, "sh", "-c", "stat -c %a {D}/* {F} {A}*")
+        assert done.stdout.split() == ["644"] * 4, done.stderr
+
+    assert "got 0 B from the file server" in done.stderr and saved_below(tmp_path) == {}
+
+
+def test_a_file_finds_the_current_state_of_its_neighbours(node, tmp_path):
+    names = ["s.bam", "s.bam.bai", "lib/a", "lib/b", "gone", "doc/c"]
+    write(tmp_path / "d", dict.fromkeys(names, "old "))
+    earlier = "swarmcache get --strict d/s.bam.bai d/lib/a && echo mine > {F}.csi"
+    assert not run(tmp_path, "--data=F=d/s.bam", "sh", "-c", earlier, socket=node.socket).returncode
+    write(tmp_path / "d", dict.fromkeys(["s.bam.bai", "s.bam.csi", "lib/a"], "newer "))
+    (tmp_path / "d/gone").unlink()
+    task = "cd $(dirname {F}); test ! -L s.bam && echo * && cat s.bam.* lib/* doc/c"
+
+    done = run(tmp_path, "--data=F=d/s.bam", "sh", "-c", task, socket=node.socket)
+
+    assert done.stdout == "doc lib s.bam s.bam.bai s.bam.csi\nnewer newer newer old old "
+    task = "find $(swarmcache get --strict d) -type l"
+    assert run(tmp_path, "sh", "-c", task, socket=node.socket).stdout == ""
+
+
+def test_the_files_of_a_prefix_are_cached(socket, tmp_path):
+    write(tmp_path / "d", {"nt.00.nsq": "1", "nt_a3m.ffdata": "2", "ntx": "3", "store/blob": "4"})
+    (tmp_path / "d/nt.0").symlink_to("store/blob")
+    task = "realpath {P}.00.nsq {P}_a3m.ffdata {P}.0 {P}x; test ! -e {P}"
+
+    done = run(tmp_path, "--data=P=d/nt", "sh", "-c", task, socket=socket)
+
+    assert (done.returncode, saved_below(tmp_path)) == (0, {}), done.stderr
+    originals = [path.startswith(f"{tmp_path}/d/") for path in done.stdout.split()]
+    assert originals == [False, False, False, True]
+
+
+def test_run_takes_the_options_of_get(node, tmp_path):
+    write(tmp_path, {"d/x.db": "1", "d/y": "2"})
+    pack(tmp_path)
+    options = ["--data=D=d", "--writable=*.db", "--writable=image", "--extract=A=images.tar"]
+
+    first = run(tmp_path, *options, "sh", "-c", "stat -c %a {D}/* {A}*", socket=node.socket)
+    write(tmp_path, {"d/z": "3"})
+    stale = run(tmp_path, *options, "--max-stale=1h", "ls", "{D}", socket=node.socket)
+    limited = run(tmp_path, *options, "--extract-limit=1B", "true", socket=node.socket)
+
+    assert (first.stdout.split(), stale.stdout.split()) == (["644", "444", "644"], ["x.db", "y"])
+    assert limited.returncode == 1 and "--extract-limit" in limited.stderr
+
+
+@pytest.mark.parametrize(("word", "by_name"), [("{M}", False), ("org/model", True)])
+def test_a_job_goes_offline_only_to_load_by_name_and_is_told(word, by_name, node, tmp_path):
+    words = ["--data=M=hf://org/model", "sh", "-c", "echo $HF_HUB_OFFLINE $HF_HUB_CACHE", word]
+    with MockHub() as hub:
+        hub.push({"weights": b"floats"})
+        done = run(tmp_path, *words, socket=node.socket, HF_HUB_OFFLINE="", HF_ENDPOINT=hub.url)
+
+    assert done.stdout.split()[0] == ("1" if by_name else f"{tmp_path}/hub"), done.stderr
+    assert done.stderr.count("HF_HUB_OFFLINE=1") == by_name
+
+
+def test_a_later_request_writes_nothing_through_the_link_to_a_neighbour(node, tmp_path):
+    write(tmp_path, {"d/file": "1", "blob": "2", "all.bundle": f"{tmp_path}/d\n"})
+    (tmp_path / "d/links").mkdir()
+    (tmp_path / "d/links/blob").symlink_to(tmp_path / "blob")
+    get = ["swarmcache", "get", "--strict", "--all-or-nothing", "all.bundle"]
+
+    done = run(tmp_path, "--data=F=d/file", *get, socket=node.socket)
+
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "d/links/blob").readlink() == tmp_path / "blob"

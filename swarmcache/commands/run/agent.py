@@ -20,6 +20,7 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.commands.run import leftovers, messages
+from swarmcache.commands.run.added_files import Search
 from swarmcache.commands.run.directories import Directories, cache_bases, make_directories
 from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.lifetime import Lifetime
@@ -135,6 +136,7 @@ class _Node:
         self._links = make_links(plan, parents, stack)
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
+        self._editable, self._began_ns = b"", time.time_ns()
         self._lacks_daemon = not (plan.daemons or has_daemon)
         if self._lacks_daemon:
             send_problem("its permanent daemon does not answer", fatal=True)
@@ -147,6 +149,8 @@ class _Node:
                 directories = make_directories(plan, parents, bases, is_needed, stack)
                 self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
                 self.server = _Server(plan, directories)
+                if plan.editable:
+                    self._editable = bytes(directories.cache.resolve())
             except (SwarmcacheError, OSError) as error:
                 send_problem(str(error), fatal=True)
 
@@ -167,13 +171,16 @@ class _Node:
         if not self._prefetch.started and (gone or self.server is None or self.server.is_ready()):
             # The daemon of a swarm evicts nothing that its job was given.
             hold = self._plan.options.hands_over and not self._plan.daemons
-            order = messages.Fetch(self._plan.options.inputs, self._links, hold, not gone)
+            order = messages.Fetch(
+                self._plan.options, self._links, hold, self._plan.editable, not gone
+            )
             self._prefetch.start(order, self._environ)
         self._prefetch.advance()
 
     def stop(self, wait_max_s: float) -> None:
         """Until the added files are saved, the client holds the copies and the daemon serves."""
-        save_added_files(self._plan, self._prefetch.copies, self._environ)
+        search = Search(self._prefetch.copies, self._links, self._editable, self._began_ns)
+        save_added_files(self._plan, search, self._environ)
         self._prefetch.close()
         if self.server is not None:
             self.server.stop(wait_max_s)

@@ -6,7 +6,13 @@ from typing import Annotated
 
 import typer
 
-from swarmcache.commands.options import timeout_option, usage_errors
+from swarmcache.commands.options import (
+    ExtractLimitOption,
+    MaxStaleOption,
+    WritableOption,
+    timeout_option,
+    usage_errors,
+)
 from swarmcache.commands.run.main import START_TIMEOUT_S, prepare_run, prepare_start, prepare_stop
 
 app = typer.Typer()
@@ -28,7 +34,7 @@ PrefetchOption = Annotated[
     typer.Option(
         metavar="PATH",
         show_default=False,
-        help="First copy this file or directory to all nodes. May be repeated.",
+        help="First copy this file or directory to all nodes, if it exists. May be repeated.",
     ),
 ]
 ShareOption = Annotated[
@@ -70,8 +76,8 @@ DataOption = Annotated[
     typer.Option(
         metavar="NAME=PATH",
         show_default=False,
-        help="Cache this file, directory or hf:// name. The path of the copy replaces {NAME} in"
-        " COMMAND, and is in the variable NAME. May be repeated.",
+        help="Cache this file, directory, prefix of files or hf:// name. The path of the copy"
+        " replaces {NAME} in COMMAND, and is in the variable NAME. May be repeated.",
     ),
 ]
 ExtractOption = Annotated[
@@ -91,6 +97,9 @@ def run(
     data: DataOption = None,
     extract: ExtractOption = None,
     prefetch: PrefetchOption = None,
+    max_stale: MaxStaleOption = None,
+    writable: WritableOption = None,
+    extract_limit: ExtractLimitOption = None,
     share: ShareOption = None,
     encrypt: EncryptOption = False,
     hosts: HostsOption = None,
@@ -106,11 +115,11 @@ def run(
     and no root. If this node has a daemon already, that one is used.
 
     Each path that COMMAND gets is valid on every node. On a node that cannot cache it, it leads to
-    the original. Files that COMMAND adds to a copy are saved in a new directory below the current
-    one. Problems are reported on stderr.
+    the original. Files that COMMAND writes in or beside a copy are saved in a new directory below
+    the current one. Problems are reported on stderr.
 
-    The exit code is COMMAND's, or 1: a path does not exist, an archive cannot be unpacked or
-    --encrypt cannot be met, so COMMAND was not started, or files that it added could not be saved,
+    The exit code is COMMAND's, or 1: an input other than --prefetch is unusable or --encrypt cannot
+    be met, so COMMAND was not started, or files that it wrote could not be saved,
     2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
     """
     with usage_errors():
@@ -119,6 +128,9 @@ def run(
             env=env,
             data=data,
             extract=extract,
+            max_stale=max_stale,
+            writable=writable,
+            extract_limit=extract_limit,
             prefetch=prefetch,
             share=share,
             encrypt=encrypt,
@@ -147,8 +159,8 @@ def start(
     It serves the following commands, until "stop" or the end of the job. If a daemon is running
     already, only --prefetch has an effect.
 
-    Exit code 0: at least one node is ready. 1: none is, a --prefetch path does not exist, or
-    --encrypt cannot be met. 2: usage error.
+    Exit code 0: at least one node is ready. 1: none is, or --encrypt cannot be met.
+    2: usage error.
     """
     with usage_errors():
         prepared = prepare_start(

@@ -11,7 +11,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import chain, islice
 from typing import NoReturn
 
 import msgspec
@@ -21,16 +23,22 @@ from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.exchanges import Answer, Progress
 from swarmcache.client.local_socket import reason_of
 from swarmcache.commands.get import get_answers
-from swarmcache.commands.run import links, messages
+from swarmcache.commands.run import links, messages, neighbours
+from swarmcache.commands.run.added_files import mark_unpacked
 from swarmcache.commands.run.inputs import Input, Kind
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.messages import Fetch, send, send_problem
-from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.processes import allow_descriptors, die_with
 from swarmcache.commands.tally import Figures, GetTally
 from swarmcache.errors import SwarmcacheError
 
 _PROBLEMS_MAX = 5
 _WAIT_COLUMNS_MAX = 100
+_TICK_S = 0.01  # the clock of file times lags by up to this much
+_TOO_MANY = (
+    f"its directory is large, so only the {neighbours.LINKS_MAX:,} most similar names are beside"
+    " the copy"
+)
 
 
 class _Fetcher:
@@ -42,6 +50,10 @@ class _Fetcher:
 
     def __init__(self, order: Fetch, began_s: float) -> None:
         self._order, self._began_s = order, began_s
+        self._inputs = order.options.inputs
+        self._members: dict[int, list[bytes]] = {}  # of the inputs that are prefixes
+        self._current: set[bytes] = set()  # all copies
+        self._files: dict[int, Answer] = {}  # those that wait for their neighbours
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
         self._copies: dict[int, bytes] = {}  # by the index of their input
         self._linking = threading.Lock()
@@ -54,8 +66,12 @@ class _Fetcher:
         files: list[int] = []
         directories: list[int] = []
         requests = [files, directories]
-        for index, each in enumerate(self._order.inputs):
-            if problem := _problem_of(each):
+        for index, each in enumerate(self._inputs):
+            is_absent = each.kind is Kind.DATA and not os.path.lexists(each.path)
+            if is_absent and (members := neighbours.members_of(each.path)):
+                self._members[index] = members
+                files.append(index)
+            elif problem := _problem_of(each):
                 _refuse(index, f"{os.fsdecode(each.path)!r}: {problem}")
             elif each.kind is Kind.DATA:
                 (directories if os.path.isdir(each.path) else files).append(index)
@@ -69,6 +85,8 @@ class _Fetcher:
             while thread.is_alive():
                 self._send_progress()
                 thread.join(HEARTBEAT_S)
+        for index, answer in self._files.items():
+            self._link_file(index, answer)
         self._send_progress()
 
     def _send_progress(self) -> None:
@@ -86,17 +104,18 @@ class _Fetcher:
     def _get(self, indexes: Sequence[int]) -> None:
         """One request. Whatever goes wrong, the coordinator hears of each of its inputs."""
         client, left = Client(), list(indexes)
-        inputs = [self._order.inputs[index] for index in indexes]
+        paths = [self._members.get(index, [self._inputs[index].path]) for index in indexes]
         try:
             note = partial(self._note, indexes[0], GetTally())
-            for answer in _answers(client, inputs, time.monotonic() - self._began_s, note):
-                self._take(left[0], answer)
+            answers = iter(self._answers(client, self._inputs[indexes[0]], [*chain(*paths)], note))
+            for some in paths:
+                self._take(left[0], list(islice(answers, len(some))))
                 del left[0]
             client.close()
         except Exception as error:
             text = str(error) if isinstance(error, SwarmcacheError) else repr(error)
             for index in left:
-                if self._order.inputs[index].original is None:
+                if self._inputs[index].original is None:
                     _refuse(index, text)
                 else:
                     self._warn(index, f"{text}; using the original path")
@@ -111,27 +130,82 @@ class _Fetcher:
         self._advanced |= progress.waiting_for_slot or scanning or moved
         self._figures[key], self._waits[request] = figures, progress.waiting_for
 
-    def _take(self, index: int, answer: Answer) -> None:
-        each = self._order.inputs[index]
-        if not answer.usable:
-            _refuse(index, "; ".join(answer.complaints()))
+    def _answers(
+        self, client: Client, first: Input, paths: list[bytes], note: Callable[[Progress], None]
+    ) -> Iterable[Answer]:
+        options = self._order.options
+        stale_s = options.max_stale_s + time.monotonic() - self._began_s
+        if first.kind is Kind.DATA:
+            return get_answers(
+                client, paths, note, options=DirectoryOptions(stale_s, options.writable)
+            )
+        if first.is_environment:
+            return [client.env(first.path, None, note, max_stale_s=stale_s)]
+        from swarmcache.client.archives.get import get_extracted
+        from swarmcache.client.archives.variants import SHARED, Writable
+
+        globs = [b"*"] if self._order.editable else options.writable
+        variant = Writable(globs, shared=not options.writable) if globs else SHARED
+        return [get_extracted(client, first.path, None, note, options.extract_limit_bytes, variant)]
+
+    def _take(self, index: int, answers: Sequence[Answer]) -> None:
+        """``answers``: several for a prefix."""
+        each, directories = self._inputs[index], self._order.directories
+        if not any(answer.usable for answer in answers):
+            _refuse(index, "; ".join(answers[0].complaints()))
             return
-        for complaint in answer.complaints():
+        for complaint in chain(*(answer.complaints() for answer in answers)):
             self._warn(index, complaint)
-        if each.is_linked and answer.cached:
-            if self._order.hold:
-                # The job names only a link. A copy that is open stays, also if the daemon restarts.
-                os.open(answer, os.O_RDONLY)
-            with self._linking:
-                self._copies[index] = os.fsencode(answer)
-                for directory in self._order.directories:
-                    links.point_at_copy(directory, self._order.inputs, self._copies, index)
-                send(messages.Cached(index, self._copies[index]))
+        if not (cached := [answer for answer in answers if answer.cached]):
+            return
+        copy, since_ns = os.fsencode(cached[0]), time.time_ns()
+        if each.kind is Kind.ARCHIVE and directories:
+            with suppress(OSError):  # a chmod then counts as a change
+                mark_unpacked(directories[0], each, copy)
+        with self._linking:
+            for path in {p for a in cached for p in (os.fsencode(a), a.copy_path) if p}:
+                self._current.add(path)
+                send(messages.Cached(index, path, since_ns))
+        for answer in cached if self._order.hold and each.is_linked else ():
+            # The job names only a link. A copy that is open stays, also if the daemon restarts.
+            os.open(answer, os.O_RDONLY)
+        is_bundle = each.path.lower().endswith(b".bundle")
+        if each.name and os.path.isfile(copy) and not (each.pinned or is_bundle):
+            self._files[index] = cached[0]
+        elif each.is_linked:
+            self._link(index, copy)
+
+    def _link_file(self, index: int, answer: Answer) -> None:
+        """Hand over a file or a prefix. It comes last, since other inputs may be its neighbours."""
+        path, copy = self._inputs[index].path, os.fsencode(answer)
+        directory, name = os.path.split(path)
+        given = os.path.join(os.path.dirname(copy), name)
+        sources = {given: os.path.join(os.path.realpath(directory), name)}
+        if index not in self._members:  # a program may resolve a link first
+            sources.setdefault(answer.copy_path, os.path.realpath(path))
+        try:
+            with Client() as client:
+                for ours, theirs in sources.items():
+                    if not neighbours.link_neighbours(
+                        client.connections, ours, theirs, self._current
+                    ):
+                        self._warn(index, _TOO_MANY)
+            self._link(index, given if index in self._members else copy)
+        except OSError as error:
+            self._warn(
+                index, f"cannot link its neighbours: {reason_of(error)}; using the original path"
+            )
+
+    def _link(self, index: int, copy: bytes) -> None:
+        with self._linking:
+            self._copies[index] = copy
+            for directory in self._order.directories:
+                links.point_at_copy(directory, self._inputs, self._copies, index)
 
     def _warn(self, index: int, text: str) -> None:
         self._problems += 1
         if self._order.has_daemon and self._problems <= _PROBLEMS_MAX:
-            send_problem(f"{self._order.inputs[index].option}: {text}")
+            send_problem(f"{self._inputs[index].option}: {text}")
 
 
 def _problem_of(each: Input) -> str:
@@ -151,27 +225,17 @@ def _problem_of(each: Input) -> str:
     return ""
 
 
-def _answers(
-    client: Client, inputs: Sequence[Input], stale_s: float, on_progress: Callable[[Progress], None]
-) -> Iterable[Answer]:
-    first = inputs[0]
-    if first.kind is Kind.DATA:
-        paths = [each.path for each in inputs]
-        return get_answers(client, paths, on_progress, options=DirectoryOptions(stale_s))
-    if first.is_environment:
-        return [client.env(first.path, None, on_progress, max_stale_s=stale_s)]
-    return [client.extract(first.path, None, on_progress)]
-
-
 def _refuse(index: int, text: str) -> None:
     send(messages.shortened(messages.Unusable(index, text)))
 
 
 def main(parent: int, began_s: float) -> NoReturn:
     die_with(parent)
+    allow_descriptors()  # it may hold each file of a prefix
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Fetch)
     fetcher = _Fetcher(order, began_s)
     fetcher.run()
+    time.sleep(_TICK_S)  # so that all that the job writes is later than the copies
     send(messages.Ready())
     if order.hold:
         sys.stdin.buffer.read()

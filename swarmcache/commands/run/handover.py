@@ -37,27 +37,24 @@ Nodes = Sequence[tuple[str, NodeInputs]]
 
 def is_hopeless(inputs: Sequence[Input], nodes: Nodes) -> bool:
     """Whether the job cannot start, whatever the other nodes report."""
-    return any(node.unfit for _, node in nodes) or any(
-        inputs[index].name or all(index in other.unusable for _, other in nodes)
-        for index in {index for _, node in nodes for index in node.unusable}
+    return any(
+        node.unfit or any(inputs[index].name for index in node.unusable) for _, node in nodes
     )
 
 
 def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
     """Why the job must not start; empty if it may.
 
-    A path that the job gets must be usable on all nodes. A ``--prefetch`` path must be on one,
-    because it may be meant for some nodes only.
+    A path that the job gets must be usable on all nodes. A ``--prefetch`` path is optional, like
+    a checkpoint before the first run.
     """
     problems = Problems()
     for name, node in nodes:
         if node.unfit:
             problems.add(name, node.unfit)
-    for index, each in enumerate(inputs):
-        failed = {name: node.unusable[index] for name, node in nodes if index in node.unusable}
-        if each.name or not any(n.fetched and index not in n.unusable for _, n in nodes):
-            for name, reason in failed.items():
-                problems.add(name, f"{each.option}: {reason}")
+        for index, reason in sorted(node.unusable.items()):
+            if inputs[index].name:
+                problems.add(name, f"{inputs[index].option}: {reason}")
     if problems.pending:
         return problems.take()
     has_links = bool(common_directories(nodes))

@@ -8,12 +8,20 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from swarmcache.client.hub.jobs import Pinned, job_variables, make_hub_cache, pin
+from swarmcache.client.hub.variables import OFFLINE_VARIABLES, Variables
 from swarmcache.commands import report
 from swarmcache.commands.meter import Meter
-from swarmcache.commands.run.inputs import Input, Kind
+from swarmcache.commands.run.inputs import HUB_CACHE, Input, Kind, placeholders
 from swarmcache.commands.tally import Figures
 
-_CACHE = b"hub-cache"  # in a node's directory of links; no variable can have this name
+_OFFLINE = (
+    "set HF_HUB_OFFLINE=1, so that hf:// inputs load by name: other repositories are not updated,"
+    " and uploads fail"
+)
+_REDIRECTED = (
+    "set HF_HUB_CACHE, so that hf:// inputs load by name: other repositories that the job downloads"
+    " are deleted when it ends"
+)
 
 
 def pinned(each: Input, environ: Mapping[str, str]) -> Input:
@@ -33,15 +41,30 @@ def pinned(each: Input, environ: Mapping[str, str]) -> Input:
 def update_cache(directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes]) -> None:
     """Have a node's Hub cache lead to ``copies``, by index, or to the originals. Raises OSError."""
     paths = [(_pin(it), copies.get(index, it.path)) for index, it in enumerate(inputs) if it.pinned]
-    make_hub_cache(os.path.join(directory, _CACHE), paths)
+    make_hub_cache(os.path.join(directory, HUB_CACHE), paths)
 
 
 def variables(
-    inputs: Sequence[Input], directory: bytes | None, environ: Mapping[str, str]
+    command: Sequence[str],
+    inputs: Sequence[Input],
+    directory: bytes | None,
+    environ: Mapping[str, str],
 ) -> dict[str, str]:
-    """The variables with which the job loads the inputs by name."""
+    """The variables with which the job finds its Hub inputs. Reports what else they change."""
     pins = [_pin(each) for each in inputs if each.pinned]
-    return job_variables(pins, directory and os.path.join(directory, _CACHE), environ)
+    answered = all(each.hub_answered for each in pins)
+    by_name = not (
+        answered and {each.name for each in inputs if each.pinned} <= placeholders(command)
+    )
+    cache = directory and os.path.join(directory, HUB_CACHE)
+    result = job_variables(pins, cache, environ, by_name=by_name)
+    if by_name and not Variables(environ).offline:
+        remedy = "; to avoid that, pass each as {NAME}" if answered else ""
+        if result.get(OFFLINE_VARIABLES[0]) == "1":
+            report(_OFFLINE + (remedy or "; to avoid that, set HF_HUB_OFFLINE=0"))
+        elif cache:
+            report(_REDIRECTED + remedy)
+    return result
 
 
 def _pin(each: Input) -> Pinned:

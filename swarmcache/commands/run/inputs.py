@@ -17,6 +17,7 @@ from swarmcache.commands import BadOption
 
 # The name of the input of --env. No variable can have it.
 ENVIRONMENT = "python-env"
+HUB_CACHE = b"hub-cache"  # in a node's directory of links; likewise
 _VARIABLE = r"[A-Za-z_][A-Za-z0-9_]*"
 # ${NAME} is left to the shell that the command may start.
 _PLACEHOLDER = re.compile(rf"(?<!\$)\{{({_VARIABLE})\}}")
@@ -103,9 +104,14 @@ def absolute(text: str, option: str) -> bytes:
     return os.fsencode(text if os.path.isabs(text) else os.path.join(os.getcwd(), text))
 
 
+def placeholders(command: Sequence[str]) -> set[str]:
+    """The names that a command has in braces."""
+    return {found for word in command for found in _PLACEHOLDER.findall(word)}
+
+
 def misspelt(command: Sequence[str], names: Collection[str]) -> list[tuple[str, str]]:
     """Each word in braces that differs from an unused name only in case, with that name."""
-    typed = {found for word in command for found in _PLACEHOLDER.findall(word)}
+    typed = placeholders(command)
     unused = {name.lower(): name for name in names if name not in typed}
     return [
         (each, unused[each.lower()]) for each in sorted(typed - {*names}) if each.lower() in unused

@@ -46,7 +46,7 @@ def invocation(
     if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
         from swarmcache.commands.run.hub import variables
 
-        result |= variables(inputs, directory, result)
+        result |= variables(command, inputs, directory, result)
     result |= {**own, **_own_command(result)}
     for typed, name in misspelt(command, paths):
         report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")

@@ -21,6 +21,7 @@ from swarmcache.commands.run.launchers import find_launchers
 from swarmcache.commands.run.link_directories import has_agents_links, make_links_for_command
 from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.places import socket_places
+from swarmcache.commands.run.processes import allow_descriptors
 from swarmcache.commands.run.resolving import resolved
 from swarmcache.commands.run.running_daemon import (
     has_permanent_daemon,
@@ -48,6 +49,9 @@ def prepare_run(
     env: list[str] | None = None,
     data: list[str] | None = None,
     extract: list[str] | None = None,
+    max_stale: str | None = None,
+    writable: list[str] | None = None,
+    extract_limit: str | None = None,
     prefetch: list[str] | None = None,
     share: str | None = None,
     encrypt: bool = False,
@@ -60,6 +64,14 @@ def prepare_run(
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
+    if max_stale is not None or writable or extract_limit is not None:
+        from swarmcache.commands.get import directory_options, extract_limit_bytes
+
+        if extract_limit is not None and not extract:
+            raise BadOption("--extract-limit", "needs --extract")
+        options.extract_limit_bytes = extract_limit_bytes(extract_limit)
+        if given := directory_options(max_stale, writable):
+            options.max_stale_s, options.writable = given.max_stale_s or 0.0, given.writable
     return lambda: _run(command, hosts, options, start_timeout)
 
 
@@ -92,7 +104,7 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
     swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)
-    context = job.Context(os.environ, {resource.RLIMIT_NOFILE: _allow_descriptors()})
+    context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})
     with ExitStack() as stack:
         try:
             began_s = time.time()
@@ -118,7 +130,7 @@ def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
     swarm = _swarm(plan, start_timeout_s)
-    _allow_descriptors()
+    allow_descriptors()
 
     def launch() -> bool:
         ready = not launchers or swarm.start(launchers, start_timeout_s, report)
@@ -279,13 +291,6 @@ def _socket_of(plan: Plan) -> str:
     """Its path on this node. Where it is in another of ``SWARMS_DIRS``, clients find it there."""
     parent = next((place.path for place in socket_places()), SWARMS_DIRS[0])
     return f"{parent}/{plan.name}/{SWARM_SOCKET_NAME}"
-
-
-def _allow_descriptors() -> tuple[int, int]:
-    """Raise the limit, because each host of ssh takes two. Returns the former one."""
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
-    return limits
 
 
 def _has_daemon() -> bool:

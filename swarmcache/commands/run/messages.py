@@ -21,7 +21,7 @@ import msgspec
 from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.lifetime import ALIVE_S
 
-# Raise it with any change that an earlier agent would misread or ignore. Version 0.3.0 has none.
+# Raise it with any change that an earlier agent would misread. Version 0.3.0 has none.
 PROTOCOL = 2
 OTHER_VERSION = "it has another version of swarmcache than the host of run: upgrade all together"
 # srun splits lines of more than 1,024 bytes.
@@ -43,6 +43,9 @@ class Options(msgspec.Struct):
     interface: str | None
     share: str | None = None
     encrypt: bool = False
+    max_stale_s: float = 0.0
+    writable: list[bytes] = []
+    extract_limit_bytes: int | None = None
 
     @property
     def hands_over(self) -> bool:
@@ -77,6 +80,12 @@ class Plan(Message):
         """Whether the agents stay until the end of the job."""
         return self.daemons or self.options.hands_over
 
+    @property
+    def editable(self) -> bool:
+        """Whether the copies are writable. A kept cache must be so for all the jobs that use it."""
+        has_data = any(each.name and not each.is_environment for each in self.options.inputs)
+        return self.daemons and (has_data or self.options.keep_cache)
+
 
 class Fetch(Message):
     """From an agent to its client. ``directories``: those of the node's links.
@@ -84,9 +93,10 @@ class Fetch(Message):
     ``hold``: protect the copies from eviction. ``has_daemon``: False if its failure was reported.
     """
 
-    inputs: list[Input]
+    options: Options
     directories: list[bytes]
     hold: bool
+    editable: bool
     has_daemon: bool
 
 
@@ -147,10 +157,11 @@ class Fetching(Message):
 
 
 class Cached(Message):
-    """From a client to its agent: the copy of the input with this index."""
+    """From a client to its agent: a copy of the input with this index, and when it was complete."""
 
     index: int
     path: bytes
+    since_ns: int
 
 
 class Unusable(Message):

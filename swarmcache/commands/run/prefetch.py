@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from swarmcache.commands.run import messages
+from swarmcache.commands.run.added_files import Copy
 from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.lifetime import HEARTBEAT_S
 from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
 from swarmcache.commands.run.processes import python_module
-from swarmcache.commands.run.saving import Copy
 
 _CLIENT = "swarmcache.commands.run.fetch"
 
@@ -44,8 +44,8 @@ class Prefetch:
 
     def start(self, order: Fetch, environ: Mapping[str, str]) -> None:
         self.started = True
-        self._inputs = order.inputs
-        if not order.inputs:
+        self._inputs = order.options.inputs
+        if not self._inputs:
             self._finish()
             return
         try:
@@ -82,7 +82,7 @@ class Prefetch:
             if (report := messages.decode_report(line)) is None:
                 self._output = line.decode(errors="replace").strip()
             elif isinstance(report, messages.Cached):
-                self.copies.append(Copy(self._inputs[report.index], report.path, time.time_ns()))
+                self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
             elif isinstance(report, Ready):
                 self._finish()
             else:

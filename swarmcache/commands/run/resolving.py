@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from swarmcache.client.names import is_hub_name
+from swarmcache.commands import report
 from swarmcache.commands.run.inputs import Input, Kind
 from swarmcache.commands.run.invocation import variables_with_originals
+from swarmcache.errors import SourceUnreadable
 
 
 def resolved(inputs: Sequence[Input]) -> list[Input]:
@@ -26,4 +28,12 @@ def resolved(inputs: Sequence[Input]) -> list[Input]:
 
     # The job's environment may set HF_HOME or a token when it is activated.
     environ = variables_with_originals([e for e in result if not is_hub_name(e.path)], os.environ)
-    return [pinned(each, environ) if is_hub_name(each.path) else each for each in result]
+    usable = []
+    for each in result:
+        try:
+            usable.append(pinned(each, environ) if is_hub_name(each.path) else each)
+        except SourceUnreadable as error:
+            if each.name:
+                raise
+            report(f"{each.option}: {error}")
+    return usable

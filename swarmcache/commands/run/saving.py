@@ -1,9 +1,10 @@
-"""Saves the files that a job has added to its copies, before the agent removes those.
+"""Saves the files that a job has written into the cache, before the agent removes that.
 
 They go to a new directory and never to the original: several nodes may have written one name, and
 the copy of a permanent daemon may hold the unfinished files of another job.
 
-    PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...      from the copy of an input
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/by-path/...   others, by the path that they stand for
 
 A child process does the work, because the file server may hang.
 """
@@ -19,14 +20,13 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import groupby
-from typing import NamedTuple
 
 from swarmcache.commands.run import messages, places
-from swarmcache.commands.run.added_files import added_files
-from swarmcache.commands.run.inputs import Input
+from swarmcache.commands.run.added_files import AddedFile, Search, Zone
 from swarmcache.commands.run.lifetime import ALIVE_S
 from swarmcache.commands.run.messages import Plan, Pulse, send, send_problem
 from swarmcache.commands.run.processes import die_with
+from swarmcache.copies import is_alike
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
 from swarmcache.locations import SWARMS_DIRS, home_dir, swarm_prefix
@@ -34,35 +34,12 @@ from swarmcache.locations import SWARMS_DIRS, home_dir, swarm_prefix
 _PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
 
 
-class Copy(NamedTuple):
-    """This node's copy of an input, and the time when it was complete."""
-
-    input: Input
-    path: bytes
-    since_ns: int
-
-
-class _File(NamedTuple):
-    copy: Copy
-    name: bytes
-
-    @property
-    def path(self) -> bytes:
-        return os.path.join(self.copy.path, self.name)
-
-
-def save_added_files(plan: Plan, copies: Sequence[Copy], environ: Mapping[str, str]) -> None:
+def save_added_files(plan: Plan, search: Search, environ: Mapping[str, str]) -> None:
     """Return when they are saved, or have made no progress for long. Reports either outcome.
 
     ``environ``: that of a client of the node's daemon.
     """
-    found = (
-        _File(copy, name)
-        for copy in copies
-        if not copy.input.is_environment
-        for name in added_files(copy.path, copy.since_ns)
-    )
-    if not (files := list({each.path: each for each in found}.values())):  # copies may be nested
+    if not (files := search.files(messages.clean_up_pulse())):
         return
     progress, progress_end = os.pipe()
     agent, child = os.getpid(), os.fork()
@@ -107,13 +84,13 @@ class _Saver:
         self._saved_bytes = self._total_bytes = 0
         self._error = ""
 
-    def run(self, files: Sequence[_File]) -> None:
+    def run(self, files: Sequence[AddedFile]) -> None:
         left = []
         for each in sorted(files, key=lambda each: os.path.split(each.path)):
             with suppress(FileNotFoundError):
-                if not _is_from_original(each, status := os.lstat(each.path)):
+                if _is_result(each):
+                    self._sizes[each.path] = os.lstat(each.path).st_size
                     left.append(each)
-                    self._sizes[each.path] = status.st_size
             self._on_progress(0, 0)
         self._total_bytes = sum(self._sizes.values())
         run = self._plan.name.removeprefix(swarm_prefix(os.geteuid()))
@@ -127,7 +104,10 @@ class _Saver:
                 saved.update(self._copy(left, top))
             except (OSError, SwarmcacheError) as error:
                 self._error = f"{os.fsdecode(place)}: {getattr(error, 'strerror', None) or error}"
-            _report_saved([each for each in left if each.path in saved], top, former_error)
+            done = [each for each in left if each.path in saved]
+            _report_saved(done, top, former_error)
+            if self._plan.daemons and self._plan.options.keep_cache:
+                _remove(done)
             left = [each for each in left if each.path not in saved]
         _report_loss(left, self._error)
 
@@ -140,7 +120,7 @@ class _Saver:
                 yield os.fsencode(path)
         yield os.fsencode(SWARMS_DIRS[0])
 
-    def _copy(self, files: Sequence[_File], top: bytes) -> Iterator[bytes]:
+    def _copy(self, files: Sequence[AddedFile], top: bytes) -> Iterator[bytes]:
         """Yield the path of each file that is saved. Raises OSError, SwarmcacheError."""
         try:
             os.mkdir(top, 0o700)
@@ -149,8 +129,8 @@ class _Saver:
             if is_public and os.lstat(top).st_uid != os.geteuid():
                 raise
         node = os.path.join(top, os.fsencode(socket.gethostname()))
-        for (copy, parent), group in groupby(files, lambda f: (f.copy, os.path.dirname(f.name))):
-            target = os.path.join(node, copy.input.name.encode() or b"prefetch", parent)
+        for parent, group in groupby(files, lambda each: os.path.dirname(each.saved_as)):
+            target = os.path.join(node, parent)
             os.makedirs(target, exist_ok=True)
             yield from self._copy_into([each.path for each in group], target)
 
@@ -189,34 +169,42 @@ class _Saver:
         self._on_progress(self._saved_bytes + more_bytes, self._total_bytes)
 
 
-def _is_from_original(file: _File, status: os.stat_result) -> bool:
-    """Whether a later request has brought it into the copy, or has linked to it."""
-    if (original := file.copy.input.original) is None or (
-        stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IWUSR
-    ):
-        return False
-    with suppress(OSError):
-        theirs, ours = os.stat(os.path.join(original, file.name)), os.stat(file.path)
-        return (theirs.st_size, theirs.st_mtime_ns) == (ours.st_size, ours.st_mtime_ns)
-    return False
+def _is_result(file: AddedFile) -> bool:
+    """Not if it is like its original. Away from the inputs, only if it is a changed copy."""
+    if not file.original:
+        return True
+    try:
+        theirs = os.stat(file.original)
+        return not is_alike(os.stat(file.path), theirs)
+    except OSError:
+        return file.zone is not Zone.ELSEWHERE
 
 
-def _report_saved(files: Sequence[_File], top: bytes, former_error: str) -> None:
+def _remove(files: Sequence[AddedFile]) -> None:
+    """In a kept cache they would hide the originals from the next job."""
+    for each in files:
+        if each.zone is not Zone.INSIDE or os.path.lexists(each.original):
+            with suppress(OSError):
+                os.unlink(each.path)
+
+
+def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:
     why = f" ({former_error})" if former_error else ""
-    for option, what in _described(files):
-        text = f"{option}: the job wrote {what} into the copy; saved in {os.fsdecode(top)}{why}"
-        send_problem(text, kind=f"{option} saved in {os.fsdecode(top)}")
+    for kind, what in _described(files):
+        where = f"saved in {os.fsdecode(top)}"
+        send_problem(f"{what}; {where}{why}", kind=f"{kind} {where}")
 
 
-def _report_loss(files: Sequence[_File], reason: str) -> None:
-    for option, what in _described(files):
-        text = f"{option}: the job wrote {what} into the copy, and not all could be saved: {reason}"
-        send(messages.shortened(messages.Unsaved(text)))
+def _report_loss(files: Sequence[AddedFile], reason: str) -> None:
+    for _, what in _described(files):
+        send(messages.shortened(messages.Unsaved(f"{what}, and not all could be saved: {reason}")))
 
 
-def _described(files: Sequence[_File]) -> Iterator[tuple[str, str]]:
-    """For each input, its option and its files in words."""
-    for option in dict.fromkeys(each.copy.input.option for each in files):
-        first, *others = sorted(each.name for each in files if each.copy.input.option == option)
+def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
+    """For each input and zone, a key and the files in words."""
+    for option, zone in dict.fromkeys((each.option, each.zone) for each in files):
+        names = (each.name for each in files if (each.option, each.zone) == (option, zone))
+        first, *others = sorted(names, key=lambda name: (name.count(b"/"), name))
         more = f" and {len(others):,} more file{'s' if others[1:] else ''}" if others else ""
-        yield option, f"{os.fsdecode(first)!r}{more}"
+        what = f"the job wrote {os.fsdecode(first)!r}{more} {zone.value}"
+        yield f"{option} {zone.name}", f"{option}: {what}" if option else what

@@ -73,7 +73,7 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     listener.close()
     os.close(alive_fd)
     daemon, loop = _JobDaemon(config, keyring), uvloop.new_event_loop()
-    loop.run_until_complete(_start(config, daemon, directories, given))
+    loop.run_until_complete(_start(plan, config, daemon, directories, given))
     loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
 
 
@@ -97,7 +97,7 @@ async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_f
     encrypted = config.cluster.encryption == "require"
     place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share, encrypted=encrypted)
     daemon = _SharedDaemon(config, lifecycle.cluster_keyring(config), place)
-    await _start(config, daemon, directories, given)
+    await _start(plan, config, daemon, directories, given)
     send(messages.Hello(socket.gethostname(), daemon.address.node))
     if (delegate := await _in_thread(_joined)) is None:
         os._exit(0)
@@ -165,6 +165,10 @@ class _JobDaemon(Daemon):
         for directory in self._context.cache.all_directories:
             directory.evictor.hooks.job_start_s = time.time()
 
+    def make_copies_editable(self) -> None:
+        for directory in self._context.cache.all_directories:
+            directory.store.objects.editable_since_ns = time.time_ns()
+
     def sample_of_files(self) -> set[int]:
         """Checksums of the first paths in the cache."""
         with suppress(LocalError):
@@ -206,9 +210,11 @@ class _SharedDaemon(_JobDaemon):
 
 
 async def _start(
-    config: Config, daemon: _JobDaemon, directories: Directories, given: set[str]
+    plan: Plan, config: Config, daemon: _JobDaemon, directories: Directories, given: set[str]
 ) -> None:
     await daemon.start()
+    if plan.editable:
+        daemon.make_copies_editable()
     if "cache.min_age" not in given:
         daemon.keep_what_is_used()
     if directories.in_memory:

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.commands.app import run
-from swarmcache.commands.run import agent, messages, processes, saving, slurm
+from swarmcache.commands.run import added_files, agent, messages, processes, saving, slurm
 from swarmcache.commands.run import swarm as coordinator
 from swarmcache.commands.run.directories import temporary_directory
 from swarmcache.commands.run.inputs import Input, Kind
@@ -204,9 +204,9 @@ def test_saving_is_given_up_and_reported_if_the_file_server_hangs(monkeypatch, t
     monkeypatch.setattr(saving, "FILE_SERVER_WAIT_S", 0.05)
     monkeypatch.setattr(saving._Saver, "run", lambda *_: time.sleep(600))
     (tmp_path / "model.pt").write_text("1")
-    copy = saving.Copy(Input(Kind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
+    copy = added_files.Copy(Input(Kind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
 
-    saving.save_added_files(None, [copy], {})
+    saving.save_added_files(None, added_files.Search([copy], [], b"", 0), {})
 
     last = decode_report(capfd.readouterr().out.splitlines()[-1].encode())
     assert isinstance(last, messages.Unsaved) and "file server does not respond" in last.text
