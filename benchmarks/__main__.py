@@ -31,7 +31,7 @@ from benchmarks import (
 from benchmarks.local_cluster import clean_environment
 from benchmarks.report import Figure, Options, Skipped, machine, table
 from benchmarks.tools import TOOLS
-from swarmcache.quantities import parse_size
+from swarmcache.base.quantities import parse_size
 
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,

@@ -15,10 +15,10 @@ from typing import cast
 
 import msgspec
 
+from swarmcache.base.units import HostPort
 from swarmcache.errors import PeerUnavailable
 from swarmcache.net.link import HANDSHAKE_S
 from swarmcache.protocol.auth import NONCE_BYTES, Initiator, Keyring
-from swarmcache.units import HostPort
 
 # The first byte of a final frame (RFC 6455, section 5.2).
 BINARY, PING, PONG = 0x82, 0x89, 0x8A

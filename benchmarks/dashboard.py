@@ -19,13 +19,13 @@ import uvloop
 from aiohttp import web
 
 from benchmarks.report import Figure, Options, Spread
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
+from swarmcache.base.units import HostPort
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected, TimePassed
 from swarmcache.core.tracker.state import TrackerState
 from swarmcache.dashboard.server import dashboard_routes
 from swarmcache.net.http import serving_http
 from swarmcache.protocol import control
-from swarmcache.units import HostPort
 
 NODES = 10_000
 FILES = 2

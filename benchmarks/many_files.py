@@ -27,13 +27,13 @@ from benchmarks.report import Figure, Options, Skipped, Spread
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, choose_chunk_size
 from swarmcache.client.daemon_client import Client
 from swarmcache.config import load
-from swarmcache.daemon.source import SourceExaminer
+from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.cache_index import CacheIndex, Replica, Trust
-from swarmcache.storage.disk_calls import Stamp
-from swarmcache.storage.manifest_files import encode_manifest
+from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.index.cache_index import CacheIndex, Replica, Trust
+from swarmcache.storage.layout.manifest_files import encode_manifest
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
-from swarmcache.storage.user_tree import User
 
 FILES = 1_000_000
 QUICK_FILES = 2_000

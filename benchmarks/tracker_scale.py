@@ -33,6 +33,7 @@ import uvloop
 from benchmarks.bare_link import BareLink
 from benchmarks.local_cluster import clean_environment, console_script
 from benchmarks.report import Figure, Options, Skipped, Spread, table
+from swarmcache.base.units import HostPort
 from swarmcache.core.node.session import (
     HEARTBEAT_BUSY_S,
     HEARTBEAT_IDLE_S,
@@ -43,7 +44,6 @@ from swarmcache.net.link import Link, client_session, connect
 from swarmcache.protocol import control
 from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.runtime.lifecycle import raise_descriptor_limit
-from swarmcache.units import HostPort
 
 ANNOUNCE_BATCH = 1000
 DEADLINE_S = 60.0

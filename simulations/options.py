@@ -6,9 +6,9 @@ import argparse
 from collections.abc import Callable
 
 from simulations.model.settings import ClusterSettings
+from swarmcache.base.quantities import parse_duration, parse_size
+from swarmcache.base.units import parse_count, parse_rate
 from swarmcache.config import parse_chunk_size
-from swarmcache.quantities import parse_duration, parse_size
-from swarmcache.units import parse_count, parse_rate
 
 
 def quantity(parse: Callable[[object], float]) -> Callable[[str], float]:

@@ -9,8 +9,8 @@
 
 The event loop watches the connections, so waiting for the daemon needs no thread. ``open`` and
 ``stat`` are supervised by a small thread pool, because a file server can hang: see
-``client/calls.py``. Directories, ``hf://`` names, ``cp`` and ``locate`` occupy a thread of the
-loop's default executor until they finish.
+``client/calls/threads.py``. Directories, ``hf://`` names, ``cp`` and ``locate`` occupy a thread of
+the loop's default executor until they finish.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
-from swarmcache.client.calls import CLEANUP_S, Call, TimedOut, call, current_names
+from swarmcache.client.calls.names import absolute, is_hub_name, mount_points_of
+from swarmcache.client.calls.threads import CLEANUP_S, Call, TimedOut, call, current_names
 from swarmcache.client.daemon_client import AnyPath, names_of, resolve_hub_name
-from swarmcache.client.exchanges import (
+from swarmcache.client.files.exchanges import (
     Answer,
     Exchanges,
     Progress,
@@ -36,7 +37,6 @@ from swarmcache.client.exchanges import (
 )
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.lanes import Lane
-from swarmcache.client.names import absolute, is_hub_name, mount_points_of
 from swarmcache.client.route import Route, choose_route
 from swarmcache.client.timeouts import originals
 

@@ -15,17 +15,17 @@ import os
 import time
 from collections.abc import Iterable
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client import daemon_client as client
-from swarmcache.client.calls import TimedOut, call
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.open_files import close_before_exit
+from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.daemon_client import Answer, AnyPath, Progress
-from swarmcache.client.exchanges import time_left_s
+from swarmcache.client.files.exchanges import time_left_s
+from swarmcache.client.files.source import HUB_NAME_REFUSED, real_path_of
 from swarmcache.client.holds import Hold
-from swarmcache.client.names import is_hub_name
-from swarmcache.client.open_files import close_before_exit
-from swarmcache.client.source import HUB_NAME_REFUSED, real_path_of
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import CopyFailed, NotCached, SourceUnreadable
-from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -65,7 +65,7 @@ def main() -> int:
 
 def _run_command() -> int:
     if sys.argv[1:2] == ["run"]:
-        from swarmcache.commands.run.arguments import with_repeated_prefetch
+        from swarmcache.commands.run.coordinator.arguments import with_repeated_prefetch
 
         sys.argv[2:] = with_repeated_prefetch(sys.argv[2:])
     if (values := fast_parser.parse(sys.argv[1:])) is not None:

@@ -33,30 +33,30 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, Manifest, SmallFile
-from swarmcache.clock import now_s
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.errors import CacheDirUnusable, DiskFailed, DiskHangs, LocalError, NoSpace
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
 from swarmcache.runtime.executor import BulkheadPool
 from swarmcache.storage import directory_catalog as catalog
 from swarmcache.storage.cache_dir import CacheDir, Removal
-from swarmcache.storage.cache_index import USERS_MAX, Entry, Surveyed
 from swarmcache.storage.cache_listing import Forgotten
-from swarmcache.storage.cache_places import check_places
-from swarmcache.storage.chunk_sources import ChunkSource
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.store import DirectoryStore
-from swarmcache.storage.disk_calls import disk_errors
-from swarmcache.storage.evictor import EvictionHooks
-from swarmcache.storage.file_batch import FileBatch
-from swarmcache.storage.in_use import OpenFiles
-from swarmcache.storage.partial import Partial
-from swarmcache.storage.process_scan import FileId
-from swarmcache.storage.replica_checks import no_pause
-from swarmcache.storage.replica_store import Damaged
+from swarmcache.storage.downloads.file_batch import FileBatch
+from swarmcache.storage.downloads.partial import Partial
+from swarmcache.storage.eviction.evictor import EvictionHooks
+from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.storage.fs.in_use import OpenFiles
+from swarmcache.storage.fs.process_scan import FileId
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.index.cache_index import USERS_MAX, Entry, Surveyed
+from swarmcache.storage.layout.cache_places import check_places
+from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.replicas.replica_checks import no_pause
+from swarmcache.storage.replicas.replica_store import Damaged
 from swarmcache.storage.space import UserLimits
-from swarmcache.storage.user_tree import User
 
 __all__ = [
     "USERS_MAX",

@@ -13,15 +13,21 @@ import socket
 from contextlib import AsyncExitStack, closing
 from typing import Any
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
+from swarmcache.base.units import HostPort
+from swarmcache.base.version import software_version
 from swarmcache.config import Config
 from swarmcache.core.failover import Candidate, Failover
 from swarmcache.core.gossip.records import NodeProfile
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, MEMBER_MAX_BYTES
 from swarmcache.core.node import events
 from swarmcache.core.node.state import NodeState
-from swarmcache.daemon.announce import ANNOUNCE_AGAIN_S, ANNOUNCED_AT_ONCE, Announcer
-from swarmcache.daemon.chunk_io import SOURCE_ERRORS, ChunkIO
+from swarmcache.daemon.cluster.gossip import GossipServer
+from swarmcache.daemon.cluster.peers_file import PeersFile
+from swarmcache.daemon.cluster.ports import BINDS_MAX, bind_ports, node_address
+from swarmcache.daemon.cluster.rejection_file import RejectionFile
+from swarmcache.daemon.cluster.status_meter import StatusMeter
+from swarmcache.daemon.cluster.tracker_session import TrackerClient
 from swarmcache.daemon.context import (
     DIGEST_THREADS,
     DISK_THREADS,
@@ -35,25 +41,21 @@ from swarmcache.daemon.context import (
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
-from swarmcache.daemon.gossip import GossipServer
-from swarmcache.daemon.groups import GroupTransfers
 from swarmcache.daemon.handlers.prefetch import SETTLED_S
 from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting_clients
 from swarmcache.daemon.handlers.status import StatusHandler
-from swarmcache.daemon.ipc import LocalServer
-from swarmcache.daemon.maintenance import Maintenance
-from swarmcache.daemon.mounts import misplaced_cache
-from swarmcache.daemon.peers import PeerEffect, PeerLinks
-from swarmcache.daemon.peers_file import PeersFile
+from swarmcache.daemon.local.ipc import LocalServer
+from swarmcache.daemon.local.socket_activation import check_passed
 from swarmcache.daemon.pending import PendingRequests
-from swarmcache.daemon.ports import BINDS_MAX, bind_ports, node_address
-from swarmcache.daemon.rejection_file import RejectionFile
-from swarmcache.daemon.socket_activation import check_passed
-from swarmcache.daemon.source import SourceExaminer
-from swarmcache.daemon.source_reader import SourceReader
-from swarmcache.daemon.status_meter import StatusMeter
-from swarmcache.daemon.tracker_session import TrackerClient
-from swarmcache.daemon.transfers import DiskEffect, Transfers
+from swarmcache.daemon.sources.examiner import SourceExaminer
+from swarmcache.daemon.sources.mounts import misplaced_cache
+from swarmcache.daemon.sources.reader import SourceReader
+from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO
+from swarmcache.daemon.transfers.files import DiskEffect, Transfers
+from swarmcache.daemon.transfers.groups import GroupTransfers
+from swarmcache.daemon.transfers.peers import PeerEffect, PeerLinks
+from swarmcache.daemon.upkeep.announce import ANNOUNCE_AGAIN_S, ANNOUNCED_AT_ONCE, Announcer
+from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import Cache, ChunkSource, UserLimits, together
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.http import serving_on
@@ -65,8 +67,6 @@ from swarmcache.protocol.status import RunningSettings
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
-from swarmcache.units import HostPort
-from swarmcache.version import software_version
 
 __all__ = [
     "ANNOUNCED_AT_ONCE", "ANNOUNCE_AGAIN_S", "BINDS_MAX", "DIGEST_THREADS", "DISK_THREADS",
@@ -87,7 +87,7 @@ class Daemon:
         passed: socket.socket | None = None,
         settings: RunningSettings | None = None,
     ) -> None:
-        """``passed``: the local socket from systemd; see ``daemon/socket_activation.py``.
+        """``passed``: the local socket from systemd; see ``daemon/local/socket_activation.py``.
 
         ``settings``: the description of ``config`` for ``doctor``.
         """

@@ -20,7 +20,7 @@ from random import Random
 
 from aiohttp import web
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.config import Config
 from swarmcache.core.tracker.state import TrackerState
 from swarmcache.net.http import serving_http

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from swarmcache.client import local_socket
+from swarmcache.client.connection import local_socket
 from swarmcache.storage.cache_dir import CacheDir
 from tests.support.box import missing
 from tests.support.disk_helpers import open_cache
@@ -64,13 +64,15 @@ def _order_modules(items: list[pytest.Item]) -> None:
     Unit tests are short and fill the gaps at the end.
     """
     modules = list(dict.fromkeys(item.path for item in items))
-    modules.sort(
-        key=lambda path: path.parent.name != "cluster" or not path.stem.startswith(LONGEST)
-    )
-    folders = [[path for path in modules if path.parent.name == name] for name in LONG_FOLDERS]
+    modules.sort(key=lambda path: _folder(path) != "cluster" or not path.stem.startswith(LONGEST))
+    folders = [[path for path in modules if _folder(path) == name] for name in LONG_FOLDERS]
     first = filter(None, chain.from_iterable(zip_longest(*folders)))
     rank = {path: index for index, path in enumerate(dict.fromkeys([*first, *modules]))}
     items.sort(key=lambda item: rank[item.path])
+
+
+def _folder(path: Path) -> str:
+    return path.relative_to(Path(__file__).parent).parts[0]
 
 
 def _skip_box_tests_if_unavailable(items: list[pytest.Item]) -> None:

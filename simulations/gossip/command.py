@@ -20,8 +20,8 @@ from simulations.gossip.scenarios import (
 from simulations.options import add_run_options, quantity
 from simulations.progress import progress
 from simulations.scenarios import plots
-from swarmcache.quantities import parse_duration
-from swarmcache.units import parse_count
+from swarmcache.base.quantities import parse_duration
+from swarmcache.base.units import parse_count
 
 
 def main(arguments: list[str]) -> int:

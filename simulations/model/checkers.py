@@ -18,9 +18,9 @@ from simulations.model.clients import Clients
 from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica
 from simulations.model.nodes import Node
-from swarmcache.core.node.download import HEDGES_MIN, Download
-from swarmcache.core.node.in_flight import STREAMS_MAX
-from swarmcache.core.node.upload_slots import WAITING_MAX
+from swarmcache.core.node.swarming.download import HEDGES_MIN, Download
+from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
+from swarmcache.core.node.swarming.upload_slots import WAITING_MAX
 from swarmcache.protocol.control import SLOW_READ_S
 
 WATCH_S = 0.5

@@ -1,6 +1,6 @@
 """Disk operations of simulated daemons: reserve, publish, add, drop and verify.
 
-Models ``swarmcache/daemon/transfers.py``. Only ``publish_s`` and faults take time.
+Models ``swarmcache/daemon/transfers/files.py``. Only ``publish_s`` and faults take time.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tracker failover of simulated nodes; models ``swarmcache/daemon/tracker_session.py``.
+"""Tracker failover of simulated nodes; models ``swarmcache/daemon/cluster/tracker_session.py``.
 
 Each node's ``Failover`` state machine decides when to retry the tracker, which node to ask, and
 whether to become the acting tracker. Gossip is not simulated: all nodes see the membership as it

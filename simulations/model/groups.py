@@ -1,4 +1,4 @@
-"""Groups on the disks of simulated daemons. Models ``swarmcache/daemon/groups.py``.
+"""Groups on the disks of simulated daemons. Models ``swarmcache/daemon/transfers/groups.py``.
 
 Invariant: a file of a group is stored at most once, into the space that was reserved for it.
 """

@@ -1,4 +1,4 @@
-"""Jobs that share a swarm; models ``swarmcache/daemon/sharing.py`` and its meeting place.
+"""Jobs that share a swarm; models ``swarmcache/daemon/cluster/sharing.py`` and its meeting place.
 
 Each operation on the place takes ``OPERATION_S``, and those of different nodes interleave. A
 listing may be stale, unless the node has just changed the directory. The place can fail or hang.

@@ -1,6 +1,6 @@
 """Reads of leased ranges from the file server.
 
-Models ``swarmcache/daemon/source_reader.py``: the lease is checked before every piece, each piece
+Models ``swarmcache/daemon/sources/reader.py``: the lease is checked before every piece, each piece
 is progress, and a chunk counts only if the source is unchanged after its last piece.
 
 Invariant: every read ends in exactly one event, unless its daemon has exited.

@@ -37,7 +37,7 @@ from swarmcache.core.node.events import (
     ReplicaDropped,
     WriteFailed,
 )
-from swarmcache.core.node.upload_slots import Upload
+from swarmcache.core.node.swarming.upload_slots import Upload
 
 
 class Transfer(Flow):

@@ -1,8 +1,8 @@
 """Clients that copy files to the file server (``swarmcache cp``), a piece at a time.
 
-Models ``swarmcache/client/slot.py``. The client requests a slot from its daemon, writes until
-the deadline of the last *promise* on its own clock, and acknowledges every message. If the daemon
-is gone it retries for a while, then writes without a slot, as it does without a tracker.
+Models ``swarmcache/client/connection/slot.py``. The client requests a slot from its daemon, writes
+until the deadline of the last *promise* on its own clock, and acknowledges every message. If the
+daemon is gone it retries for a while, then writes without a slot, as it does without a tracker.
 
 Invariants: a client has at most ``UNANSWERED_MAX`` unacknowledged messages; a promise is never
 shortened; a client with a slot counts against the slot limit while one of its pieces is in flight.
@@ -21,7 +21,7 @@ from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, USER
-from swarmcache.client.slot import RESTART_WAIT_S, RETRY_S
+from swarmcache.client.connection.slot import RESTART_WAIT_S, RETRY_S
 from swarmcache.core.node.events import (
     AnswerNoSlot,
     AnswerSlot,

@@ -17,12 +17,12 @@ from contextlib import suppress
 
 from blake3 import blake3
 
+from swarmcache.base.locations import RESULTS_DIRECTORY
+from swarmcache.base.path_expansion import expand_path
+from swarmcache.base.text_files import BYTE_ORDER_MARK, to_utf8
 from swarmcache.client.daemon_client import open_source
-from swarmcache.client.source import is_directory, lexists
+from swarmcache.client.files.source import is_directory, lexists
 from swarmcache.errors import SourceUnreadable, UsageError
-from swarmcache.locations import RESULTS_DIRECTORY
-from swarmcache.path_expansion import expand_path
-from swarmcache.text_files import BYTE_ORDER_MARK, to_utf8
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -18,22 +18,22 @@ from __future__ import annotations
 import os
 import time
 
-from swarmcache.client.calls import TimedOut, call
-from swarmcache.client.exchanges import (
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.threads import TimedOut, call
+from swarmcache.client.connection.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
+from swarmcache.client.files.exchanges import (
     REQUESTS_MAX,
     Answer,
     Exchanges,
     Progress,
     time_left_s,
 )
+from swarmcache.client.files.source import Source, is_directory, open_source, real_path_of
 from swarmcache.client.lanes import answers_by_mount
-from swarmcache.client.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
-from swarmcache.client.names import is_hub_name
 from swarmcache.client.route import Route, choose_route, get_paths
-from swarmcache.client.source import Source, is_directory, open_source, real_path_of
 from swarmcache.client.timeouts import answers_in_time, originals
 from swarmcache.errors import DaemonRefused, SourceUnreadable
-from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -17,14 +17,8 @@ from collections import deque
 from contextlib import ExitStack
 from itertools import chain, count
 
-from swarmcache.client.calls import GRACE_S, TimedOut, call
-from swarmcache.client.exchanges import (
-    Answer,
-    check_copy,
-    keep_requested_name,
-    time_left_s,
-)
-from swarmcache.client.local_socket import (
+from swarmcache.client.calls.threads import GRACE_S, TimedOut, call
+from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
     Connection,
@@ -34,8 +28,14 @@ from swarmcache.client.local_socket import (
     path_of,
     release_line,
 )
+from swarmcache.client.files.exchanges import (
+    Answer,
+    check_copy,
+    keep_requested_name,
+    time_left_s,
+)
+from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.mirror import DirectoryAnswer
-from swarmcache.client.source import Source, open_source
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
 

@@ -12,19 +12,19 @@ from __future__ import annotations
 
 import time
 
-from swarmcache.client.calls import Branches, TimedOut, stream
-from swarmcache.client.exchanges import Answer
-from swarmcache.client.names import Mounts, is_hub_name
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.calls.names import Mounts, is_hub_name
+from swarmcache.client.calls.threads import Branches, TimedOut, stream
+from swarmcache.client.files.exchanges import Answer
 from swarmcache.client.timeouts import originals
-from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
 
-    from swarmcache.client.calls import Report
-    from swarmcache.client.exchanges import Progress
-    from swarmcache.client.local_socket import Connections
+    from swarmcache.client.calls.threads import Report
+    from swarmcache.client.connection.local_socket import Connections
+    from swarmcache.client.files.exchanges import Progress
 
     # Takes paths, the time left (negative if it is over) and a callback. It must end in time.
     Get = Callable[[list[bytes], float | None, Report | None], Iterable[Answer]]

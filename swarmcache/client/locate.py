@@ -19,13 +19,15 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
+from swarmcache.base.locations import default_cache_dir
+from swarmcache.base.path_expansion import user_name
 from swarmcache.client.bundles import NoBundle, read_if_bundle
+from swarmcache.client.connection.local_socket import Connection
 from swarmcache.client.daemon_client import Client, Source, open_source, real_path_of
 from swarmcache.client.directories.get import snapshot_of
 from swarmcache.client.directories.root import Root
-from swarmcache.client.local_socket import Connection
+from swarmcache.client.files.source import is_directory
 from swarmcache.client.mirror import list_directory
-from swarmcache.client.source import is_directory
 from swarmcache.core.directories.snapshot import Kind, Segment, Snapshot
 from swarmcache.errors import (
     BadMessage,
@@ -34,8 +36,6 @@ from swarmcache.errors import (
     DirectoryUnusable,
     SourceUnreadable,
 )
-from swarmcache.locations import default_cache_dir
-from swarmcache.path_expansion import user_name
 from swarmcache.protocol.local import (
     LOCATIONS_FILES_MAX,
     AboutPlaces,

@@ -15,12 +15,13 @@ import os
 import stat
 from contextlib import suppress
 
-from swarmcache.client.calls import current_names
-from swarmcache.client.exchanges import Answer, reported
-from swarmcache.client.link_names import replace_link
-from swarmcache.client.local_socket import reason_of
-from swarmcache.client.source import is_directory, real_path_of
-from swarmcache.client.transient import is_transient
+from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX
+from swarmcache.client.calls.threads import current_names
+from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.files.exchanges import Answer, reported
+from swarmcache.client.files.link_names import replace_link
+from swarmcache.client.files.source import is_directory, real_path_of
+from swarmcache.client.files.transient import is_transient
 from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.errors import (
     BadMessage,
@@ -30,15 +31,14 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.locations import LINK_MTIME_NS, LINK_PREFIX
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from typing import Protocol
 
-    from swarmcache.client.exchanges import Progress
-    from swarmcache.client.local_socket import Connections
+    from swarmcache.client.connection.local_socket import Connections
+    from swarmcache.client.files.exchanges import Progress
 
     class Client(Protocol):
         """The part of ``daemon_client.Client`` that this module uses."""
@@ -365,7 +365,7 @@ def _compare(root: bytes, listing: Listing) -> tuple[list[bytes], list[bytes]]:
 def _take_out(client: Client, listing: Listing, root: bytes, former: list[bytes]) -> None:
     """Remove the copies of deleted sources, so that jobs do not read them. Raises NotMirrored,
     OSError."""
-    from swarmcache.client.cache_client import ask
+    from swarmcache.client.connection.cache_client import ask
     from swarmcache.protocol.local import Outcome, Rm
 
     for name in former:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping, Sequence
 
-from swarmcache.lazy_imports import IMPORTING
+from swarmcache.base.lazy_imports import IMPORTING
 
 VARIABLE = "_SWARMCACHE_PREFETCHED"
 # How long after the prefetch its scans count. Tasks call ``env`` at their start; a later call, as

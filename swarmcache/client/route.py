@@ -23,16 +23,16 @@ from __future__ import annotations
 
 import time
 
-from swarmcache.client.exchanges import time_left_s
-from swarmcache.client.source import is_directory
-from swarmcache.lazy_imports import IMPORTING
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.files.exchanges import time_left_s
+from swarmcache.client.files.source import is_directory
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from swarmcache.client.directories.options import DirectoryOptions
-    from swarmcache.client.exchanges import Answer, Progress
+    from swarmcache.client.files.exchanges import Answer, Progress
     from swarmcache.client.mirror import Client
 
     OnProgress = Callable[[Progress], None] | None

@@ -17,13 +17,18 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, Self
 
-from swarmcache.client.calls import TimedOut, call, check_cancelled
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.threads import TimedOut, call, check_cancelled
+from swarmcache.client.connection.local_socket import (
+    REPLY_MAX_BYTES,
+    Connection,
+    get_line,
+    parse_answer,
+)
 from swarmcache.client.daemon_client import AnyPath, Client
-from swarmcache.client.exchanges import Answer, time_left_s
+from swarmcache.client.files.exchanges import Answer, time_left_s
+from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.holds import Hold, held_copy, silence_limit_s
-from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection, get_line, parse_answer
-from swarmcache.client.names import is_hub_name
-from swarmcache.client.source import Source, open_source
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, SourceUnreadable
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from swarmcache.client.calls import CLEANUP_S, GRACE_S, Call, TimedOut, stream
-from swarmcache.client.exchanges import Answer
-from swarmcache.client.names import absolute
+from swarmcache.client.calls.names import absolute
+from swarmcache.client.calls.threads import CLEANUP_S, GRACE_S, Call, TimedOut, stream
+from swarmcache.client.files.exchanges import Answer
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
 
-    from swarmcache.client.calls import Report
-    from swarmcache.client.local_socket import Connections
+    from swarmcache.client.calls.threads import Report
+    from swarmcache.client.connection.local_socket import Connections
 
 
 def answers_in_time(

@@ -13,15 +13,15 @@ from swarmcache.errors import SwarmcacheError
 
 # The commands of each module, in the order of the manual. Each module has a typer ``app``.
 COMMANDS = {
-    "run.command": ("run", "start", "stop"),
-    "get_command": ("get",),
-    "env_command": ("env",),
-    "cp_command": ("cp",),
-    "prefetch": ("prefetch",),
-    "cache": ("ls", "rm", "pin", "unpin", "verify"),
-    "locate": ("locate", "hosts", "path"),
-    "cluster": ("replicas", "forget"),
-    "status": ("status",),
+    "run.coordinator.command": ("run", "start", "stop"),
+    "get.command": ("get",),
+    "env.command": ("env",),
+    "cp.command": ("cp",),
+    "cache.prefetch": ("prefetch",),
+    "cache.local": ("ls", "rm", "pin", "unpin", "verify"),
+    "cache.locate": ("locate", "hosts", "path"),
+    "cache.cluster": ("replicas", "forget"),
+    "status.command": ("status",),
     "setup.command": ("setup",),
     "doctor.command": ("doctor",),
     "monitoring.command": ("monitoring",),
@@ -89,8 +89,8 @@ def run(arguments: list[str], app: typer.Typer | None = None) -> int:
 
 def _show_version(wanted: bool) -> None:
     if wanted:
-        from swarmcache.commands.output import printing
-        from swarmcache.version import version_line
+        from swarmcache.base.version import version_line
+        from swarmcache.commands.terminal.output import printing
 
         with printing():
             print(version_line())

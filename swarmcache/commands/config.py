@@ -9,7 +9,7 @@ import typer
 
 from swarmcache.commands import report
 from swarmcache.commands.options import ConfigOption, JsonOption
-from swarmcache.commands.output import printing
+from swarmcache.commands.terminal.output import printing
 
 app = typer.Typer()
 

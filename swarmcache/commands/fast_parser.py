@@ -28,7 +28,7 @@ def parse_timeout(text: str) -> float:
     except ValueError:
         if text.lower() in ("never", "none"):
             return float("inf")
-    from swarmcache.quantities import parse_duration
+    from swarmcache.base.quantities import parse_duration
 
     return parse_duration(text)
 
@@ -96,12 +96,12 @@ _REPEATABLE = ("writable", "prefetch", "env", "data", "extract")
 # For each command: its module, which has ``prepare_COMMAND``; its options; the parameter of its
 # operands, and whether it takes several.
 COMMANDS: dict[str, tuple[str, Options, str, bool]] = {
-    "get": ("get", GET, "files", True),
-    "env": ("env", ENV, "directory", False),
-    "cp": ("cp", CP, "paths", True),
-    "run": ("run.main", RUN, "command", True),
-    "start": ("run.main", START, "", False),
-    "stop": ("run.main", {}, "", False),
+    "get": ("get.main", GET, "files", True),
+    "env": ("env.main", ENV, "directory", False),
+    "cp": ("cp.main", CP, "paths", True),
+    "run": ("run.coordinator.main", RUN, "command", True),
+    "start": ("run.coordinator.main", START, "", False),
+    "stop": ("run.coordinator.main", {}, "", False),
 }
 
 

@@ -72,7 +72,7 @@ def daemon(
     log_level: LogLevelOption = LogLevel.info,
 ) -> None:
     """Run the node daemon in the foreground, until SIGTERM."""
-    from swarmcache.daemon.socket_activation import passed_socket
+    from swarmcache.daemon.local.socket_activation import passed_socket
 
     options = {
         "daemon.listen": listen,

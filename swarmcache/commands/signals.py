@@ -1,4 +1,4 @@
-"""Lets signals end a command while a file server hangs: see ``client/calls.py``.
+"""Lets signals end a command while a file server hangs: see ``client/calls/threads.py``.
 
 Imported on every cache hit, so it uses the C module behind ``signal``, which needs no ``enum``.
 """
@@ -8,8 +8,8 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import os
 
-from swarmcache.client.calls import CLEANUP_S, Call
-from swarmcache.client.open_files import close_before_exit
+from swarmcache.client.calls.open_files import close_before_exit
+from swarmcache.client.calls.threads import CLEANUP_S, Call
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -9,6 +9,8 @@ directory comes from the passwd database.
 Only this package reads settings; other code receives a ``Config``. ``schema.py`` defines them.
 """
 
+from swarmcache.base.locations import CONFIG_FILE_MAX_BYTES
+from swarmcache.base.units import DiskLimit, HostPort
 from swarmcache.config.keys import Key
 from swarmcache.config.loading import SOCKET_PATH_MAX_BYTES, load
 from swarmcache.config.origins import CURRENT_DIR, ENVIRONMENT_PREFIX, OPTION_NAMES, Given
@@ -45,8 +47,6 @@ from swarmcache.config.secret_file import (
     SECRETS_MAX_BYTES,
     load_secrets,
 )
-from swarmcache.locations import CONFIG_FILE_MAX_BYTES
-from swarmcache.units import DiskLimit, HostPort
 
 __all__ = [
     "CONFIG_FILE_MAX_BYTES",

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmcache.base.quantities import parse_size
+from swarmcache.base.units import DiskLimit
 from swarmcache.config.keys import Key, Setting, toml_value
-from swarmcache.quantities import parse_size
-from swarmcache.units import DiskLimit
 
 # A bare number below these was probably meant in a larger unit.
 BARE_MAX_AGE_MIN_S = 3600

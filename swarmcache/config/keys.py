@@ -12,9 +12,9 @@ from typing import Any, get_args
 
 import msgspec
 
+from swarmcache.base.units import HostPort
 from swarmcache.config.schema import SECTIONS
 from swarmcache.errors import ConfigError
-from swarmcache.units import HostPort
 
 SHOWN_MAX_CHARACTERS = 300  # of a value in a message
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 
+from swarmcache.base.units import format_duration, format_size
 from swarmcache.config.keys import SETTINGS, Key, Setting, format_key, toml_value
 from swarmcache.config.loading import Loaded
 from swarmcache.config.origins import Origin
-from swarmcache.units import format_duration, format_size
 
 _ORIGIN_COLUMN = 44
 

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from swarmcache.base.locations import find_config_file
+from swarmcache.base.path_expansion import expand_path
 from swarmcache.config.ambiguities import ambiguous_paths, ambiguous_quantity
 from swarmcache.config.keys import SETTINGS, Key, find_setting, format_key, show_value
 from swarmcache.config.origins import (
@@ -24,8 +26,6 @@ from swarmcache.config.origins import (
 from swarmcache.config.parsers import parse_address
 from swarmcache.config.schema import SECTIONS, Config, FileServerSettings
 from swarmcache.errors import ConfigError
-from swarmcache.locations import find_config_file
-from swarmcache.path_expansion import expand_path
 
 SOCKET_PATH_MAX_BYTES = 107  # sun_path has 108 bytes, one of them for the NUL: unix(7)
 

@@ -9,11 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from swarmcache.base.locations import (
+    default_cache_dir,
+    default_socket_candidates,
+    default_state_dir,
+)
 from swarmcache.config.keys import SETTINGS, Key, find_setting, format_key, show_value, unknown_key
 from swarmcache.config.schema import SECTIONS
 from swarmcache.config.toml_file import read_tables
 from swarmcache.errors import ConfigError
-from swarmcache.locations import default_cache_dir, default_socket_candidates, default_state_dir
 
 Origin = Literal["default", "file", "environment", "option"]
 

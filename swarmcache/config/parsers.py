@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar, get_args
 
+from swarmcache.base.quantities import parse_duration, parse_size
+from swarmcache.base.units import HostPort, format_size, parse_rate
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, CHUNK_SIZE_STEP_BYTES
 from swarmcache.protocol.status import Encryption
-from swarmcache.quantities import parse_duration, parse_size
-from swarmcache.units import HostPort, format_size, parse_rate
 
 TRACKER_PORT, DAEMON_PORT = 7380, 7381
 LABEL_MAX_BYTES = 255

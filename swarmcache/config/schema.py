@@ -12,6 +12,16 @@ from typing import Annotated
 
 from msgspec import Struct, field
 
+from swarmcache.base.file_servers import file_server_of
+from swarmcache.base.quantities import parse_duration
+from swarmcache.base.units import (
+    DiskLimit,
+    HostPort,
+    parse_count,
+    parse_duration_above_zero,
+    parse_rate,
+    parse_truth,
+)
 from swarmcache.chunks import choose_chunk_size
 from swarmcache.config.parsers import (
     DAEMON_PORT,
@@ -35,17 +45,7 @@ from swarmcache.config.parsers import (
     parse_tracker_address,
 )
 from swarmcache.errors import ConfigError
-from swarmcache.file_servers import file_server_of
 from swarmcache.protocol.status import Encryption
-from swarmcache.quantities import parse_duration
-from swarmcache.units import (
-    DiskLimit,
-    HostPort,
-    parse_count,
-    parse_duration_above_zero,
-    parse_rate,
-    parse_truth,
-)
 
 
 class Settings(Struct, frozen=True):

@@ -8,8 +8,8 @@ import shlex
 import stat
 from pathlib import Path
 
+from swarmcache.base.text_files import to_unix_text
 from swarmcache.errors import ConfigError
-from swarmcache.text_files import to_unix_text
 
 SECRET_MIN_BYTES = 16
 SECRETS_MAX_BYTES = 4096  # of the whole file

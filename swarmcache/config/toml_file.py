@@ -7,11 +7,11 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+from swarmcache.base.locations import CONFIG_FILE_MAX_BYTES
+from swarmcache.base.text_files import to_unix_text
+from swarmcache.base.units import format_size
 from swarmcache.config.keys import SETTING_NAMES, toml_value
 from swarmcache.errors import ConfigError
-from swarmcache.locations import CONFIG_FILE_MAX_BYTES
-from swarmcache.text_files import to_unix_text
-from swarmcache.units import format_size
 
 # The time that tomllib takes for a dotted key is quadratic in its depth. No setting is 4 deep.
 _DEEP_KEY = re.compile(

@@ -1,7 +1,7 @@
 """Tracker failover: a state machine that elects an acting tracker while the tracker is down.
 
-``daemon/tracker_session.py`` and the simulator make the connections and report how they ended.
-Routes, JSON keys and identifiers call the acting tracker a *stand-in*.
+``daemon/cluster/tracker_session.py`` and the simulator make the connections and report how they
+ended. Routes, JSON keys and identifiers call the acting tracker a *stand-in*.
 
 An acting tracker accepts the same sessions and runs the same state machine as the tracker, and
 discards its state when it steps down. The candidates are the live gossip members, ranked by a hash

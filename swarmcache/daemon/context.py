@@ -15,18 +15,18 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.config import Config
 from swarmcache.core.node.events import NodeEvent
 from swarmcache.core.node.state import NodeState
+from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.directory_downloads import DirectoryDownloads
-from swarmcache.daemon.gossip import GossipServer
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.outcomes import Outcomes
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.outcomes import Outcomes
+from swarmcache.daemon.local.source_waits import SourceWaits
 from swarmcache.daemon.pack_memory import PackMemory
 from swarmcache.daemon.pending import PendingRequests
-from swarmcache.daemon.source import SourceExaminer, SourceFile
-from swarmcache.daemon.source_waits import SourceWaits
+from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile
 from swarmcache.disk import Cache
 from swarmcache.errors import DiskHangs
 from swarmcache.net.rpc import Rpc

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from swarmcache.storage.disk_calls import SharedFile
+from swarmcache.storage.fs.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
 _GROUPS_USUAL_MAX = 64

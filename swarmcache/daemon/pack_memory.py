@@ -13,7 +13,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.core.node.events import NodeEvent, ReplicaDropped
 from swarmcache.disk import Cache
 from swarmcache.storage.directories.packs import Pack

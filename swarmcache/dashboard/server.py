@@ -20,11 +20,11 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
+from swarmcache.base.version import software_version
 from swarmcache.core.dashboard.overview import Overview
 from swarmcache.core.tracker.view import TrackerView
 from swarmcache.runtime.background import BackgroundTasks
-from swarmcache.version import software_version
 
 RECORD_S = 1.0
 # The page polls once a second, and should get a new document each time.

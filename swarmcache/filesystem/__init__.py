@@ -3,8 +3,8 @@
 Listings and all other metadata operations go to the file server. This is not a subclass of
 ``LocalFileSystem``, because dask and others open the paths of such a subclass directly.
 
-Every access to a file server is a ``call`` (see ``client/calls.py``). Its ``TimedOut`` is no
-``OSError``, which ``walk``, ``glob`` and ``isdir`` would take for a missing path.
+Every access to a file server is a ``call`` (see ``client/calls/threads.py``). Its ``TimedOut`` is
+no ``OSError``, which ``walk``, ``glob`` and ``isdir`` would take for a missing path.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from fsspec.transaction import Transaction
 from fsspec.utils import isfilelike, stringify_path
 
 from swarmcache.api import Client
-from swarmcache.client.calls import TimedOut, call
-from swarmcache.client.exchanges import Answer
-from swarmcache.client.names import is_hub_name
-from swarmcache.client.source import HUB_NAME_REFUSED, is_directory
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.threads import TimedOut, call
+from swarmcache.client.files.exchanges import Answer
+from swarmcache.client.files.source import HUB_NAME_REFUSED, is_directory
 from swarmcache.client.timeouts import originals
 from swarmcache.errors import CopyFailed
 from swarmcache.filesystem import destinations, patterns, writers

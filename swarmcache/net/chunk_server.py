@@ -1,8 +1,8 @@
 """The data plane's server: sends chunks and small files to peers (see ``protocol/data.py``).
 
 A bounded number of threads call ``sendfile``, or read and encrypt. Idle and unauthenticated
-connections stay in the event loop, so they cannot occupy a thread. ``core/node/upload_slots.py``
-decides which requests are served, queued or refused.
+connections stay in the event loop, so they cannot occupy a thread.
+``core/node/swarming/upload_slots.py`` decides which requests are served, queued or refused.
 
 Invariant: a connection has one owner at a time, the event loop or one thread.
 """
@@ -25,9 +25,10 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Protocol
 
+from swarmcache.base.units import HostPort
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
-from swarmcache.core.node.download import DEADLINE_RATE_BYTES_PER_S
-from swarmcache.core.node.upload_slots import Upload, UploadSlots
+from swarmcache.core.node.swarming.download import DEADLINE_RATE_BYTES_PER_S
+from swarmcache.core.node.swarming.upload_slots import Upload, UploadSlots
 from swarmcache.errors import (
     AuthenticationFailed,
     DiskHangs,
@@ -63,8 +64,7 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.records import Records, sealed_bytes
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.runtime.lifecycle import bind
-from swarmcache.storage.chunk_sources import MemorySource
-from swarmcache.units import HostPort
+from swarmcache.storage.layout.chunk_sources import MemorySource
 
 HANDSHAKE_S = 5.0  # two round trips, under heavy load
 UNAUTHENTICATED_MAX = 256  # at the limit, the oldest is closed

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
+from swarmcache.base.units import HostPort
 from swarmcache.config import Config
 from swarmcache.errors import BadMessage, PeerHangs, PeerUnavailable
 from swarmcache.net.admin_calls import NodeReply, ask_each, remote_pages
@@ -23,7 +24,6 @@ from swarmcache.protocol.control import Status, StatusRequest, SurveyReplicas, d
 from swarmcache.protocol.path_digests import path_digest
 from swarmcache.protocol.status import Cluster
 from swarmcache.runtime.lifecycle import cluster_keyring
-from swarmcache.units import HostPort
 
 REPLY_MAX_S = 10.0  # the status of 10,000 nodes has a few megabytes
 CLOSE_MAX_S = 1.0  # an orderly close only spares the other side a warning in its log

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from swarmcache.base.units import HostPort
 from swarmcache.errors import NoThread
 from swarmcache.runtime.background import Spawn
 from swarmcache.runtime.executor import BulkheadPool
-from swarmcache.units import HostPort
 
 log = logging.getLogger(__name__)
 

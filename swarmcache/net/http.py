@@ -14,9 +14,9 @@ from contextlib import asynccontextmanager
 
 from aiohttp import web
 
+from swarmcache.base.units import HostPort
 from swarmcache.net.unauthenticated import Unauthenticated
 from swarmcache.runtime.lifecycle import bind
-from swarmcache.units import HostPort
 
 log = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from swarmcache.base.units import HostPort
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
@@ -34,7 +35,6 @@ from swarmcache.protocol.auth import NONCE_BYTES, Acceptor, Initiator, Keyring, 
 from swarmcache.protocol.control import MESSAGE_MAX_BYTES, NodeAddress, Refused, encode
 from swarmcache.protocol.records import Records
 from swarmcache.runtime.eager import run_eagerly
-from swarmcache.units import HostPort
 
 log = logging.getLogger(__name__)
 

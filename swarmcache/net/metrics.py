@@ -24,14 +24,14 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
+from swarmcache.base.file_servers import metric_label
+from swarmcache.base.units import HostPort
+from swarmcache.base.version import software_version
 from swarmcache.errors import LocalError
-from swarmcache.file_servers import metric_label
 from swarmcache.net.http import serving_http
 from swarmcache.protocol.status import Cluster, Directory, Histogram, Node
 from swarmcache.runtime.logs import announce
-from swarmcache.units import HostPort
-from swarmcache.version import software_version
 
 Describe = Callable[[], Iterable[Metric]]
 

@@ -1,7 +1,7 @@
 """The I/O driver of ``TrackerState``: node connections and the lease journal.
 
 Used by the tracker process (``tracker.py``) and by a daemon that is the acting tracker
-(``daemon/tracker_session.py``).
+(``daemon/cluster/tracker_session.py``).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import cast
 
 import msgspec
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.core.tracker.events import (
     CloseSession,
     JournalEnd,

@@ -9,8 +9,8 @@ descriptors (SCM_RIGHTS) travel with the first byte of their request: one for ``
 directory means all cached files below it. Paths that do not fit into one line are split over
 several requests.
 
-For ``get``, ``client/local_socket.py`` has a hand-written codec, so that a hit imports nothing. All
-other code validates messages with the types here.
+For ``get``, ``client/connection/local_socket.py`` has a hand-written codec, so that a hit imports
+nothing. All other code validates messages with the types here.
 """
 
 from __future__ import annotations

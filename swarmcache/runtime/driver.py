@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 
 log = logging.getLogger(__name__)
 

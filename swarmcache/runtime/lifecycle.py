@@ -11,12 +11,12 @@ import signal
 import socket
 from collections.abc import Callable
 
+from swarmcache.base.units import HostPort
 from swarmcache.config import Config, load_secrets
 from swarmcache.config.secret_file import other_spellings
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.runtime.logs import announce
-from swarmcache.units import HostPort
 
 log = logging.getLogger(__name__)
 

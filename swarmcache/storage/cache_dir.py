@@ -36,33 +36,33 @@ from enum import Enum
 from itertools import chain
 from pathlib import Path
 
+from swarmcache.base.clock import boot_id
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
-from swarmcache.clock import boot_id
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
-from swarmcache.storage.cache_index import CacheIndex, Replica
 from swarmcache.storage.cache_listing import CacheListing
-from swarmcache.storage.cache_root import INDEX_NAME, CacheRoot
-from swarmcache.storage.chunk_sources import ChunkSource
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import is_listed, make_way
 from swarmcache.storage.directories.spare_replicas import SPARE_IDLE_S
-from swarmcache.storage.disk_calls import SharedFile, Stamp, disk_errors
-from swarmcache.storage.disk_gate import DiskGate
-from swarmcache.storage.evictor import Evictor
-from swarmcache.storage.file_batch import FileBatch
-from swarmcache.storage.index_rebuild import IndexRebuild
-from swarmcache.storage.partial import Partial
-from swarmcache.storage.partial_files import PartialFiles
+from swarmcache.storage.downloads.file_batch import FileBatch
+from swarmcache.storage.downloads.partial import Partial
+from swarmcache.storage.downloads.partial_files import PartialFiles
+from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.eviction.retention import Retention
+from swarmcache.storage.fs.disk_calls import SharedFile, Stamp, disk_errors
+from swarmcache.storage.fs.disk_gate import DiskGate
+from swarmcache.storage.fs.user_tree import User, UserTree
+from swarmcache.storage.index.cache_index import CacheIndex, Replica
+from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
+from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.partial_store import PartialStore
-from swarmcache.storage.replica_checks import ReplicaChecks
-from swarmcache.storage.replica_store import Damaged, ReplicaStore
-from swarmcache.storage.retention import Retention
+from swarmcache.storage.replicas.index_rebuild import IndexRebuild
+from swarmcache.storage.replicas.replica_checks import ReplicaChecks
+from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
+from swarmcache.storage.replicas.user_links import UserLinks
+from swarmcache.storage.replicas.uses import PathUses
 from swarmcache.storage.space import Demand, SpaceAccount, SpaceLimits, UserLimits
-from swarmcache.storage.user_links import UserLinks
-from swarmcache.storage.user_tree import User, UserTree
-from swarmcache.storage.uses import PathUses
 
 log = logging.getLogger(__name__)
 

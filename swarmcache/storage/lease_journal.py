@@ -28,10 +28,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from swarmcache.clock import boot_uuid, now_s
+from swarmcache.base.clock import boot_uuid, now_s
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.storage.disk_calls import disk_errors, unlink_if_there
-from swarmcache.storage.own_directory import open_own_directory
+from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there
+from swarmcache.storage.fs.own_directory import open_own_directory
 
 log = logging.getLogger(__name__)
 

@@ -18,12 +18,19 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TypeVar
 
+from swarmcache.base.units import rounded_size
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import LocalError, NoSpace, ReasonCode
-from swarmcache.storage.cache_index import Replica, Trust
-from swarmcache.storage.commit import commit
-from swarmcache.storage.disk_calls import (
+from swarmcache.storage.downloads.commit import commit
+from swarmcache.storage.downloads.partial import (
+    JOURNAL_MAGIC,
+    Partial,
+    journal_size_bytes,
+)
+from swarmcache.storage.downloads.partial_files import JOURNAL_SUFFIX
+from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.fs.disk_calls import (
     OPEN_CREATE,
     SharedFile,
     Stamp,
@@ -32,20 +39,17 @@ from swarmcache.storage.disk_calls import (
     write_all,
     write_file,
 )
-from swarmcache.storage.evictor import Evictor
-from swarmcache.storage.manifest_files import (
+from swarmcache.storage.fs.sparse import SparseWriter
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.index.cache_index import Replica, Trust
+from swarmcache.storage.layout.manifest_files import (
     SUFFIX,
     encode_header,
     encode_manifest,
 )
-from swarmcache.storage.object_files import finish
-from swarmcache.storage.partial import (
-    JOURNAL_MAGIC,
-    Partial,
-    journal_size_bytes,
-)
-from swarmcache.storage.partial_files import JOURNAL_SUFFIX
-from swarmcache.storage.replica_store import ReplicaStore
+from swarmcache.storage.layout.object_files import finish
+from swarmcache.storage.replicas.replica_store import ReplicaStore
+from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import (
     OVERHEAD_BYTES,
     Demand,
@@ -53,10 +57,6 @@ from swarmcache.storage.space import (
     allocated_bytes,
     inodes_needed,
 )
-from swarmcache.storage.sparse import SparseWriter
-from swarmcache.storage.user_links import UserLinks
-from swarmcache.storage.user_tree import User
-from swarmcache.units import rounded_size
 
 log = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
+from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.shares import Shares
 from swarmcache.errors import NoSpace, ReasonCode
-from swarmcache.storage.cache_index import CacheIndex
-from swarmcache.storage.disk_calls import disk_errors
-from swarmcache.storage.partial import Partial
-from swarmcache.units import rounded_size
+from swarmcache.storage.downloads.partial import Partial
+from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.storage.index.cache_index import CacheIndex
 
 # Headroom under both limits for scratch files and the index's write-ahead log, which grows a little
 # beyond LOG_SIZE_MAX_BYTES between checkpoints (measured: 4.8 MiB).

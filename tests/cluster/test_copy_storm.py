@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from swarmcache.locations import COPY_PREFIX
+from swarmcache.base.locations import COPY_PREFIX
 from tests.support.box import REPOSITORY, Box, Cluster, Host, Process
 from tests.support.copy_clients import IN_MIDDLE, IN_QUEUE, Ended, Plan
 from tests.support.swarm_helpers import Swarm, digest_of

@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from benchmarks.dashboard import busy_tracker, serving
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
+from swarmcache.base.version import software_version
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost, TimePassed
 from swarmcache.protocol.control import Join, NodeAddress, Register
-from swarmcache.version import software_version
 from tests.support.box import wait_until
 from tests.support.browser import Browser
 from tests.support.local_daemons import LocalDaemons

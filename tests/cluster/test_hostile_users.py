@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.local_socket import (
+from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     Connection,
     get_line,
@@ -22,7 +22,7 @@ from swarmcache.client.local_socket import (
     path_of,
 )
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
-from swarmcache.storage.user_tree import ACL_NAME, User, acl_for
+from swarmcache.storage.fs.user_tree import ACL_NAME, User, acl_for
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as
 from tests.support.hanging_disks import served_directory
 from tests.support.local_daemons import (
@@ -57,7 +57,7 @@ IN_A_CONTAINER = f"""
 import ctypes, json, os, sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache import Client
-from swarmcache.client import local_socket
+from swarmcache.client.connection import local_socket
 local_socket.SYSTEM_SOCKET, socket, file = sys.argv[1:]
 os.setgroups([])
 assert ctypes.CDLL(None).unshare(0x10000000) == 0  # CLONE_NEWUSER
@@ -334,7 +334,7 @@ def ask(node: LocalNode, uid: int, file: Path, flags: int = 0) -> Connection:
 FAILING_DIRECT_READS = """
 import errno, fcntl, os, sys
 from swarmcache.cli import main
-from swarmcache.daemon import source_reader
+from swarmcache.daemon.sources import reader as source_reader
 
 def pread(fd, *arguments, real=source_reader._pread):
     if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT:
@@ -558,7 +558,7 @@ from pathlib import Path
 import pytest
 from swarmcache.storage.cache_dir import Removal
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.user_tree import User
 from tests.support.disk_helpers import ME, a_file, object_of, open_cache, publish
 
 libc = ctypes.CDLL(None, use_errno=True)

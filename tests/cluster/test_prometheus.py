@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_metrics import SMALL_CACHE_WITH_METRICS, metrics_url, too_large
+from tests.integration.daemon.test_metrics import SMALL_CACHE_WITH_METRICS, metrics_url, too_large
 from tests.support.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 

@@ -9,9 +9,9 @@ import msgspec
 
 from swarmcache.chunks import chunk_digests
 from swarmcache.client.archives.names import extraction_name
+from swarmcache.client.files.source import open_source
 from swarmcache.client.hub import jobs as hub_jobs
 from swarmcache.client.hub.repository import File, Repository
-from swarmcache.client.source import open_source
 from swarmcache.commands.app import build_app
 from swarmcache.core.directories.snapshot import (
     DirectorySource,
@@ -55,7 +55,7 @@ from swarmcache.core.gossip.records import (
 )
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, groupable
 from swarmcache.core.sharing import VACANT, Term
-from swarmcache.daemon.rejection_file import RejectionFile
+from swarmcache.daemon.cluster.rejection_file import RejectionFile
 from swarmcache.net.chunk_connections import Connection
 from swarmcache.net.encrypted_data import send_encrypted
 from swarmcache.protocol import directories as trees
@@ -95,9 +95,9 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.local import Answer, AnyRequest, decode_request, encode_answer
 from swarmcache.protocol.local import encode_request as encode_local_request
 from swarmcache.protocol.path_digests import path_digest
+from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.lease_journal import LeaseJournal
 from swarmcache.storage.meeting_place import MeetingPlace
-from swarmcache.storage.user_tree import User
 
 # Channel -> (message types, decoder, encoder). The channel names are keys in the fixtures.
 CHANNELS = {
@@ -143,7 +143,7 @@ def vacate_term(root, name, number):
 def slurm_epilog(sockets):
     """The installed epilog's command, with a directory in place of /var/tmp."""
     code = (
-        "import importlib.metadata as m, swarmcache.commands.run.places as places\n"
+        "import importlib.metadata as m, swarmcache.commands.run.workspace.places as places\n"
         f"places.SWARMS_DIRS = [{str(sockets)!r}]\n"
         "(epilog,) = m.entry_points(name='swarmcache-slurm-epilog')\n"
         "raise SystemExit(epilog.load()())"

@@ -17,9 +17,9 @@ import pytest
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
-from swarmcache.storage import disk_calls
-from swarmcache.storage.directories import trash
 from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.directories.lifetime import trash
+from swarmcache.storage.fs import disk_calls
 from tests.faults import test_power_cuts
 from tests.faults.test_disk_faults import ALL_FAULTS
 from tests.faults.test_power_cuts import SEED, STATES
@@ -27,7 +27,7 @@ from tests.support.crash_states import Disk, Recorder, in_order
 from tests.support.descriptors import open_descriptors
 from tests.support.faulty_disk import FAULTS, CallCounter, FaultyDisk, KilledAt
 from tests.support.watched_disk import watched
-from tests.unit.storage.test_directories import ME, MIB, Link, Tree, content
+from tests.unit.storage.directories.test_directories import ME, MIB, Link, Tree, content
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 place = test_power_cuts.place
@@ -150,7 +150,8 @@ def failure_of(action, root):
 def _no_processes_are_examined(monkeypatch):
     """The calls on /proc differ from run to run, and are not those of a disk."""
     monkeypatch.setattr(
-        "swarmcache.storage.directories.protection.Protection.in_use", lambda *_, **__: set()
+        "swarmcache.storage.directories.lifetime.protection.Protection.in_use",
+        lambda *_, **__: set(),
     )
 
 

@@ -17,9 +17,9 @@ from blake3 import blake3
 from swarmcache.chunks import FileVersion
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.partial import Partial
+from swarmcache.storage.downloads.partial import Partial
+from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from swarmcache.storage.user_tree import User
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import (

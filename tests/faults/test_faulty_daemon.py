@@ -95,7 +95,7 @@ UNLISTED = [
     f"""
 import sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.storage.cache_index import CacheIndex
+from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.cli import main
 from swarmcache.errors import DiskFailed
 

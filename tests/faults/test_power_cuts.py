@@ -19,8 +19,8 @@ import pytest
 from swarmcache.chunks import FileVersion
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from swarmcache.storage.user_tree import User
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.crash_states import Disk, Mark, Record, Recorder, State, in_order, loose
 from tests.support.disk_helpers import (

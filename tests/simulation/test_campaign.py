@@ -34,8 +34,8 @@ from simulations.model.faults import Fault
 from simulations.model.settings import ClusterSettings
 from simulations.model.writers import Writer
 from simulations.scenarios.workloads import copy_storm
-from swarmcache.core.node.download import Download
 from swarmcache.core.node.events import AnswerSlot
+from swarmcache.core.node.swarming.download import Download
 from tests.support.found_plans import FOUND
 
 REPOSITORY = Path(__file__).parents[2]

@@ -20,12 +20,12 @@ from simulations.scenarios.catalogue import SCENARIOS
 
 # The most important state machines; compiling all modules takes a minute.
 SOME_MODULES = (
-    "swarmcache/core/node/chunk_picker.py",
+    "swarmcache/core/node/swarming/chunk_picker.py",
     "swarmcache/chunks.py",
-    "swarmcache/core/node/download.py",
+    "swarmcache/core/node/swarming/download.py",
     "swarmcache/core/timers.py",
-    "swarmcache/core/node/upload_slots.py",
-    "swarmcache/core/node/rack_view.py",
+    "swarmcache/core/node/swarming/upload_slots.py",
+    "swarmcache/core/node/swarming/rack_view.py",
 )
 
 

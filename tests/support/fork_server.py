@@ -167,8 +167,8 @@ def _import_everything():
     import uvloop  # noqa: F401
 
     import swarmcache.cli
-    import swarmcache.commands.bundle_get
     import swarmcache.commands.doctor.checks
+    import swarmcache.commands.get.bundles
     import swarmcache.config.running
     import swarmcache.peer
     import swarmcache.runtime.logs

@@ -27,7 +27,7 @@ from tests.support.fork_server import NO_CERTIFICATES, Forked
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
 # For a child process, what the fixture ``_no_swarms_of_others`` does for a test's own.
-NO_SWARMS = "from swarmcache.client import local_socket; local_socket.SWARMS_DIRS = ()\n"
+NO_SWARMS = "from swarmcache.client.connection import local_socket; local_socket.SWARMS_DIRS = ()\n"
 COMMAND = [
     sys.executable,
     "-c",
@@ -42,7 +42,7 @@ COMMAND_AS = [
     f"import contextlib, io, os, sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main\n"
     "from swarmcache.commands.app import run\n"
-    "from swarmcache.commands import bundle_get\n"
+    "from swarmcache.commands.get import bundles\n"
     "from swarmcache.commands.doctor import checks\n"
     "import encodings.idna\n"
     "with contextlib.redirect_stdout(io.StringIO()): run(['--help']); run(['ls', '--help'])\n"

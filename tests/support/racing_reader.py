@@ -22,8 +22,8 @@ from random import Random
 
 from blake3 import blake3
 
+from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, Connection
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection
 
 OTHERS_MAX = 6  # files requested while another one is in use
 

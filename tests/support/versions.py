@@ -5,7 +5,7 @@ from pathlib import Path
 
 from swarmcache.chunks import FileVersion
 from swarmcache.config import load
-from swarmcache.daemon.source import SourceExaminer
+from swarmcache.daemon.sources.examiner import SourceExaminer
 
 
 def shared_version(path: Path, file_server: str) -> FileVersion:

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, Protocol
 
-from swarmcache.storage import disk_calls
+from swarmcache.storage.fs import disk_calls
 
 # The functions of ``os`` that make system calls. ``close`` is omitted because it cannot fail on the
 # local file systems that hold a cache.

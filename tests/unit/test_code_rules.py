@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FUNCTION_LINES_MAX = 70
 LINE_COLUMNS_MAX = 100
 
-STATE_MACHINES = ("core", "protocol.auth", "storage.steady_clock")
+STATE_MACHINES = ("core", "protocol.auth", "storage.index.steady_clock")
 IMPURE_BUILTINS = {"__import__", "eval", "exec", "input", "open", "print"}
 # Conda builds its Python for glibc 2.17, which has none of these. RHEL 8 lacks some.
 NOT_PORTABLE = {"copy_file_range", "memfd_create", "pidfd_open", "pidfd_send_signal", "P_PIDFD"}
@@ -25,15 +25,15 @@ HIT_MODULES = {
     "cli",
     "client",
     "client.daemon_client",
-    "client.exchanges",
-    "client.local_socket",
+    "client.files.exchanges",
+    "client.connection.local_socket",
     "client.route",
     "commands",
-    "commands.get",
+    "commands.get.main",
     "commands.fast_parser",
     "errors",
-    "lazy_imports",
-    "locations",
+    "base.lazy_imports",
+    "base.locations",
 }
 HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES} | sys.stdlib_module_names
 
@@ -101,11 +101,15 @@ def test_functions_and_lines_are_short():
         ("core.node.download", "from random import Random, choice", {"random.choice"}),
         ("core.node.download", "print(open('file'))", {"print", "open"}),
         ("peer", "print(os.memfd_create('name'))", {"memfd_create"}),
-        ("client.exchanges", "import socket\nfrom swarmcache.errors import NotCached", set()),
-        ("client.exchanges", "import msgspec", {"msgspec"}),
-        ("client.exchanges", "from swarmcache.config import load", {"swarmcache.config.load"}),
-        ("client.exchanges", "def f():\n    from swarmcache.config import load", set()),
-        ("commands.get", "if TYPE_CHECKING:\n    import msgspec", set()),
+        ("client.files.exchanges", "import socket\nfrom swarmcache.errors import NotCached", set()),
+        ("client.files.exchanges", "import msgspec", {"msgspec"}),
+        (
+            "client.files.exchanges",
+            "from swarmcache.config import load",
+            {"swarmcache.config.load"},
+        ),
+        ("client.files.exchanges", "def f():\n    from swarmcache.config import load", set()),
+        ("commands.get.main", "if TYPE_CHECKING:\n    import msgspec", set()),
     ],
 )
 def test_a_forbidden_name_is_found(module, source, names):

@@ -15,22 +15,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache import config as config_module
-from swarmcache.config import SECTIONS, Config, DiskLimit, HostPort, load, load_secrets
-from swarmcache.errors import ConfigError
-from swarmcache.locations import (
+from swarmcache.base.locations import (
     SYSTEM_SOCKET,
     default_cache_dir,
     default_socket_candidates,
     default_state_dir,
 )
-from swarmcache.quantities import (
+from swarmcache.base.quantities import (
     DURATION_MAX_S,
     SIZE_MAX_BYTES,
     SIZE_UNITS,
     parse_duration,
     parse_size,
 )
-from swarmcache.units import format_duration, format_size, parse_count, parse_rate
+from swarmcache.base.units import format_duration, format_size, parse_count, parse_rate
+from swarmcache.config import SECTIONS, Config, DiskLimit, HostPort, load, load_secrets
+from swarmcache.errors import ConfigError
 
 NO_FILE = Path("/dev/null")
 MIB, GIB = 1024**2, 1024**3

@@ -26,9 +26,9 @@ from swarmcache.errors import (
 )
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.cache_index import CacheIndex
-from swarmcache.storage.cache_root import CacheRoot
-from swarmcache.storage.disk_calls import reserve
+from swarmcache.storage.fs.disk_calls import reserve
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,

@@ -10,18 +10,18 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from swarmcache.client.local_socket import standing_sockets
+from swarmcache.base.path_expansion import expand_path
+from swarmcache.base.quantities import DURATION_UNITS_MS, parse_duration, parse_size
+from swarmcache.base.units import DiskLimit, parse_rate
+from swarmcache.client.connection.local_socket import standing_sockets
 from swarmcache.commands.app import run
 from swarmcache.config import HostPort, load, load_secrets
 from swarmcache.config.keys import SETTINGS, toml_value
 from swarmcache.config.listing import toml_lines
 from swarmcache.config.loading import load_with_origins
 from swarmcache.errors import ConfigError
-from swarmcache.path_expansion import expand_path
 from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.quantities import DURATION_UNITS_MS, parse_duration, parse_size
 from swarmcache.runtime.lifecycle import cluster_keys
-from swarmcache.units import DiskLimit, parse_rate
 from tests.support.text_files import saved_as
 
 seeded = settings(

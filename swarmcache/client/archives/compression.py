@@ -15,11 +15,11 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.units import rounded_size
 from swarmcache.client.archives.members import corrupt, truncated
 from swarmcache.client.archives.streams import PIECE_BYTES, Limits, Stream
 from swarmcache.errors import ArchiveRefused
-from swarmcache.lazy_imports import IMPORTING
-from swarmcache.units import rounded_size
 
 if sys.version_info >= (3, 14):
     from compression import zstd

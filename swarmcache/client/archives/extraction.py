@@ -13,17 +13,17 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-from swarmcache.client import open_files
+from swarmcache.base.clock import now_s
 from swarmcache.client.archives.streams import ArchiveFile, Limits
 from swarmcache.client.archives.unpack import Unpacker
 from swarmcache.client.archives.variants import SHARED, Variant
-from swarmcache.client.calls import check_cancelled
+from swarmcache.client.calls import open_files
+from swarmcache.client.calls.threads import check_cancelled
+from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, Connection, reason_of
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.exchanges import Answer, Exchanges, Progress
-from swarmcache.client.local_socket import REPLY_MAX_BYTES, Connection, reason_of
-from swarmcache.client.source import Source, is_same
+from swarmcache.client.files.exchanges import Answer, Exchanges, Progress
+from swarmcache.client.files.source import Source, is_same
 from swarmcache.client.streaming import BUSY_MAX_S, BUSY_POLL_S, daemon_is_busy
-from swarmcache.clock import now_s
 from swarmcache.errors import (
     ArchiveRefused,
     DaemonRefused,

@@ -9,23 +9,23 @@ import os
 from binascii import b2a_base64
 from itertools import chain
 
+from swarmcache.base.clock import now_s
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.archives.variants import SHARED, NoArchive, Variant
-from swarmcache.client.calls import TimedOut, call
-from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer
-from swarmcache.client.local_socket import REPLY_MAX_BYTES, path_of, reason_of
-from swarmcache.client.names import is_hub_name
-from swarmcache.client.source import give_up_copies, is_denied, open_source
-from swarmcache.clock import now_s
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.threads import TimedOut, call
+from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, path_of, reason_of
+from swarmcache.client.files.exchanges import ATTEMPTS_MAX, Answer
+from swarmcache.client.files.source import give_up_copies, is_denied, open_source
 from swarmcache.errors import NotCached, SourceChanged, SourceUnreadable, SwarmcacheError
-from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from swarmcache.client.daemon_client import Client
-    from swarmcache.client.exchanges import Progress
-    from swarmcache.client.source import Source
+    from swarmcache.client.files.exchanges import Progress
+    from swarmcache.client.files.source import Source
 
 _COMPLETE_STARTS = b'{"answer":"private_directory","path":"'
 _COMPLETE_ENDS = b'","complete":true}'

@@ -6,7 +6,7 @@ import os
 
 from blake3 import blake3
 
-from swarmcache.client.source import Source
+from swarmcache.client.files.source import Source
 
 NAME_MAX_BYTES = 128
 # Raise it when a correction changes the tree of some archive. Earlier extractions then stay for the

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 
+from swarmcache.base.units import rounded_size
 from swarmcache.client.archives.members import truncated
 from swarmcache.errors import ArchiveRefused
-from swarmcache.units import rounded_size
 
 PIECE_BYTES = 256 << 10
 # A decoder keeps its latest output in memory: its window. ``zstd`` allows this much by default.

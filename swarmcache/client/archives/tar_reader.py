@@ -12,11 +12,11 @@ from array import array
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from swarmcache.base.units import rounded_size
 from swarmcache.client.archives.members import SECOND_NS, Kind, Member, corrupt, shown, truncated
 from swarmcache.client.archives.streams import Stream
 from swarmcache.client.archives.variants import NoArchive
 from swarmcache.errors import ArchiveRefused
-from swarmcache.units import rounded_size
 
 HEADER_BYTES = 512
 EXTENDED_MAX_BYTES = 8 << 20  # of a pax header or long name; extended attributes can be large

@@ -8,15 +8,15 @@ from __future__ import annotations
 import os
 import stat
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.archives.names import extraction_name
 from swarmcache.errors import ArchiveRefused
-from swarmcache.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from swarmcache.client.source import Source
+    from swarmcache.client.files.source import Source
 
 
 class NoArchive(ArchiveRefused):

@@ -12,14 +12,14 @@ from contextlib import closing
 from functools import partial
 
 from swarmcache.client.bundles import NoBundle, read_if_bundle
-from swarmcache.client.calls import TimedOut, stream
+from swarmcache.client.calls.threads import TimedOut, stream
 from swarmcache.client.cp.deferred_signals import await_publications
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.target import TAKEN, real_place
 from swarmcache.client.cp.tree import TreeCopy
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.source import is_directory
+from swarmcache.client.files.source import is_directory
 from swarmcache.errors import (
     SourceUnreadable,
     UsageError,

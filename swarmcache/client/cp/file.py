@@ -28,9 +28,11 @@ from dataclasses import replace
 
 from blake3 import blake3
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.client import open_files
-from swarmcache.client.calls import POLL_S, check_cancelled
+from swarmcache.client.calls import open_files
+from swarmcache.client.calls.threads import POLL_S, check_cancelled
+from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
@@ -43,13 +45,11 @@ from swarmcache.client.cp.temp_files import (
     sync_directory,
 )
 from swarmcache.client.daemon_client import Source, open_source
-from swarmcache.client.slot import Slot
-from swarmcache.clock import now_s
 from swarmcache.errors import (
     CopyFailed,
     SourceUnreadable,
 )
-from swarmcache.storage.disk_calls import unlink_if_there
+from swarmcache.storage.fs.disk_calls import unlink_if_there
 
 PIECE_BYTES = 512 * 1024
 _ZEROS = bytes(PIECE_BYTES)

@@ -1,7 +1,7 @@
 """The mode that ``cp`` gives to the result: that of the source or, in a cache, of its original.
 
 The modes in a cache say nothing about the originals. Its directories are sticky and admit one user
-(see ``storage/user_tree.py``), and its files are readable by all, because users share them.
+(see ``storage/fs/user_tree.py``), and its files are readable by all, because users share them.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import os
 import stat
 from contextlib import suppress
 
-from swarmcache.copies import is_user_directory, was_written
-from swarmcache.locations import OWN_DIRECTORY
+from swarmcache.base.copies import is_user_directory, was_written
+from swarmcache.base.locations import OWN_DIRECTORY
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _FILE_MODES = (0o444, 0o555)  # in a cache

@@ -7,10 +7,10 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 
+from swarmcache.client.calls.names import Names
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.cp.target import Predecessors
 from swarmcache.client.cp.temp_files import open_directory, sync_directory
-from swarmcache.client.names import Names
 
 _RANKS = {stat.S_IFDIR: 0, stat.S_IFREG: 1, stat.S_IFLNK: 2}
 

@@ -7,12 +7,13 @@ import stat
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from swarmcache.client import open_files, reply_stream
+from swarmcache.base.clock import now_s
+from swarmcache.client.calls import open_files
+from swarmcache.client.connection import reply_stream
+from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.daemon_client import open_source
-from swarmcache.client.exchanges import SMALL_MAX_BYTES
-from swarmcache.client.local_socket import REPLY_MAX_BYTES, reason_of
-from swarmcache.clock import now_s
+from swarmcache.client.files.exchanges import SMALL_MAX_BYTES
 from swarmcache.errors import (
     BadMessage,
     CopyFailed,

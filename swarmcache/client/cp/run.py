@@ -10,12 +10,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 
+from swarmcache.base.clock import now_s
+from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.local_socket import reason_of
-from swarmcache.client.slot import Slot
-from swarmcache.clock import now_s
 from swarmcache.errors import (
     CopyFailed,
 )

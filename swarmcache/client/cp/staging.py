@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from swarmcache.client import open_files
+from swarmcache.base.clock import now_s
+from swarmcache.client.calls import open_files
 from swarmcache.client.cp.temp_files import (
     ABANDONED_AFTER_S,
     LOCK_NAME,
@@ -18,7 +19,6 @@ from swarmcache.client.cp.temp_files import (
     remove_own_left_over,
     remove_staging,
 )
-from swarmcache.clock import now_s
 
 # Each lock takes a descriptor. After a kill, further staging directories stay until they are old.
 LOCKED_MAX = 64

@@ -9,11 +9,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from swarmcache.chunks import TIME_STEP_NS_MAX
-from swarmcache.client.calls import current_names
+from swarmcache.client.calls.threads import current_names
 from swarmcache.client.cp.run import copy_errors
 from swarmcache.client.cp.temp_files import LIST
 from swarmcache.client.daemon_client import Source
-from swarmcache.client.source import link_target_of, real_path_of
+from swarmcache.client.files.source import link_target_of, real_path_of
 from swarmcache.errors import (
     CopyFailed,
 )

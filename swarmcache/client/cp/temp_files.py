@@ -27,9 +27,9 @@ from itertools import islice
 
 from blake3 import blake3
 
-from swarmcache.clock import boot_uuid
-from swarmcache.locations import COPY_PREFIX
-from swarmcache.storage.disk_calls import (
+from swarmcache.base.clock import boot_uuid
+from swarmcache.base.locations import COPY_PREFIX
+from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
     open_within,
     status_within,

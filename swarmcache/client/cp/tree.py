@@ -23,7 +23,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 
-from swarmcache.client.calls import check_cancelled, current_names
+from swarmcache.client.calls.threads import check_cancelled, current_names
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.deferred_signals import deferred_signals
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.publication import (
@@ -46,9 +47,8 @@ from swarmcache.client.cp.source_changes import (
 )
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import LATER_MTIME, TAKEN, real_place
-from swarmcache.client.local_socket import reason_of
-from swarmcache.client.source import is_directory, lexists, real_path_of
-from swarmcache.client.transient import is_transient
+from swarmcache.client.files.source import is_directory, lexists, real_path_of
+from swarmcache.client.files.transient import is_transient
 
 
 @dataclass(slots=True)

@@ -20,8 +20,8 @@ import os
 import time
 from contextlib import suppress
 
-from swarmcache.client.names import nfs_options
-from swarmcache.storage.disk_calls import write_all
+from swarmcache.client.calls.names import nfs_options
+from swarmcache.storage.fs.disk_calls import write_all
 
 WINDOW_S = 0.25  # half of a lease's safety margin, because a server may slow down
 WINDOW_MIN_BYTES = 512 * 1024

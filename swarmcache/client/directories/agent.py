@@ -10,14 +10,14 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
+from swarmcache.base.clock import now_s
+from swarmcache.client.connection.local_socket import Connections, reason_of
+from swarmcache.client.connection.slot import Slot
 from swarmcache.client.directories.packs import Pack, read_pack
 from swarmcache.client.directories.root import FILE, Root, matches
 from swarmcache.client.directories.scan import scan_directory, scan_selection
 from swarmcache.client.directories.workers import Workers
-from swarmcache.client.exchanges import Exchanges, Progress
-from swarmcache.client.local_socket import Connections, reason_of
-from swarmcache.client.slot import Slot
-from swarmcache.clock import now_s
+from swarmcache.client.files.exchanges import Exchanges, Progress
 from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT, Entry, decode_segment
 from swarmcache.errors import (
     LeaseExpired,

@@ -6,13 +6,13 @@ import math
 import os
 from collections.abc import Callable
 
+from swarmcache.base.clock import now_s
+from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import DaemonLost, Session
-from swarmcache.client.exchanges import ATTEMPTS_MAX, Answer, Progress, reported
-from swarmcache.client.local_socket import Connections
-from swarmcache.client.source import fallback_path, give_up_copies, is_denied, real_path_of
-from swarmcache.clock import now_s
+from swarmcache.client.files.exchanges import ATTEMPTS_MAX, Answer, Progress, reported
+from swarmcache.client.files.source import fallback_path, give_up_copies, is_denied, real_path_of
 from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.errors import (
     BadMessage,

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from swarmcache.client.names import nfs_options
+from swarmcache.client.calls.names import nfs_options
 from swarmcache.runtime.server_stat import cached_stat
 
 # The two listings cost two more calls, so this many entries are as cheap to refresh one by one.

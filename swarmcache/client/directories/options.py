@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.clock import now_s
-from swarmcache.lazy_imports import IMPORTING
+from swarmcache.base.clock import now_s
+from swarmcache.base.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

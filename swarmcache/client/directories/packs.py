@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.chunks import FileVersion
-from swarmcache.client import open_files
+from swarmcache.client.calls import open_files
+from swarmcache.client.calls.names import nfs_options
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, Root, matches
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.client.local_socket import reason_of
-from swarmcache.client.names import nfs_options
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from swarmcache.client.calls import current_names
-from swarmcache.client.local_socket import reason_of
+from swarmcache.base.procfs import parse_mountinfo
+from swarmcache.client.calls.threads import current_names
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
-from swarmcache.procfs import parse_mountinfo
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -20,13 +20,13 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from swarmcache.chunks import sparse_data_bytes
-from swarmcache.client import open_files
+from swarmcache.client.calls import open_files
+from swarmcache.client.calls.names import Names, nfs_options
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listed, Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.client.local_socket import reason_of
-from swarmcache.client.names import Names, nfs_options
-from swarmcache.client.transient import is_transient
+from swarmcache.client.files.transient import is_transient
 from swarmcache.core.directories.snapshot import (
     ENTRIES_MAX,
     PACKED_FILE_MAX_BYTES,

@@ -15,14 +15,14 @@ from itertools import islice
 
 from blake3 import blake3
 
-from swarmcache.client.calls import current_names
+from swarmcache.base.clock import now_s
+from swarmcache.client.calls.threads import current_names
+from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.client.exchanges import Answer, Progress
-from swarmcache.client.local_socket import Connections
-from swarmcache.clock import now_s
+from swarmcache.client.files.exchanges import Answer, Progress
 from swarmcache.core.directories.snapshot import Kind, Snapshot, is_safe_name
 from swarmcache.errors import BadMessage, DaemonUnavailable, SourceUnreadable
 from swarmcache.protocol.directories import Done

@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from swarmcache.client.calls import GRACE_S, listen_for_daemon
-from swarmcache.client.directories.root import Root
-from swarmcache.client.exchanges import Progress
-from swarmcache.client.local_socket import (
+from swarmcache.base.clock import now_s
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.calls.threads import GRACE_S, listen_for_daemon
+from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
     Connections,
     reason_of,
 )
-from swarmcache.clock import now_s
+from swarmcache.client.directories.root import Root
+from swarmcache.client.files.exchanges import Progress
 from swarmcache.errors import BadMessage, DaemonUnavailable, NoDescriptor, ReasonCode, RequestUnread
-from swarmcache.lazy_imports import IMPORTING
 from swarmcache.protocol.directories import (
     HEADER,
     Alive,

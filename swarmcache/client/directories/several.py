@@ -8,9 +8,9 @@ from contextlib import closing
 from functools import partial
 from queue import Empty, SimpleQueue
 
-from swarmcache.client.calls import POLL_S, check_cancelled, in_this_call
+from swarmcache.client.calls.threads import POLL_S, check_cancelled, in_this_call
 from swarmcache.client.directories.workers import Workers
-from swarmcache.client.exchanges import Answer, Progress
+from swarmcache.client.files.exchanges import Answer, Progress
 
 DIRECTORIES_IN_FLIGHT = 8  # each has its own threads and pack buffers
 

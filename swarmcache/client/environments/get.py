@@ -11,15 +11,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from swarmcache.client.archives.get import get_extracted
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.environments import packed
 from swarmcache.client.environments.installed import is_missing, remove_added_packages
 from swarmcache.client.environments.layer import Layer
 from swarmcache.client.environments.plan import plan_directory
 from swarmcache.client.environments.venvs import NO_ENVIRONMENT, Get, Getters, is_environment
-from swarmcache.client.exchanges import Answer, Progress
-from swarmcache.client.local_socket import reason_of
-from swarmcache.client.source import real_path_of
+from swarmcache.client.files.exchanges import Answer, Progress
+from swarmcache.client.files.source import real_path_of
 from swarmcache.errors import NotCached, ReasonCode
 from swarmcache.protocol.layers import LAYER_NAME
 

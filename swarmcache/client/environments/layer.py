@@ -17,8 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.environments.lock import LockLost, StealableLock
-from swarmcache.lazy_imports import IMPORTING
 from swarmcache.protocol.layers import BASE_NAME, LAYER_NAME
 
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
@@ -215,7 +215,7 @@ def _replace(path: bytes, temporary: bytes) -> None:
         os.rename(temporary, path)
     except (IsADirectoryError, NotADirectoryError):
         with IMPORTING:
-            from swarmcache.storage.disk_calls import exchange
+            from swarmcache.storage.fs.disk_calls import exchange
 
         exchange((temporary, _AT_FDCWD), (path, _AT_FDCWD))
         remove(temporary)

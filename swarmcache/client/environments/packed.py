@@ -21,7 +21,8 @@ import msgspec
 
 from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.archives.variants import NoArchive, Variant, regular_files
-from swarmcache.client.calls import check_cancelled
+from swarmcache.client.calls.names import absolute
+from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.environments import plan
 from swarmcache.client.environments.layer import Derived, Layer, read, remove
 from swarmcache.client.environments.prefixes import Relocation, anchored, leading_out
@@ -33,8 +34,7 @@ from swarmcache.client.environments.venvs import (
     is_venv,
     plan_venv,
 )
-from swarmcache.client.names import absolute
-from swarmcache.client.source import Source, real_path_of
+from swarmcache.client.files.source import Source, real_path_of
 from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import ArchiveRefused
 from swarmcache.protocol.layers import LAYER_NAME

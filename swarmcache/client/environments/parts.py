@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable
 
 from swarmcache.client import prefetched
+from swarmcache.client.calls.names import absolute
 from swarmcache.client.directories.options import DirectoryOptions
-from swarmcache.client.exchanges import Answer
-from swarmcache.client.names import absolute
-from swarmcache.client.source import real_path_of
+from swarmcache.client.files.exchanges import Answer
+from swarmcache.client.files.source import real_path_of
 from swarmcache.runtime.server_stat import refresh_attributes
 
 # pip, uv and conda change one of these directories whenever they install or remove a package.

@@ -15,7 +15,7 @@ from swarmcache.client.environments import prompts
 from swarmcache.client.environments.layer import Derived, Layer, Text, read
 from swarmcache.client.environments.prefixes import Relocation, anchored
 from swarmcache.client.environments.venvs import CONFIG, Getters, interpreters, is_venv, plan_venv
-from swarmcache.client.source import real_path_of
+from swarmcache.client.files.source import real_path_of
 
 HEAD_BYTES = 4096  # a file is binary if these contain a NUL
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from swarmcache.client.directories.scan import SYSTEM_PREFIXES
 from swarmcache.client.environments.layer import Derived, Layer, Link, Text, read
 from swarmcache.client.environments.prefixes import Relocation
-from swarmcache.client.exchanges import Answer
-from swarmcache.client.source import lexists, real_path_of
+from swarmcache.client.files.exchanges import Answer
+from swarmcache.client.files.source import lexists, real_path_of
 from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import NotCached, SourceUnreadable
 from swarmcache.protocol.directories import UNNEEDED_MAX

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from blake3 import blake3
 
-from swarmcache.client.names import Names
-from swarmcache.locations import COPY_PREFIX
+from swarmcache.base.locations import COPY_PREFIX
+from swarmcache.client.calls.names import Names
 
 
 def revalidate(path: str) -> None:

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 
-from swarmcache.client.calls import TimedOut, call, stream
-from swarmcache.client.exchanges import Answer, Progress, time_left_s
+from swarmcache.base.units import rounded_size
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.threads import TimedOut, call, stream
+from swarmcache.client.files.exchanges import Answer, Progress, time_left_s
 from swarmcache.client.hub.name import HubName, parse
 from swarmcache.client.hub.resolver import Resolved, Resolver
 from swarmcache.client.hub.variables import Variables
-from swarmcache.client.names import is_hub_name
 from swarmcache.errors import ReasonCode, SourceUnreadable
-from swarmcache.units import rounded_size
 
 OnProgress = Callable[[Progress], None] | None
 Get = Callable[[list[bytes], float | None, OnProgress], Iterable[Answer]]

@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from swarmcache.client.calls import call
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.threads import call
 from swarmcache.client.hub import files
 from swarmcache.client.hub.name import is_commit, parse
 from swarmcache.client.hub.repository import Repository
@@ -26,7 +27,6 @@ from swarmcache.client.hub.variables import (
     Run,
     Variables,
 )
-from swarmcache.client.names import is_hub_name
 from swarmcache.errors import SourceUnreadable
 
 __all__ = ["Pinned", "is_hub_name", "job_variables", "make_hub_cache", "pin"]

@@ -12,7 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 
-from swarmcache.client.calls import POLL_S, check_cancelled
+from swarmcache.client.calls.threads import POLL_S, check_cancelled
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.hub import files, messages
 from swarmcache.client.hub.coordination import Coordination, own_directory
 from swarmcache.client.hub.lock import Lock
@@ -21,7 +22,6 @@ from swarmcache.client.hub.repository import Repository, Tree
 from swarmcache.client.hub.tasks import Cause, Outcome, Task, run_task
 from swarmcache.client.hub.variables import OFFLINE_VARIABLES, Variables
 from swarmcache.client.hub.views import view_of
-from swarmcache.client.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
 
 # The Hub's answer about a branch is reused for so long. It keeps a loop over many names, or ranks

@@ -16,7 +16,7 @@ from enum import StrEnum
 
 import msgspec
 
-from swarmcache.client.calls import POLL_S
+from swarmcache.client.calls.threads import POLL_S
 
 STOP_S = 0.3  # for a cancelled downloader to remove its files; less than ``calls.CLEANUP_S``
 _MAIN = (

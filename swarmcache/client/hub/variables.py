@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from swarmcache.locations import slurm_components
+from swarmcache.base.locations import slurm_components
 
 RUN_VARIABLE = "_SWARMCACHE_HUB"
 CACHE_VARIABLES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE")  # the first one counts

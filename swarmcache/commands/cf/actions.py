@@ -7,18 +7,19 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
+from swarmcache.base.locations import OUTPUTS_DIRECTORY, default_output_dir
 from swarmcache.client.bundles import NoBundle
+from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Answer, Client, Progress, real_path_of
-from swarmcache.client.local_socket import reason_of
 from swarmcache.client.locate import FileLocations, locate, own_path, path_by_settings
 from swarmcache.commands import (
     EXIT_FAILED,
     print_stderr,
 )
-from swarmcache.commands.bundle_get import BundleAnswer, get_with_bundles
 from swarmcache.commands.cf.config import CfConfig
 from swarmcache.commands.cf.output import TransferLog, log_not_connected, print_result
+from swarmcache.commands.get.bundles import BundleAnswer, get_with_bundles
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,
@@ -26,7 +27,6 @@ from swarmcache.errors import (
     SwarmcacheError,
     UsageError,
 )
-from swarmcache.locations import OUTPUTS_DIRECTORY, default_output_dir
 
 # --- -l ------------------------------------------------------------------------------------------
 

@@ -36,7 +36,7 @@ def install_cf(
     another Python.
     """
     from swarmcache.commands.cf.install import install
-    from swarmcache.commands.output import printing
+    from swarmcache.commands.terminal.output import printing
 
     installed = install(prefix)
     with printing():

@@ -16,7 +16,7 @@ import os
 import pwd
 import stat
 
-from swarmcache.client.local_socket import reason_of
+from swarmcache.client.connection.local_socket import reason_of
 
 FILE_NAME = b".cmclient"
 FILE_MAX_BYTES = 64 * 1024
@@ -94,7 +94,7 @@ def _read(file: bytes) -> str:
     if len(content) > FILE_MAX_BYTES:
         raise ValueError(f"longer than {FILE_MAX_BYTES} bytes")
     if b"\0" in content or not content[:1].isascii():
-        from swarmcache.text_files import to_utf8
+        from swarmcache.base.text_files import to_utf8
 
         content = to_utf8(content)
     return os.fsdecode(content)
@@ -143,7 +143,7 @@ def _directory(value: str) -> str:
     """Parse an absolute path, expanding ``~`` and variables. Raises ValueError."""
     path = _string(value).replace("$(HOST)", _host_name()).replace("$(USER)", _user_name())
     if "$" in path or path.startswith("~"):
-        from swarmcache.path_expansion import expand_path
+        from swarmcache.base.path_expansion import expand_path
 
         try:
             path = expand_path(path, {"HOST": _host_name(), **os.environ}, os.getuid())

@@ -8,15 +8,16 @@ Exit code 0: the printed path is usable. 1: FILE is missing or unreadable (its p
 printed), or another operation failed. 3: the path is usable but not cached, and ``cf.strict`` is
 set.
 
-Every cache hit imports this module, so keep its imports light (see ``client/local_socket.py``).
+Every cache hit imports this module, so keep its imports light (see
+``client/connection/local_socket.py``).
 """
 
 from __future__ import annotations
 
 import os
 
+from swarmcache.client.connection.local_socket import connect
 from swarmcache.client.daemon_client import Client, real_path_of
-from swarmcache.client.local_socket import connect
 from swarmcache.commands import (
     EXIT_FAILED,
     EXIT_NOT_CACHED,
@@ -68,7 +69,7 @@ def run_cf(words: list[str]) -> int:
 
 def _run(arguments: Arguments) -> int:
     if arguments.mode in (HELP, VERSION):
-        from swarmcache.version import version_line
+        from swarmcache.base.version import version_line
 
         print_stderr(*(USAGE if arguments.mode == HELP else version_line()).split("\n"))
         return EXIT_FAILED

@@ -1,6 +1,7 @@
 """The output of ``cf``. Scripts search for CacheManager's wording, so the texts must not change.
 
-Every cache hit imports this module, so keep its imports light (see ``client/local_socket.py``).
+Every cache hit imports this module, so keep its imports light (see
+``client/connection/local_socket.py``).
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from swarmcache.commands.output import printing
+from swarmcache.commands.terminal.output import printing
 
 app = typer.Typer()
 
@@ -23,8 +23,8 @@ def demo(
     Starts a tracker and four daemons, and fetches one file on all four nodes. Prints the address
     of the tracker's web dashboard; --stay leaves the time to watch it.
     """
+    from swarmcache.base.quantities import parse_size
     from swarmcache.commands.demo.run import run_demo
-    from swarmcache.quantities import parse_size
 
     try:
         size_bytes = parse_size(size)

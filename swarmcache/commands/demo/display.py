@@ -9,7 +9,7 @@ from typing import Any
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from swarmcache.units import rounded_size
+from swarmcache.base.units import rounded_size
 
 PLAIN_LINE_S = 1.0
 

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import NoReturn
 
-from swarmcache.client import cache_client
+from swarmcache.client.connection import cache_client
 from swarmcache.client.daemon_client import Client
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol.local import Rm

@@ -27,12 +27,12 @@ from rich.live import Live
 from rich.table import Table
 
 import swarmcache
+from swarmcache.base.units import rounded_size
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.demo.display import Display, byte_sources
 from swarmcache.commands.demo.jobs import run_jobs, write_random
 from swarmcache.commands.demo.processes import DemoFailed, Interrupted, Program, Signals
 from swarmcache.errors import RemoteError, SwarmcacheError
-from swarmcache.units import rounded_size
 
 NODES = 4
 SLOTS_MAX = 2  # fewer than nodes, so that some nodes never read from the file server

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 
+from swarmcache.base.units import HostPort
 from swarmcache.commands.doctor.cluster_checks import connect_error
 from swarmcache.commands.doctor.findings import Finding, Found, Note, name_list
 from swarmcache.config import Config
@@ -13,7 +14,6 @@ from swarmcache.net.direct import direct_rpc, is_this_host
 from swarmcache.net.link import node_behind
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.status import Node
-from swarmcache.units import HostPort
 
 RENAME = (
     "correct DNS or /etc/hosts, or advertise another name (daemon.advertise, or --advertise in"

@@ -17,6 +17,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from swarmcache.base.locations import RESULTS_DIRECTORY
+from swarmcache.base.units import rounded_size
 from swarmcache.commands.doctor.findings import (
     Finding,
     Found,
@@ -26,24 +28,22 @@ from swarmcache.commands.doctor.findings import (
 )
 from swarmcache.commands.doctor.tree_walk import walk
 from swarmcache.config import Config
-from swarmcache.daemon.mounts import misplaced_cache
+from swarmcache.daemon.sources.mounts import misplaced_cache
 from swarmcache.disk import check_places
 from swarmcache.errors import (
     CacheDirUnusable,
     LocalError,
 )
-from swarmcache.locations import RESULTS_DIRECTORY
 from swarmcache.protocol.status import Document
-from swarmcache.storage.cache_index import Trust
-from swarmcache.storage.cache_root import open_cache_root
-from swarmcache.storage.directories.charges import Charges
-from swarmcache.storage.directories.record_files import RecordFiles, read_records
-from swarmcache.storage.disk_calls import OPEN_DIRECTORY, reserve, status_within
-from swarmcache.storage.in_use import UseCheck
-from swarmcache.storage.own_directory import check_ours
-from swarmcache.storage.partial_files import PARTIAL_AGE_MAX_S
-from swarmcache.storage.user_tree import ACL_NAME, acl_for
-from swarmcache.units import rounded_size
+from swarmcache.storage.directories.records.charges import Charges
+from swarmcache.storage.directories.records.record_files import RecordFiles, read_records
+from swarmcache.storage.downloads.partial_files import PARTIAL_AGE_MAX_S
+from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, reserve, status_within
+from swarmcache.storage.fs.in_use import UseCheck
+from swarmcache.storage.fs.own_directory import check_ours
+from swarmcache.storage.fs.user_tree import ACL_NAME, acl_for
+from swarmcache.storage.index.cache_index import Trust
+from swarmcache.storage.layout.cache_root import open_cache_root
 
 _VERSION_ID = re.compile("[0-9a-f]{64}")
 

@@ -12,8 +12,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import cast
 
+from swarmcache.base.locations import is_swarm_socket, swarm_prefix
+from swarmcache.client.connection.local_socket import USE_RUN
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.local_socket import USE_RUN
 from swarmcache.commands.doctor.address_checks import check_advertised
 from swarmcache.commands.doctor.cache_checks import check_directories, socket_owner
 from swarmcache.commands.doctor.cluster_checks import (
@@ -40,7 +41,7 @@ from swarmcache.commands.doctor.mount_checks import check_mounts
 from swarmcache.commands.doctor.running_checks import check_running_settings
 from swarmcache.config import Config
 from swarmcache.config.loading import load_with_origins
-from swarmcache.daemon.socket_directory import check_socket_directory
+from swarmcache.daemon.local.socket_directory import check_socket_directory
 from swarmcache.errors import (
     BadMessage,
     ConfigError,
@@ -49,7 +50,6 @@ from swarmcache.errors import (
     DirectoryUnusable,
     SwarmcacheError,
 )
-from swarmcache.locations import is_swarm_socket, swarm_prefix
 from swarmcache.protocol.status import Document
 
 SOCKET_KEY = ("daemon", "socket")

@@ -9,6 +9,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+from swarmcache.base.units import HostPort
 from swarmcache.commands.doctor.encryption_checks import refusing_nodes
 from swarmcache.commands.doctor.findings import (
     Finding,
@@ -19,14 +20,13 @@ from swarmcache.commands.doctor.findings import (
 )
 from swarmcache.config import START_TRACKER, Config, load_secrets
 from swarmcache.config.secret_file import other_spellings
-from swarmcache.daemon.mounts import MountTable, unmatched_file_servers
+from swarmcache.daemon.sources.mounts import MountTable, unmatched_file_servers
 from swarmcache.errors import (
     ConfigError,
     TurnedAway,
 )
 from swarmcache.protocol.auth import ClusterKey
 from swarmcache.protocol.status import Cluster, Document
-from swarmcache.units import HostPort
 
 CONNECT_MAX_S = 2.0
 PORTS_TRIED_MAX = 32  # two per node, probed concurrently

@@ -14,7 +14,7 @@ from swarmcache.commands.options import (
     JsonOption,
     SocketOption,
 )
-from swarmcache.commands.output import printing
+from swarmcache.commands.terminal.output import printing
 
 app = typer.Typer()
 

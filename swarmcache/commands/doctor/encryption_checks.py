@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
-from swarmcache.commands.plain_nodes import refused_plain_nodes
+from swarmcache.commands.status.plain_nodes import refused_plain_nodes
 from swarmcache.config import Config
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.status import Cluster, Encryption, Node

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from swarmcache.commands.output import shown_path
+from swarmcache.commands.terminal.output import shown_path
 from swarmcache.errors import (
     SwarmcacheError,
 )

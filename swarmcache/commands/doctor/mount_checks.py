@@ -8,10 +8,10 @@ import time
 from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 
+from swarmcache.base.file_servers import file_server_of
 from swarmcache.commands.doctor.findings import Finding, Found, name_list
 from swarmcache.config import Config
-from swarmcache.daemon.mounts import Mount, MountTable
-from swarmcache.file_servers import file_server_of
+from swarmcache.daemon.sources.mounts import Mount, MountTable
 from swarmcache.protocol.status import Cluster, Document
 
 PROBE_MAX_S = 5.0

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.commands.run.inputs import Input
 from swarmcache.commands.run.problems import Problems
-from swarmcache.commands.tally import Figures
+from swarmcache.commands.terminal.tally import Figures
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from enum import StrEnum
 
 import msgspec
 
-from swarmcache.client.names import is_hub_name
+from swarmcache.client.calls.names import is_hub_name
 from swarmcache.commands import BadOption
 
 # The name of the input of --env. No variable can have it.

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from swarmcache.base.locations import NO_JOB, jobs_of
+from swarmcache.base.procfs import Process, processes_of, read_process
 from swarmcache.commands.run.processes import HELPER_VARIABLE
-from swarmcache.locations import NO_JOB, jobs_of
-from swarmcache.procfs import Process, processes_of, read_process
 
 # In the environment of the job's command: the name of its swarm.
 SWARM_VARIABLE = "_SWARMCACHE_SWARM"

@@ -6,9 +6,9 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from swarmcache.client.local_socket import Connection, connect, standing_sockets
+from swarmcache.base.locations import find_config_file
+from swarmcache.client.connection.local_socket import Connection, connect, standing_sockets
 from swarmcache.errors import ConfigError, DaemonUnavailable, SwarmcacheError
-from swarmcache.locations import find_config_file
 
 UNCOVERED = (
     "--encrypt does not cover the permanent daemon there, which commands use unless they have the"

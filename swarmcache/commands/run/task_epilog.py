@@ -17,13 +17,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic, sleep
 
-from swarmcache.commands.run import leftovers
+from swarmcache.base.locations import SWARMS_DIRS, swarm_prefix
 from swarmcache.commands.run.job_processes import JobProcesses, in_job
-from swarmcache.commands.run.owners import needed_unless_of
-from swarmcache.commands.run.places import socket_places
 from swarmcache.commands.run.processes import python_module
+from swarmcache.commands.run.workspace import leftovers
+from swarmcache.commands.run.workspace.owners import needed_unless_of
+from swarmcache.commands.run.workspace.places import socket_places
 from swarmcache.commands.slurm_queries import has_state
-from swarmcache.locations import SWARMS_DIRS, swarm_prefix
 
 PROGRAM = Path(__file__).with_suffix(".sh")
 _VARIABLE = "_SWARMCACHE_TASK_EPILOG"

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarmcache.base.locations import SYSTEM_CONFIG, home_dir
 from swarmcache.errors import ConfigError, LocalError
-from swarmcache.locations import SYSTEM_CONFIG, home_dir
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,10 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
+from swarmcache.base.locations import find_config_file
+from swarmcache.base.units import HostPort
 from swarmcache.commands.setup.plan import Plan
 from swarmcache.commands.setup.systemd import DAEMON, SOCKET, TRACKER
-from swarmcache.locations import find_config_file
-from swarmcache.units import HostPort
 
 COLUMNS = 80
 DONE = {"create": "created", "keep": "kept", "replace": "replaced"}

@@ -10,13 +10,13 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarmcache.base.units import HostPort
 from swarmcache.commands.setup.machine import Machine
 from swarmcache.config import Config, load
 from swarmcache.config.keys import toml_value
 from swarmcache.config.origins import without_settings
 from swarmcache.config.parsers import TRACKER_PORT, parse_address
 from swarmcache.errors import ConfigError
-from swarmcache.units import HostPort
 
 SYSTEM_METRICS_PORT = 9381
 # Each user has four ports: tracker, daemon, data and metrics. All are below 32768, where Linux's

@@ -13,11 +13,11 @@ from configparser import RawConfigParser
 from importlib.resources import files
 from pathlib import Path
 
+from swarmcache.base.locations import default_cache_dir, default_state_dir
 from swarmcache.commands.setup.machine import Machine
 from swarmcache.commands.setup.settings import Request, advertised
 from swarmcache.config import Config
 from swarmcache.errors import ConfigError
-from swarmcache.locations import default_cache_dir, default_state_dir
 
 TRACKER = "swarmcache-tracker.service"
 DAEMON = "swarmcache.service"

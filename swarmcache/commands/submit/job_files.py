@@ -35,7 +35,7 @@ from importlib.resources import files as resources
 from pathlib import Path
 from threading import Thread
 
-from swarmcache.client.calls import call
+from swarmcache.client.calls.threads import call
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
 
 # Programs that have no option or command for writing.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from swarmcache.base.file_servers import metric_label
 from swarmcache.core.dashboard.document import Document, FileServerRow, NodeCondition, NodeRow
 from swarmcache.core.dashboard.history import History
 from swarmcache.core.dashboard.transfers import Transfers
@@ -11,7 +12,6 @@ from swarmcache.core.dashboard.warnings import current_warnings
 from swarmcache.core.node.session import HEARTBEAT_IDLE_S
 from swarmcache.core.tracker.nodes import Node
 from swarmcache.core.tracker.view import TrackerView
-from swarmcache.file_servers import metric_label
 
 # A node counts as not responding after this long without a heartbeat.
 OVERDUE_S = 1.5 * HEARTBEAT_IDLE_S

@@ -5,10 +5,10 @@ from __future__ import annotations
 import heapq
 from itertools import count
 
+from swarmcache.base.file_servers import metric_label
 from swarmcache.core.dashboard.document import Transfer
 from swarmcache.core.tracker.swarms import Swarm
 from swarmcache.core.tracker.view import TrackerView
-from swarmcache.file_servers import metric_label
 
 TRANSFERS_MAX = 6  # each costs a pass over its members
 PERCENTS_MAX = 64  # the columns that fit a narrow screen

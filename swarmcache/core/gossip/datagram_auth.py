@@ -27,8 +27,8 @@ sender. Other senders' nonces must exceed a floor, initially the receiver's star
 recorded earlier are rejected.
 
 Cluster time is the tracker's wall clock (``ClusterTime``). A node learns it on connecting and keeps
-it across daemon restarts until the next boot (``daemon/peers_file.py``). Until then it uses its own
-wall clock, which may be off by half a minute.
+it across daemon restarts until the next boot (``daemon/cluster/peers_file.py``). Until then it uses
+its own wall clock, which may be off by half a minute.
 
 Limits: any holder of the secret can impersonate any node. A node that boots while the tracker is
 down, with a clock more than a minute off, is isolated until the tracker returns. If the tracker

@@ -23,7 +23,7 @@ from enum import Enum, auto
 from swarmcache.chunks import FileVersion
 from swarmcache.core import waits
 from swarmcache.core.groups import Group
-from swarmcache.core.node.download import Download
+from swarmcache.core.node.swarming.download import Download
 from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
 
 # A stalled download reports the chunks that it cannot get to the tracker at this interval.

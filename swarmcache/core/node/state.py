@@ -21,7 +21,6 @@ from random import Random
 from swarmcache.chunks import mask_from_bytes, mask_to_bytes, range_mask
 from swarmcache.core.groups import Group, group_id, layout_of
 from swarmcache.core.node.batches import Batches, BatchEvent, batchable
-from swarmcache.core.node.download import Download
 from swarmcache.core.node.events import (
     AddReplica,
     AnnounceReplicas,
@@ -90,9 +89,9 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.core.node.fetching import Fetching, Membership, Phase, progress_of
 from swarmcache.core.node.groups import Groups
-from swarmcache.core.node.in_flight import BUFFERS_MAX_BYTES, STREAMS_MAX, FetchEnded, InFlight
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.pending_io import PendingIO
+from swarmcache.core.node.queries.tracker_queries import TrackerQueries
 from swarmcache.core.node.scans import Scans
 from swarmcache.core.node.session import (
     HEARTBEAT_BUSY_S,
@@ -101,8 +100,14 @@ from swarmcache.core.node.session import (
     Session,
 )
 from swarmcache.core.node.stalls import why_stalled
+from swarmcache.core.node.swarming.download import Download
+from swarmcache.core.node.swarming.in_flight import (
+    BUFFERS_MAX_BYTES,
+    STREAMS_MAX,
+    FetchEnded,
+    InFlight,
+)
 from swarmcache.core.node.swarms import Swarms
-from swarmcache.core.node.tracker_queries import TrackerQueries
 from swarmcache.core.node.writes import Writes
 from swarmcache.core.timers import Timers
 from swarmcache.errors import ReasonCode

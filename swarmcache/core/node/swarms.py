@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from swarmcache.chunks import mask_to_bytes
-from swarmcache.core.node.download import Download
 from swarmcache.core.node.events import (
     DistrustPeer,
     ManifestLoaded,
@@ -24,10 +23,11 @@ from swarmcache.core.node.events import (
     SendToPeer,
 )
 from swarmcache.core.node.fetching import Fetching
-from swarmcache.core.node.neighbours import Neighbour, Neighbours
-from swarmcache.core.node.reachability import Outage, UnreachablePeers
-from swarmcache.core.node.seeding import Seeds
 from swarmcache.core.node.session import Session
+from swarmcache.core.node.swarming.download import Download
+from swarmcache.core.node.swarming.neighbours import Neighbour, Neighbours
+from swarmcache.core.node.swarming.reachability import Outage, UnreachablePeers
+from swarmcache.core.node.swarming.seeding import Seeds
 from swarmcache.protocol.control import (
     LOADS_MAX,
     Gone,

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmcache.file_servers import file_server_of
+from swarmcache.base.file_servers import file_server_of
 from swarmcache.protocol.control import (
     HeldLease,
     HeldWrite,

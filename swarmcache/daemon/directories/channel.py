@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.core.directories import grants
 from swarmcache.core.directories.grants import SILENCE_MAX_S, client_left
 from swarmcache.core.directories.snapshot import Segment

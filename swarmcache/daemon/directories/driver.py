@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.clock import now_s
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.request import DirectoryRequest, Goal, Phase
@@ -35,7 +35,7 @@ from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
-from swarmcache.daemon.identity import LOCAL_FILE_SYSTEMS
+from swarmcache.daemon.sources.identity import LOCAL_FILE_SYSTEMS
 from swarmcache.disk import User
 from swarmcache.errors import (
     BadMessage,
@@ -49,7 +49,7 @@ from swarmcache.protocol.control import SnapshotId
 from swarmcache.protocol.directories import GetFiles, Scan
 from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.runtime.driver import Driver
-from swarmcache.storage.directories.local_files import LocalFiles
+from swarmcache.storage.directories.building.local_files import LocalFiles
 from swarmcache.storage.directories.store import Build, FinishedCopy
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from swarmcache.core.directories.events import Origin, SegmentFilled
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.packs import PackTransfers
-from swarmcache.storage.directories.local_files import Assembly, LocalFiles
+from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
 from swarmcache.storage.directories.store import Build
 
 # A request unpacks one pack at a time of those whose files are smaller than this on average. Their

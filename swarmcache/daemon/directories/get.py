@@ -6,15 +6,15 @@ import math
 import os
 from dataclasses import replace
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.core.directories.request import Goal, Phase, ScanHangs, TimedOut
 from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOTE
 from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
-from swarmcache.daemon.source import SourceDirectory
-from swarmcache.daemon.source_waits import LATE_S, file_server, late, no_response
+from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_response
+from swarmcache.daemon.sources.examiner import SourceDirectory
 from swarmcache.disk import User
 from swarmcache.protocol.control import SLOW_READ_S
 from swarmcache.protocol.directories import Done, Open, Tick

@@ -14,14 +14,14 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.clock import now_s
 from swarmcache.core.directories.events import Origin
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
 from swarmcache.core.node import events
-from swarmcache.daemon.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.disk import ChunkSource
 from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX

@@ -25,10 +25,10 @@ from swarmcache.core.node.events import (
     ScanWanted,
 )
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.transfers.files import Transfers
 from swarmcache.errors import LocalError, NotCached
 from swarmcache.protocol.control import SnapshotId
-from swarmcache.storage.disk_calls import disk_errors
+from swarmcache.storage.fs.disk_calls import disk_errors
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from functools import partial
 from typing import TypeAlias
 
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.dispatch import cancel_on_disconnect
-from swarmcache.daemon.ipc import LocalConnection, is_admin
+from swarmcache.daemon.local.dispatch import cancel_on_disconnect
+from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.disk import Forgotten, Surveyed
 from swarmcache.errors import BadMessage, LocalError
 from swarmcache.net.admin_calls import NodeReply, Query, ask_each, remote_pages

@@ -17,14 +17,14 @@ from weakref import WeakValueDictionary
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.dispatch import cancel_on_disconnect
-from swarmcache.daemon.ipc import LocalConnection, is_admin
-from swarmcache.daemon.maintenance import Maintenance
-from swarmcache.daemon.read_access import DENIED, ReadAccess
+from swarmcache.daemon.handlers.read_access import DENIED, ReadAccess
+from swarmcache.daemon.local.dispatch import cancel_on_disconnect
+from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.stored.files import Verifier
 from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, Stored
 from swarmcache.daemon.stored.selection import Selection
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import User
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (

@@ -11,16 +11,16 @@ import os
 import socket
 from contextlib import suppress
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.get import DirectoryGet, without_unneeded
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.source_waits import examine_limit
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.source_waits import examine_limit
 from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
 from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import End, Failed, GetTree
-from swarmcache.storage.disk_calls import SharedFile
+from swarmcache.storage.fs.disk_calls import SharedFile
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 from msgspec import UNSET
 
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.ipc import LocalConnection
+from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.errors import LocalError, UsageError
 from swarmcache.protocol.local import (
     CommitExtraction,

@@ -19,18 +19,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.clock import now_s
 from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDropped, RequestGone
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
-from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.status import progress_of, waiting_for
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.rereads import REREADS_MAX, Histories, Reread
-from swarmcache.daemon.source import SourceFile, is_current, same_version
-from swarmcache.daemon.source_waits import examine_limit, file_server, late, no_response
-from swarmcache.daemon.transfers import Transfer, Transfers
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.source_waits import examine_limit, file_server, late, no_response
+from swarmcache.daemon.sources.adoption import adopted_version
+from swarmcache.daemon.sources.examiner import SourceFile, is_current, same_version
+from swarmcache.daemon.transfers.files import Transfer, Transfers
+from swarmcache.daemon.transfers.rereads import REREADS_MAX, Histories, Reread
 from swarmcache.disk import Cache, User
 from swarmcache.errors import (
     LocalError,

@@ -1,7 +1,8 @@
 """Handles ``locate`` and ``path``, and the query for free space.
 
 As with ``get``, open file descriptors prove which files a user may read, and the user learns
-nothing about others. ``core/node/holder_survey.py`` decides which nodes to query and for how long.
+nothing about others. ``core/node/queries/holder_survey.py`` decides which nodes to query and for
+how long.
 
 Invariant: all of the client's file descriptors are closed before the first query is sent.
 """
@@ -21,7 +22,7 @@ from typing import TypeVar
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.node.events import TimePassed
-from swarmcache.core.node.holder_survey import (
+from swarmcache.core.node.queries.holder_survey import (
     AskHolder,
     HolderAnswered,
     HolderSilent,
@@ -32,12 +33,12 @@ from swarmcache.core.node.holder_survey import (
     SurveyEvent,
     SurveyWanted,
 )
-from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.dispatch import cancel_on_disconnect
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.source import SourceFile
-from swarmcache.daemon.user_names import user_name
+from swarmcache.daemon.local.dispatch import cancel_on_disconnect
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.user_names import user_name
+from swarmcache.daemon.sources.adoption import adopted_version
+from swarmcache.daemon.sources.examiner import SourceFile
 from swarmcache.disk import User
 from swarmcache.errors import BadMessage, LocalError, SwarmcacheError
 from swarmcache.net.link import address_of

@@ -22,15 +22,15 @@ from typing import TypeVar
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.batches import batchable
 from swarmcache.core.node.events import AnswerFiles
-from swarmcache.daemon.adoption import adopted_version
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
-from swarmcache.daemon.groups import GroupTransfers, LentFiles
 from swarmcache.daemon.handlers.get import PROGRESS_S
 from swarmcache.daemon.handlers.status import progress_of
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.source import SourceFile, same_version
-from swarmcache.daemon.source_waits import LATE_S
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.source_waits import LATE_S
+from swarmcache.daemon.sources.adoption import adopted_version
+from swarmcache.daemon.sources.examiner import SourceFile, same_version
+from swarmcache.daemon.transfers.groups import GroupTransfers, LentFiles
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
 from swarmcache.protocol.local import Found, LookUp, Progress
 

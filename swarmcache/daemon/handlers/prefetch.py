@@ -1,7 +1,7 @@
 """Handles ``prefetch``: puts replicas on nodes before a client there asks for them.
 
 The client's file descriptors prove access, and this node reads through them if no node has the
-file yet. ``core/node/placement.py`` chooses the target nodes, each of which gets one RPC.
+file yet. ``core/node/queries/placement.py`` chooses the target nodes, each of which gets one RPC.
 
 A target has no proof of access. It therefore fetches from peers only and links the replica for no
 user; a later ``get`` supplies the proof and is a hit. It evicts as for any other file. If the
@@ -19,21 +19,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, choose_chunk_size
-from swarmcache.clock import now_s
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.core.node.events import AnswerOriginal
-from swarmcache.core.node.members import known_nodes
-from swarmcache.core.node.placement import KnownNode, Placement, nodes_of_status, rank
+from swarmcache.core.node.queries.members import known_nodes
+from swarmcache.core.node.queries.placement import KnownNode, Placement, nodes_of_status, rank
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.prefetch import DirectoryPlacer
-from swarmcache.daemon.dispatch import cancel_on_disconnect
 from swarmcache.daemon.handlers.status import done_bytes
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.source import SourceFile
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.local.dispatch import cancel_on_disconnect
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.sources.examiner import SourceFile
+from swarmcache.daemon.transfers.files import Transfers
 from swarmcache.disk import User
 from swarmcache.errors import (
     BadMessage,

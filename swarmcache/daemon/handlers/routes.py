@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.driver import Directories
-from swarmcache.daemon.dispatch import Dispatcher
-from swarmcache.daemon.groups import GroupTransfers
 from swarmcache.daemon.handlers.admin import AdminHandler
 from swarmcache.daemon.handlers.cache import CacheHandler
 from swarmcache.daemon.handlers.directory import DirectoryHandler
@@ -13,13 +11,15 @@ from swarmcache.daemon.handlers.extraction import ExtractionHandler
 from swarmcache.daemon.handlers.get import GetHandler
 from swarmcache.daemon.handlers.locate import LocateHandler
 from swarmcache.daemon.handlers.lookup import Lookup
+from swarmcache.daemon.handlers.mount_probes import MountProbes
 from swarmcache.daemon.handlers.prefetch import PrefetchHandler
 from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.handlers.write import WriteHandler
-from swarmcache.daemon.ipc import LocalServer
-from swarmcache.daemon.maintenance import Maintenance
-from swarmcache.daemon.mount_probes import MountProbes
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.local.dispatch import Dispatcher
+from swarmcache.daemon.local.ipc import LocalServer
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.groups import GroupTransfers
+from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol import local
 

@@ -6,20 +6,20 @@ import os
 
 import msgspec
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.clock import now_s
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.core.groups import Group
 from swarmcache.core.node.fetching import Fetching
-from swarmcache.core.node.members import member_fields
+from swarmcache.core.node.queries.members import member_fields
 from swarmcache.core.node.state import NodeState
+from swarmcache.daemon.cluster.tracker_session import TrackerClient
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directory_downloads import DirectoryDownload
-from swarmcache.daemon.ipc import LocalConnection, is_admin
-from swarmcache.daemon.maintenance import Maintenance
-from swarmcache.daemon.source_waits import file_server
-from swarmcache.daemon.tracker_session import TrackerClient
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.local.ipc import LocalConnection, is_admin
+from swarmcache.daemon.local.source_waits import file_server
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import together
 from swarmcache.errors import LocalError
 from swarmcache.net.chunk_server import ChunkServer

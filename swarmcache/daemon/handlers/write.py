@@ -26,8 +26,8 @@ from typing import TypeVar
 
 from msgspec import UNSET
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.clock import now_s
 from swarmcache.core.node.events import (
     AddReplica,
     AnswerNoSlot,
@@ -43,10 +43,10 @@ from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.core.node.writes import PIECE_S
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile, Credentials, acting_as
-from swarmcache.daemon.ipc import LocalConnection
-from swarmcache.daemon.replica_copy import ReplicaCopy, Waits, is_replica
-from swarmcache.daemon.source_waits import no_response
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.source_waits import no_response
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.replica_copy import ReplicaCopy, Waits, is_replica
 from swarmcache.disk import User
 from swarmcache.errors import (
     LocalError,
@@ -63,7 +63,7 @@ from swarmcache.protocol.local import (
     WriteSlot,
 )
 from swarmcache.runtime.server_stat import server_stat
-from swarmcache.storage.disk_calls import SharedFile
+from swarmcache.storage.fs.disk_calls import SharedFile
 
 HANG_CHECK_S = 1.0  # how often the reading of a copy is checked for a hang
 # The timeout of one read of the copy, which should be on this node. Other requests for the file

@@ -15,8 +15,8 @@ from msgspec import UNSET
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.maintenance import Maintenance
 from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, pinned_by, user_names
+from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import USERS_MAX, Entry, Removal, User
 from swarmcache.protocol.local import CachedFile, Outcome
 

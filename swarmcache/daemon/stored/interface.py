@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Protocol
 
-from swarmcache.daemon.user_names import user_name
+from swarmcache.daemon.local.user_names import user_name
 from swarmcache.protocol.local import CachedFile, Outcome
 
 FETCHED = "it is being fetched, and was left alone"

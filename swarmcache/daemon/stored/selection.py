@@ -11,7 +11,7 @@ from dataclasses import replace
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.ipc import is_admin
+from swarmcache.daemon.local.ipc import is_admin
 from swarmcache.daemon.stored.directories import StoredDirectory
 from swarmcache.daemon.stored.files import FilePage, StoredFile, Verifier
 from swarmcache.daemon.stored.interface import Page

@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
-from swarmcache.storage.directories.owners import ScanView
-from swarmcache.storage.directories.record import CachedDirectory, Listing, Record, Scope
+from swarmcache.storage.directories.records.owners import ScanView
+from swarmcache.storage.directories.records.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles, has_mtime, is_directory

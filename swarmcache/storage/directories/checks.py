@@ -12,8 +12,8 @@ from blake3 import blake3
 
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.storage.directories.owners import ScanView
-from swarmcache.storage.directories.record import LargeFile, Listing, Record
+from swarmcache.storage.directories.records.owners import ScanView
+from swarmcache.storage.directories.records.record import LargeFile, Listing, Record
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import (
@@ -23,7 +23,7 @@ from swarmcache.storage.directories.user_files import (
     is_stored_time,
     is_writable,
 )
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.user_tree import User
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9

@@ -10,13 +10,13 @@ import os
 from collections.abc import Collection, Iterator
 from weakref import WeakKeyDictionary
 
+from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Kind
-from swarmcache.locations import LINK_MTIME_NS
-from swarmcache.storage.directories.record import CachedDirectory, Listing
+from swarmcache.storage.directories.records.record import CachedDirectory, Listing
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.user_tree import User
 
 _links: WeakKeyDictionary[Listing, dict[bytes, list[bytes]]] = WeakKeyDictionary()
 

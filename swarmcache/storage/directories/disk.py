@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from swarmcache.storage.cache_index import CacheIndex
-from swarmcache.storage.cache_root import CacheRoot
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.disk_gate import DiskGate
-from swarmcache.storage.partial_files import PartialFiles
+from swarmcache.storage.downloads.partial_files import PartialFiles
+from swarmcache.storage.fs.disk_gate import DiskGate
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.layout.cache_root import CacheRoot
+from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import Demand, Reservation, SpaceAccount
-from swarmcache.storage.user_links import UserLinks
 
 
 class Reserver(Protocol):

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.recency import is_within, with_ancestors
-from swarmcache.storage.directories import trash
-from swarmcache.storage.directories.protection import Look
-from swarmcache.storage.directories.record import CachedDirectory, Scope, copies_for
+from swarmcache.storage.directories.lifetime import trash
+from swarmcache.storage.directories.lifetime.protection import Look
+from swarmcache.storage.directories.records.record import CachedDirectory, Scope, copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import sees
 from swarmcache.storage.directories.user_files import UserFiles

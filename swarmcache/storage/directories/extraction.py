@@ -25,13 +25,13 @@ from weakref import WeakKeyDictionary
 
 from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.storage.directories.admission import Allowance
+from swarmcache.storage.directories.building.admission import Allowance
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.directories.record import CachedDirectory, Record, Scope
+from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.user_tree import User
 
 EXTRACTIONS_ROOT = b"/.swarmcache-private"
 NAME_MAX_BYTES = 255

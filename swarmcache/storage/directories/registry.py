@@ -24,26 +24,26 @@ from functools import partial
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.storage.chunk_sources import ChunkSource
-from swarmcache.storage.directories.charges import Charges
-from swarmcache.storage.directories.owners import Owners
+from swarmcache.storage.directories.lifetime.protection import Protection
+from swarmcache.storage.directories.lifetime.removal import Remover
+from swarmcache.storage.directories.lifetime.trash import Trash
 from swarmcache.storage.directories.packs import Packs
-from swarmcache.storage.directories.protection import Protection
-from swarmcache.storage.directories.record import (
+from swarmcache.storage.directories.records.charges import Charges
+from swarmcache.storage.directories.records.owners import Owners
+from swarmcache.storage.directories.records.record import (
     CachedDirectory,
     Listing,
     Record,
     Scope,
     copies_for,
 )
-from swarmcache.storage.directories.record_files import RecordFiles
-from swarmcache.storage.directories.removal import Remover
-from swarmcache.storage.directories.trash import Trash
+from swarmcache.storage.directories.records.record_files import RecordFiles
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.disk_calls import disk_errors, sync_file_system
-from swarmcache.storage.replica_store import ReplicaStore
-from swarmcache.storage.user_links import UserLinks
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.disk_calls import disk_errors, sync_file_system
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.replicas.replica_store import ReplicaStore
+from swarmcache.storage.replicas.user_links import UserLinks
 
 # A time of last use is written to the disk when it differs by this much.
 USE_SAVED_S = 60.0

@@ -9,7 +9,7 @@ from enum import Enum
 
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.checks import CopyCheck
-from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import is_of_single_request
 

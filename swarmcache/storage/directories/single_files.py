@@ -6,22 +6,22 @@ import os
 import stat
 from collections.abc import Collection
 
+from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.locations import LINK_MTIME_NS
-from swarmcache.storage.cache_index import Replica
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.dependents import redirect_links
-from swarmcache.storage.directories.owners import outdated
-from swarmcache.storage.directories.record import CachedDirectory, Scope
+from swarmcache.storage.directories.records.owners import outdated
+from swarmcache.storage.directories.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
-from swarmcache.storage.disk_calls import Stamp
-from swarmcache.storage.user_links import Seen
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.replicas.user_links import Seen
 
 
 def lookup_file(disk: Registry, version: FileVersion, user: User) -> str | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory
-from swarmcache.storage.replica_store import ReplicaStore
+from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 # Longer than other nodes take to fetch a snapshot that the tracker has just named.
 SPARE_IDLE_S = 60.0

@@ -19,15 +19,20 @@ from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
 from swarmcache.errors import DiskFailed, LocalError, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.borrowing import Borrower
-from swarmcache.storage.directories.build import Build, FinishedCopy, Room
+from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.directories.owners import ScanView
-from swarmcache.storage.directories.record import CachedDirectory, Record, Scope, directory_id
+from swarmcache.storage.directories.records.owners import ScanView
+from swarmcache.storage.directories.records.record import (
+    CachedDirectory,
+    Record,
+    Scope,
+    directory_id,
+)
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.directories.user_files import is_directory
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 

@@ -13,11 +13,11 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.recency import Owner, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.locations import LINK_MTIME_NS
-from swarmcache.storage.directories.owners import ScanView, outdated
-from swarmcache.storage.directories.record import CachedDirectory, Record, Scope
+from swarmcache.storage.directories.records.owners import ScanView, outdated
+from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
 

@@ -19,12 +19,11 @@ from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Self
 
-from swarmcache import procfs
-from swarmcache.copies import was_written
+from swarmcache.base import procfs
+from swarmcache.base.copies import was_written
 from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.directories.snapshot import Entry
-from swarmcache.storage.cache_root import CacheRoot
-from swarmcache.storage.disk_calls import (
+from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
     open_within,
@@ -32,8 +31,9 @@ from swarmcache.storage.disk_calls import (
     unlink_if_there,
     write_all,
 )
-from swarmcache.storage.object_files import mode_for
-from swarmcache.storage.user_tree import User, UserTree
+from swarmcache.storage.fs.user_tree import User, UserTree
+from swarmcache.storage.layout.cache_root import CacheRoot
+from swarmcache.storage.layout.object_files import mode_for
 
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC

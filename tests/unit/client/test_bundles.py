@@ -13,6 +13,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.client import bundles
 from swarmcache.client.bundles import (
     LINE_MAX_BYTES,
@@ -24,7 +25,6 @@ from swarmcache.client.bundles import (
     write_result,
 )
 from swarmcache.errors import SourceUnreadable
-from swarmcache.locations import RESULTS_DIRECTORY
 from tests.support.text_files import saved_as
 
 LINES = [b"/a/b", b"/c d"]

@@ -22,12 +22,13 @@ import msgspec
 import pytest
 
 from swarmcache.client import daemon_client as client_module
-from swarmcache.client import exchanges, local_socket
 from swarmcache.client import holds as held
+from swarmcache.client.connection import local_socket
+from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.daemon_client import REQUESTS_MAX, Answer, Client, Progress
-from swarmcache.client.exchanges import Exchanges
-from swarmcache.client.local_socket import Connection, Connections
-from swarmcache.client.source import open_source
+from swarmcache.client.files import exchanges
+from swarmcache.client.files.exchanges import Exchanges
+from swarmcache.client.files.source import open_source
 from swarmcache.core.node import batches
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from swarmcache.protocol.local import (
@@ -1108,7 +1109,7 @@ def test_a_daemon_of_another_user_is_not_trusted(source: Path, run_dir: Path) ->
 @pytest.fixture
 def no_defaults(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(local_socket, "default_socket_candidates", lambda uid: ["/nowhere/d.sock"])
-    monkeypatch.setattr("swarmcache.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
+    monkeypatch.setattr("swarmcache.base.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
 
 
@@ -1133,7 +1134,7 @@ def test_settings_readable_only_by_root_are_ignored(
     file = root.parent / "config.toml"
     file.write_text("[daemon]\nsocket = '/somewhere/else'\n")
     file.chmod(0o600)
-    monkeypatch.setattr("swarmcache.locations.SYSTEM_CONFIG", str(file))
+    monkeypatch.setattr("swarmcache.base.locations.SYSTEM_CONFIG", str(file))
 
     assert local_socket.configured_socket(None) == b"/somewhere/else"
     with as_stranger():
@@ -1186,7 +1187,7 @@ def test_settings_that_name_no_socket_are_not_even_parsed(source: Path, tmp_path
 def test_the_first_default_that_answers_is_taken(
     daemon: ScriptedDaemon, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarmcache.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
+    monkeypatch.setattr("swarmcache.base.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     candidates = ["/nowhere/d.sock", str(daemon.path)]
     monkeypatch.setattr(local_socket, "default_socket_candidates", lambda uid: candidates)

@@ -9,7 +9,7 @@ import pytest
 
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import FileLocations, Replica, local_path, locate, own_path, room_for
-from swarmcache.commands.locate import show_locations, show_paths
+from swarmcache.commands.cache.locate import show_locations, show_paths
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable
 from swarmcache.protocol.local import (
     Answer,

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.base.locations import COPY_PREFIX
 from swarmcache.client.daemon_client import Answer, Client
 from swarmcache.client.mirror import get_everything
-from swarmcache.locations import COPY_PREFIX
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import Original
 from tests.support.disk_helpers import as_stranger, needs_root

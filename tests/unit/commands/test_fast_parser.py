@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.client.archives.get import open_extraction_line, parse_complete
+from swarmcache.client.connection.local_socket import parse_answer, plain_socket_setting
 from swarmcache.client.directories import options
-from swarmcache.client.local_socket import parse_answer, plain_socket_setting
 from swarmcache.commands import app
 from swarmcache.commands.app import build_app
 from swarmcache.commands.fast_parser import COMMANDS, parse
@@ -92,7 +92,7 @@ def test_the_fast_parser_accepts_every_option(name):
 @pytest.mark.slow
 def test_no_command_that_jobs_wait_for_imports_typer():
     modules = ", ".join(f"swarmcache.commands.{each[0]}" for each in COMMANDS.values())
-    helpers = "swarmcache.commands.run.agent, swarmcache.commands.run.fetch"
+    helpers = "swarmcache.commands.run.agent.supervisor, swarmcache.commands.run.fetcher.main"
     script = f"import sys, swarmcache.cli, {modules}, {helpers}; print('typer' in sys.modules)"
 
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False\n"

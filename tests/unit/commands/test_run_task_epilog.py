@@ -1,4 +1,4 @@
-"""The task epilog, with a stand-in for squeue; see also tests/cluster/test_run_killed.py."""
+"""The task epilog, with a stand-in for squeue; see also tests/cluster/slurm/test_run_killed.py."""
 
 import fcntl
 import os
@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run import owners, places, task_epilog
-from swarmcache.locations import swarm_prefix
+from swarmcache.base.locations import swarm_prefix
+from swarmcache.commands.run import task_epilog
+from swarmcache.commands.run.workspace import owners, places
 from tests.support.wheel import build_wheel, install_wheel
-from tests.unit.commands.test_run import stand_in
-from tests.unit.commands.test_run_leftovers import left_in
+from tests.unit.commands.run.test_run import stand_in
+from tests.unit.commands.run.workspace.test_leftovers import left_in
 
 
 @pytest.fixture

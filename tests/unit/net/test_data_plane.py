@@ -24,7 +24,7 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile, chunk_digests
-from swarmcache.core.node.download import DEADLINE_RATE_BYTES_PER_S
+from swarmcache.core.node.swarming.download import DEADLINE_RATE_BYTES_PER_S
 from swarmcache.errors import (
     ChunkAbsent,
     ChunkCorrupt,

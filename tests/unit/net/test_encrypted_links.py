@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from blake3 import blake3
 
+from swarmcache.base.units import HostPort
 from swarmcache.chunks import ChunkLayout, SmallFile
 from swarmcache.errors import AuthenticationFailed, EncryptionMismatch, PeerUnavailable
 from swarmcache.net.encrypted_data import PART_BYTES
@@ -17,8 +18,7 @@ from swarmcache.net.link import client_session
 from swarmcache.protocol.auth import CHALLENGE_BYTES, HELLO_BYTES, ClusterKey, Keyring
 from swarmcache.protocol.data import RESPONSE_BYTES, ChunkRequest
 from swarmcache.protocol.records import RECORD_BYTES, SEALED_RECORD_BYTES
-from swarmcache.storage.chunk_sources import MemorySource
-from swarmcache.units import HostPort
+from swarmcache.storage.layout.chunk_sources import MemorySource
 from tests.support.relay import DAMAGES, Relay
 from tests.unit.net import test_link
 from tests.unit.net.test_data_plane import (

@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from swarmcache.base.units import HostPort
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
@@ -24,7 +25,6 @@ from swarmcache.net.http import serving_http
 from swarmcache.net.link import Link, client_session, connect, connect_to_node, serve
 from swarmcache.protocol.auth import ClusterKey, Keyring, Purpose
 from swarmcache.protocol.control import MESSAGE_MAX_BYTES
-from swarmcache.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 OTHER_KEY = Keyring([ClusterKey.from_secret(b"the secret of that cluster")])

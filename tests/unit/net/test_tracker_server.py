@@ -12,6 +12,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
+from swarmcache.base.units import HostPort
 from swarmcache.core.tracker.events import (
     JournalGrant,
     NodeConnected,
@@ -26,7 +27,6 @@ from swarmcache.net.tracker_server import TrackerServer
 from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.protocol.control import Lease, NodeAddress
 from swarmcache.storage.lease_journal import LeaseJournal
-from swarmcache.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 DEADLINE_S = 20.0

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from swarmcache.clock import now_s
+from swarmcache.base.clock import now_s
 from swarmcache.runtime import driver as machine_shell
 from swarmcache.runtime.driver import Driver
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.storage import cache_index
 from swarmcache.storage.cache_dir import CacheDir, Removal
-from swarmcache.storage.cache_index import USERS_MAX, CacheIndex, Entry, Replica, Trust
-from swarmcache.storage.disk_calls import Stamp
-from swarmcache.storage.user_tree import User
+from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.index import cache_index
+from swarmcache.storage.index.cache_index import USERS_MAX, CacheIndex, Entry, Replica, Trust
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

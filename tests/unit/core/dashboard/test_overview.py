@@ -3,12 +3,12 @@
 import msgspec
 import pytest
 
+from swarmcache.base.file_servers import user_mount_name
 from swarmcache.core.dashboard.overview import OVERDUE_S, Overview
 from swarmcache.core.dashboard.transfers import PERCENTS_MAX, TRANSFERS_MAX
 from swarmcache.core.dashboard.warnings import LONG_WAIT_S, LOST_WARNING_S
 from swarmcache.core.tracker import nodes
 from swarmcache.core.tracker.events import NodeConnected
-from swarmcache.file_servers import user_mount_name
 from swarmcache.protocol.control import (
     Heartbeat,
     Join,

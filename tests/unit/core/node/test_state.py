@@ -67,10 +67,10 @@ from swarmcache.core.node.events import (
     WriteFailed,
 )
 from swarmcache.core.node.fetching import ABANDON_S
-from swarmcache.core.node.in_flight import STREAMS_MAX
-from swarmcache.core.node.neighbours import LINGER_S
-from swarmcache.core.node.seeding import CHECK_AGAIN_S
 from swarmcache.core.node.state import NodeState
+from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
+from swarmcache.core.node.swarming.neighbours import LINGER_S
+from swarmcache.core.node.swarming.seeding import CHECK_AGAIN_S
 from swarmcache.core.node.swarms import DISTRUST_S
 from swarmcache.protocol.control import (
     BetweenNodes,

@@ -21,15 +21,15 @@ from swarmcache.core.node.events import (
     TimePassed,
 )
 from swarmcache.core.node.state import NodeState
-from swarmcache.daemon import dispatch
-from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers import cache as cache_requests
 from swarmcache.daemon.handlers.cache import REQUESTS_PER_USER_MAX, CacheHandler
-from swarmcache.daemon.ipc import LocalServer
-from swarmcache.daemon.source import SourceExaminer
+from swarmcache.daemon.local import dispatch
+from swarmcache.daemon.local.dispatch import Dispatcher
+from swarmcache.daemon.local.ipc import LocalServer
+from swarmcache.daemon.local.user_names import user_name
+from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.stored import selection
-from swarmcache.daemon.transfers import Transfers
-from swarmcache.daemon.user_names import user_name
+from swarmcache.daemon.transfers.files import Transfers
 from swarmcache.disk import Cache, Entry, User
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.local import (
@@ -50,11 +50,11 @@ from swarmcache.protocol.local import (
 )
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.cache_index import LISTED_ROWS, Replica, Trust
-from swarmcache.storage.disk_calls import Stamp
+from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.index.cache_index import LISTED_ROWS, Replica, Trust
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
-from tests.unit.storage.test_directories import Tree
+from tests.unit.storage.directories.test_directories import Tree
 
 DEADLINE_S = 20.0
 FILES = 10_000

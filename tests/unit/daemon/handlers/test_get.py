@@ -18,12 +18,12 @@ from swarmcache.core.directories.request import DirectoryRequest, Goal
 from swarmcache.core.node.events import AnswerStatus, NodeEvent, StatusWanted
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.directory_downloads import DirectoryDownload
-from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers import get as get_module
 from swarmcache.daemon.handlers import status
 from swarmcache.daemon.handlers.get import Holds
-from swarmcache.daemon.ipc import LocalConnection, LocalServer
-from swarmcache.daemon.user_names import user_name
+from swarmcache.daemon.local.dispatch import Dispatcher
+from swarmcache.daemon.local.ipc import LocalConnection, LocalServer
+from swarmcache.daemon.local.user_names import user_name
 from swarmcache.disk import Cache
 from swarmcache.protocol.local import AnyRequest, Cached, StatusOf
 from swarmcache.storage.cache_dir import CacheDir

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers.locate import THREADS_PER_USER_MAX, LocateHandler
-from swarmcache.daemon.source import SourceFile
+from swarmcache.daemon.local.dispatch import Dispatcher
+from swarmcache.daemon.sources.examiner import SourceFile
 from swarmcache.disk import User
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.local import (

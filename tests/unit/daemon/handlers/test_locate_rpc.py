@@ -12,9 +12,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from swarmcache.core.node.holder_survey import HolderSurvey
+from swarmcache.base.units import HostPort
+from swarmcache.core.node.queries.holder_survey import HolderSurvey
 from swarmcache.daemon.handlers.locate import LocateHandler, run_survey
-from swarmcache.daemon.user_names import user_name
+from swarmcache.daemon.local.user_names import user_name
 from swarmcache.disk import Cache
 from swarmcache.errors import AuthenticationFailed, BadMessage, PeerUnavailable
 from swarmcache.net.http import serving_http
@@ -32,7 +33,6 @@ from swarmcache.protocol.control import (
     encode,
 )
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.units import HostPort
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
 

@@ -18,13 +18,13 @@ from typing import Any, ClassVar
 import pytest
 from blake3 import blake3
 
+from swarmcache.base.clock import now_s
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.client import slot as write_slot
+from swarmcache.client.connection import slot as write_slot
+from swarmcache.client.connection.local_socket import Connection, parse_answer
+from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.copy import CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.local_socket import Connection, parse_answer
-from swarmcache.client.slot import Slot
-from swarmcache.clock import now_s
 from swarmcache.config import load
 from swarmcache.core.node.events import (
     AddReplica,
@@ -38,11 +38,11 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.core.node.writes import PIECE_S
 from swarmcache.daemon.credentials import ClientFile
-from swarmcache.daemon.dispatch import Dispatcher
 from swarmcache.daemon.handlers.write import WriteHandler
-from swarmcache.daemon.ipc import LocalServer
-from swarmcache.daemon.source import SourceExaminer
-from swarmcache.daemon.transfers import Transfers
+from swarmcache.daemon.local.dispatch import Dispatcher
+from swarmcache.daemon.local.ipc import LocalServer
+from swarmcache.daemon.sources.examiner import SourceExaminer
+from swarmcache.daemon.transfers.files import Transfers
 from swarmcache.disk import Cache, User
 from swarmcache.protocol import local as protocol
 from swarmcache.protocol.local import (

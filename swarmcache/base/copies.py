@@ -1,0 +1,46 @@
+"""Recognises a cache on the disk, and tells its copies from the files that a job has written.
+
+Copies are read-only, except in an *editable* cache, which belongs to one job of ``run``.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+
+from swarmcache.base.locations import OWN_DIRECTORY
+
+# In a user's editable cache directory: changed copies that a later request has replaced.
+REPLACED_DIRECTORY = b".swarmcache-replaced"
+# Allows for a rename after the last write. A source is at least 10 ms old when it is copied.
+_SAME_MOMENT_NS = 5 * 10**6
+
+
+def was_written(status: os.stat_result) -> bool:
+    """Whether a file's last change was a write. That of a copy is to get the source's mtime."""
+    return 0 <= status.st_ctime_ns - status.st_mtime_ns < _SAME_MOMENT_NS
+
+
+def is_alike(copy: os.stat_result, source: os.stat_result) -> bool:
+    """Whether size and mtime agree. The cache disk may store whole seconds only."""
+    mtimes_ns = (source.st_mtime_ns, source.st_mtime_ns // 10**9 * 10**9)
+    return copy.st_size == source.st_size and copy.st_mtime_ns in mtimes_ns
+
+
+def user_directory_of(directory: bytes) -> bytes:
+    """The ``<cache.dir>/<user>`` at or above a directory; empty if it is in no cache."""
+    while directory and not is_user_directory(directory):
+        directory = directory.rpartition(b"/")[0]
+    return directory
+
+
+def is_user_directory(directory: bytes) -> bool:
+    """Whether this is ``<cache.dir>/<user>``. Another user cannot make a directory look like it."""
+    try:
+        status = os.lstat(directory)
+        if status.st_mode & (stat.S_ISVTX | stat.S_IRWXO) != stat.S_ISVTX:
+            return False
+        own = os.lstat(os.path.join(os.path.dirname(directory), os.fsencode(OWN_DIRECTORY)))
+    except OSError:
+        return False
+    return own.st_uid == status.st_uid and own.st_uid in (0, os.geteuid())

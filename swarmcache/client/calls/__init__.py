@@ -1,0 +1,1 @@
+"""Calls to a file server that may hang."""

@@ -1,0 +1,633 @@
+"""The client side of the daemon's local socket: discovery, authentication, connection pool, codec.
+
+Every import slows down a cache hit, so this file uses little even of the standard library. It
+avoids ``socket`` (4 ms), ``json`` (9 ms), ``typing`` and ``pathlib``, and parses the replies for
+a file that gets cached by hand. ``protocol/local.py`` defines the messages.
+
+Invariant: a ``Connection`` leads to a daemon of this user or of root, through a directory that one
+of the two owns and no other user can write.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import stat
+import struct
+import time
+
+# The C module behind ``socket``: it takes 0.3 ms to import instead of 4 ms.
+from _socket import (
+    AF_UNIX,
+    MSG_DONTWAIT,
+    MSG_PEEK,
+    SCM_RIGHTS,
+    SHUT_RDWR,
+    SO_PEERCRED,
+    SO_SNDTIMEO,
+    SOCK_STREAM,
+    SOL_SOCKET,
+    socket,
+)
+from binascii import Error as Base64Error
+from binascii import a2b_base64, b2a_base64
+
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.locations import (
+    CONFIG_FILE_MAX_BYTES,
+    SWARMS_DIRS,
+    SYSTEM_SOCKET,
+    default_socket_candidates,
+    find_config_file,
+    is_swarm_socket,
+    sockets_meant_by,
+    swarm_sockets,
+)
+from swarmcache.client.calls.threads import listen_for_daemon
+from swarmcache.errors import (
+    BadMessage,
+    ConfigError,
+    DaemonUnavailable,
+    NoDescriptor,
+    ReasonCode,
+    RequestUnread,
+    known_reason_code,
+)
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from typing import Any
+
+SILENCE_MAX_S = 30.0  # the daemon sends a line every second unless it is hung or suspended
+SEND_MAX_S = 10  # timeout for connect and send
+DESCRIPTORS_PAUSE_S = 0.01
+USE_RUN = "put 'swarmcache run' in front of the job's command"
+# The pool size, equal to the number of concurrent lookups. Hundreds of data loader workers keep
+# their pools for days, and the daemon allows 1,024 connections per user. A larger pool would not be
+# faster, because a busy client reuses each connection immediately.
+IDLE_MAX = 2
+REPLY_MAX_BYTES = 64 * 1024
+FOUND_MAX_BYTES = 2 << 20  # 192 paths of 4 kB at most, in base64
+STATUS_MAX_BYTES = 256 * 1024 * 1024  # a few kB for each of 10,000 nodes
+RECEIVE_BYTES = 64 * 1024
+OVERFLOW_UID = "/proc/sys/kernel/overflowuid"
+
+_CACHED_STARTS = b'{"answer":"cached","path":"'
+_PROGRESS_STARTS = b'{"answer":"progress"'
+_FOUND_STARTS = b'{"answer":"found","paths":['
+_CONSTANTS = {"true": True, "false": False, "null": None}
+_DIGITS_MAX = 19  # of a size in bytes
+
+
+def reason_of(error: OSError | ValueError) -> str:
+    """Return an error's message without the errno and the quoted path."""
+    return getattr(error, "strerror", None) or str(error)
+
+
+class _Socket(socket):
+    """Closes itself without a ResourceWarning, since a signal can interrupt its new owner."""
+
+    def __del__(self) -> None:
+        self.close()
+
+
+class Connection:
+    """A connection to the daemon, with its receive buffer. It carries one request at a time.
+
+    ``daemon_uid``: the user that the daemon runs as. ``path``: its socket.
+    """
+
+    daemon_uid: int
+
+    def __init__(self, path: bytes, *, wait: bool = True) -> None:
+        """Connect. Raises DaemonUnavailable, also for an untrusted daemon.
+
+        Without ``wait`` no call blocks, and connecting fails if the daemon's backlog is full.
+        """
+        self.path = path
+        self._received = b""
+        try:
+            self._socket = _Socket(AF_UNIX, SOCK_STREAM)
+        except OSError as error:
+            raise NoDescriptor(f"{os.fsdecode(path)}: {reason_of(error)}") from error
+        try:
+            self._connect(path, wait)
+        except BaseException:
+            self._socket.close()
+            raise
+
+    def _connect(self, path: bytes, wait: bool) -> None:
+        name = os.fsdecode(path)
+        try:
+            check_directory(path, os.stat(os.path.dirname(path) or b"."), os.geteuid())
+            # With a program's default timeout, even MSG_DONTWAIT would block.
+            self._socket.settimeout(None if wait else 0.0)
+            # SO_SNDTIMEO also limits connect(). A non-blocking socket would fail instead of waiting
+            # when the daemon's backlog is full.
+            self._socket.setsockopt(SOL_SOCKET, SO_SNDTIMEO, struct.pack("@ll", SEND_MAX_S, 0))
+            self._socket.connect(path)
+            self.daemon_uid = uid_behind(self._socket)
+        except OSError as error:
+            raise DaemonUnavailable(f"{name}: {reason_of(error)}") from error
+        _check_owner(f"the daemon at {name}", self.daemon_uid, path, os.geteuid())
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def hang_up(self) -> None:
+        """Shut the connection down, which also wakes a thread that waits for a reply."""
+        from contextlib import suppress
+
+        with suppress(OSError):  # the daemon closed it first
+            self._socket.shutdown(SHUT_RDWR)
+
+    def alive(self) -> bool:
+        """Whether the connection is open and has no unexpected data."""
+        try:
+            self._socket.recv(1, MSG_DONTWAIT)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        return False
+
+    def has_answer(self) -> bool:
+        """Whether unread data has arrived."""
+        try:
+            return bool(self._socket.recv(1, MSG_DONTWAIT | MSG_PEEK))
+        except OSError:
+            return False
+
+    def send(self, line: bytes, *fds: int) -> None:
+        """Send a request with its file descriptors. Raises OSError."""
+        if not fds:
+            self._socket.sendall(line)
+            return
+        rights = (SOL_SOCKET, SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds))
+        sent = self._send_with(line, rights)
+        if sent < len(line):
+            self._socket.sendall(line[sent:])
+
+    def _send_with(self, line: bytes, rights: tuple[int, int, bytes]) -> int:
+        late_at_s = time.monotonic() + SEND_MAX_S
+        while True:
+            try:
+                return self._socket.sendmsg([line], [rights])
+            except OSError as error:
+                # This user has too many descriptors in flight (unix(7)). The kernel gives no
+                # notification when that ends, but the daemon receives them quickly.
+                if error.errno != errno.ETOOMANYREFS or time.monotonic() >= late_at_s:
+                    raise
+                time.sleep(DESCRIPTORS_PAUSE_S)
+
+    def send_what_fits(self, data: bytes) -> int:
+        """Send without blocking and return the number of bytes sent. Raises OSError."""
+        try:
+            return self._socket.send(data, MSG_DONTWAIT)
+        except BlockingIOError:
+            return 0
+
+    def receive(self, max_bytes: int = REPLY_MAX_BYTES) -> list[bytes]:
+        """Wait for data and return the complete lines.
+
+        Raises DaemonUnavailable if the daemon disconnected, BadMessage if a line is too long.
+        """
+        try:
+            arrived = self._socket.recv(RECEIVE_BYTES)
+        except ConnectionResetError as error:  # on a UNIX socket: closed with unread data
+            raise RequestUnread("the daemon ended before it read the request") from error
+        except OSError as error:
+            raise DaemonUnavailable(f"the daemon went away: {reason_of(error)}") from error
+        if not arrived:
+            raise DaemonUnavailable("the daemon went away in mid-request")
+        *lines, self._received = (self._received + arrived).split(b"\n")
+        if len(self._received) > max_bytes:
+            raise BadMessage("the daemon's reply is too long")
+        return lines
+
+    def lines(self, max_bytes: int, silence_max_s: float = SILENCE_MAX_S) -> Iterator[bytes]:
+        """Yield lines as they arrive. Raises DaemonUnavailable, BadMessage."""
+        arrival = select.poll()
+        arrival.register(self.fileno(), select.POLLIN)
+        while True:
+            if not listen_for_daemon(arrival, silence_max_s):
+                raise DaemonUnavailable(f"the daemon did not respond for {silence_max_s:.0f} s")
+            yield from self.receive(max_bytes)
+
+    def receive_line(self, max_bytes: int, silence_max_s: float = SILENCE_MAX_S) -> bytes:
+        """Wait for one line. Raises DaemonUnavailable, BadMessage."""
+        return next(self.lines(max_bytes, silence_max_s))
+
+
+def uid_behind(sock: socket) -> int:
+    """Return the uid of a UNIX socket's peer or, if it is listening, of its creator.
+
+    Raises OSError.
+    """
+    return process_behind(sock)[1]
+
+
+def process_behind(sock: socket) -> tuple[int, int]:
+    """Like ``uid_behind``, but return (pid, uid). The pid is 0 outside this PID namespace."""
+    credentials = sock.getsockopt(SOL_SOCKET, SO_PEERCRED, struct.calcsize("3i"))
+    pid, uid, _ = struct.unpack("3i", credentials)
+    return pid, uid
+
+
+def check_directory(path: bytes, directory: os.stat_result, client_uid: int) -> None:
+    """Raise DaemonUnavailable if another user could replace the socket in this directory."""
+    what = f"the directory of {os.fsdecode(path)}"
+    _check_owner(what, directory.st_uid, path, client_uid)
+    if directory.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        raise DaemonUnavailable(f"{what} may be written by others")
+
+
+def _check_owner(what: str, uid: int, path: bytes, client_uid: int) -> None:
+    if uid not in (0, client_uid) and not _is_unmapped_root(uid, path):
+        raise DaemonUnavailable(f"{what} belongs to user {uid}, who is neither you nor root")
+
+
+def _is_unmapped_root(uid: int, path: bytes) -> bool:
+    """Whether ``uid`` is the host's root, seen from a user namespace that does not map it.
+
+    All unmapped users appear as the overflow uid, so the path decides: only root can listen on the
+    system socket.
+    """
+    if path != os.fsencode(SYSTEM_SOCKET):
+        return False
+    try:
+        with open("/proc/self/uid_map", "rb") as known, open(OVERFLOW_UID, "rb") as unknown:
+            root_known = any(line.split()[1] == b"0" for line in known)
+            return not root_known and uid == int(unknown.read())
+    except OSError:  # no /proc
+        return False
+
+
+class Connections:
+    """A thread-safe pool of connections to one daemon.
+
+    ``socket_path``, ``config_file``: see ``connect``. A forked child starts with an empty pool,
+    because the inherited connections are its parent's. ``knows_groups``: the daemon has not refused
+    a lookup with ``group``.
+    """
+
+    def __init__(self, socket_path: bytes | None = None, config_file: bytes | None = None) -> None:
+        self._socket_path = socket_path
+        self._config_file = config_file
+        self.knows_groups = True
+        self._idle: list[Connection] = []
+        self._pid = os.getpid()
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.pop().close()
+
+    def send(self, line: bytes, *fds: int) -> tuple[Connection, bool]:
+        """Send a request; return the connection and whether it came from the pool.
+
+        Raises DaemonUnavailable.
+        """
+        if self._pid != os.getpid():
+            self.close()  # first, so that no other thread takes an inherited one
+            self._pid = os.getpid()
+        while True:
+            try:
+                connection = self._idle.pop()  # atomic, like append(): threads share the list
+            except IndexError:
+                break
+            try:
+                connection.send(line, *fds)
+                return connection, True
+            except OSError:  # its daemon has exited; there may be a new one
+                connection.close()
+        try:
+            return self._send_on_new(line, *fds), False
+        except RequestUnread:  # the daemon has just exited; try its successor
+            return self._send_on_new(line, *fds), False
+
+    def _send_on_new(self, line: bytes, *fds: int) -> Connection:
+        """Send on a new connection. Raises DaemonUnavailable."""
+        connection = self.connect()
+        try:
+            connection.send(line, *fds)
+        except OSError as error:
+            ended = isinstance(error, BrokenPipeError)
+            if ended and connection.has_answer():  # refused: the reply has the reason
+                return connection
+            connection.close()
+            kind = RequestUnread if ended else DaemonUnavailable
+            raise kind(f"the daemon went away: {reason_of(error)}") from error
+        return connection
+
+    @property
+    def has_idle(self) -> bool:
+        """Whether the pool has an idle connection."""
+        return bool(self._idle)
+
+    def connect(self) -> Connection:
+        """Open a new connection. Raises DaemonUnavailable."""
+        return connect(self._socket_path, self._config_file)
+
+    def report_fallbacks(self, reason_codes: Sequence[str]) -> None:
+        """Have the daemon count fallbacks that the client has decided on: one per code.
+
+        This never waits and never fails. A daemon that hangs reads the report when it recovers.
+        """
+        if reason_codes:
+            self._notify(fell_back_line(reason_codes))
+
+    def report_slow_file_server(self) -> None:
+        """Have the daemon check whether a mount hangs. This never waits for it and never fails."""
+        self._notify(b'{"op":"check_mounts"}\n')
+
+    def _notify(self, line: bytes) -> None:
+        try:
+            # Not from the pool, because an older daemon closes the connection.
+            connection = connect(self._socket_path, self._config_file, wait=False)
+            try:
+                connection.send(line)
+            finally:
+                connection.close()
+        except (DaemonUnavailable, OSError):
+            return
+
+    def give_back(self, connection: Connection) -> None:
+        """Return a connection to the pool after its final reply."""
+        if len(self._idle) < IDLE_MAX:
+            self._idle.append(connection)
+        else:
+            connection.close()
+
+
+# --- lines ---------------------------------------------------------------------------------------
+
+
+def get_line(
+    real_path: bytes,
+    wait_s: float | None,
+    tree: bytes | None = None,
+    hold: int | None = None,
+    progress: bool = True,
+    stream: bool = False,
+) -> bytes:
+    """Encode a ``Get`` request."""
+    more = _wait(wait_s)
+    if tree is not None:
+        more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
+    if hold is not None:
+        more += b',"hold":%d' % hold
+    if stream:
+        more += b',"stream":true'
+    if progress:
+        more += b',"progress":true'
+    path = b2a_base64(real_path, newline=False)
+    return b'{"op":"get","path":"%s"%s}\n' % (path, more)
+
+
+def release_line(hold: int) -> bytes:
+    """Encode a ``Release`` request."""
+    return b'{"op":"release","hold":%d}\n' % hold
+
+
+def fell_back_line(reason_codes: Sequence[str]) -> bytes:
+    """Encode a ``FellBack`` request."""
+    known = [known_reason_code(code) for code in reason_codes]
+    counts = ",".join(f'"{code}":{known.count(code)}' for code in sorted(set(known)))
+    return b'{"op":"fell_back","counts":{%s}}\n' % counts.encode()
+
+
+def look_up_line(
+    count: int, wait_s: float | None, tree: bytes | None, *, group: bool = False
+) -> bytes:
+    """Encode a ``LookUp`` request that also fetches missing files."""
+    more = _wait(wait_s) + (b',"group":true' if group else b"")
+    if tree is not None:
+        more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
+    return b'{"op":"look_up","count":%d,"fetch":true%s}\n' % (count, more)
+
+
+def _wait(wait_s: float | None) -> bytes:
+    """Encode the ``wait_s`` field. Infinity is omitted, because JSON cannot express it."""
+    return b"" if wait_s is None or wait_s == float("inf") else b',"wait_s":%.3f' % wait_s
+
+
+def parse_found(line: bytes, count: int) -> tuple[list[bytes | None], dict[str, Any]]:
+    """Decode a ``Found`` reply: the copies, and its other fields. Raises BadMessage."""
+    paths, found, rest = line.removeprefix(_FOUND_STARTS).partition(b"]")
+    if not found or not line.startswith(_FOUND_STARTS):
+        raise BadMessage("not a reply to a lookup")
+    items = paths.split(b",")
+    if len(items) != count:
+        raise BadMessage(f"{len(items)} copies of {count} files")
+    fields: dict[str, Any] = {}
+    for name in ("fetched", "read"):  # without ``json``, whose import needs file descriptors
+        start = b',"%s":[' % name.encode()
+        if rest.startswith(start):
+            numbers, _, rest = rest.removeprefix(start).partition(b"]")
+            if not numbers.replace(b",", b"").isdigit():
+                raise BadMessage("an index that is not a number")
+            fields[name] = [int(number) for number in numbers.split(b",") if number]
+    if rest != b"}":
+        fields |= parse_answer(b"{" + rest[1:])
+    return [None if item == b"null" else path_of(item[1:-1]) for item in items], fields
+
+
+def path_of(text: bytes | str) -> bytes:
+    """Decode an absolute path from base64. Raises BadMessage."""
+    try:
+        path = a2b_base64(text)
+    except Base64Error as error:
+        raise BadMessage(f"a path that is not base64: {error}") from error
+    if not path.startswith(b"/") or b"\0" in path:
+        raise BadMessage("a path that is not absolute")
+    return path
+
+
+def parse_answer(line: bytes) -> dict[str, Any]:
+    """Decode one reply. Raises BadMessage."""
+    if line.startswith((_CACHED_STARTS, _PROGRESS_STARTS)) and (flat := _parse_flat(line)):
+        return flat
+    with IMPORTING:
+        import json  # 9 ms, which a cached file does not pay
+
+    try:
+        message = json.loads(line)
+    except ValueError as error:
+        raise BadMessage(f"not JSON: {error}") from error
+    if not isinstance(message, dict):
+        raise BadMessage("not a JSON object")
+    return message
+
+
+def _parse_flat(line: bytes) -> dict[str, Any] | None:
+    """Decode an object of plain strings, counts and constants; return None for anything else."""
+    # Without escapes, a quote after a comma ends a string or begins a name.
+    if not (line.startswith(b'{"') and line.endswith(b"}") and line.isascii()) or b"\\" in line:
+        return None
+    message: dict[str, Any] = {}
+    for field in line[2:-1].decode().split(',"'):
+        name, _, value = field.partition('":')
+        if value in _CONSTANTS:
+            message[name] = _CONSTANTS[value]
+        elif value.isdigit() and len(value) <= _DIGITS_MAX:
+            message[name] = int(value)
+        elif value.count('"') == 2 and value[0] == value[-1] == '"':
+            message[name] = value[1:-1]
+        else:
+            return None
+    return message
+
+
+def is_failure(line: bytes) -> bool:
+    """Whether a line is a ``Failed`` reply, without parsing it."""
+    return line.startswith(b'{"answer":"failed"')
+
+
+def is_progress(line: bytes) -> bool:
+    """Whether a line is a ``Progress`` reply, without parsing it."""
+    return line.startswith(_PROGRESS_STARTS)
+
+
+# --- finding the daemon --------------------------------------------------------------------------
+
+
+def connect(
+    socket_path: bytes | None, config_file: bytes | None, *, wait: bool = True
+) -> Connection:
+    """Connect to the named daemon, or else to this user's, or else to root's.
+
+    The last resort is a daemon of ``swarmcache run`` or ``start``. Raises NoDescriptor, or
+    DaemonUnavailable with a list of the attempts.
+    """
+    problems, remedy = [], USE_RUN
+    for path in _candidates(socket_path, config_file):
+        try:
+            return Connection(path, wait=wait)
+        except NoDescriptor:
+            raise
+        except DaemonUnavailable as error:
+            problems.append(str(error))
+            if is_swarm_socket(os.fsdecode(path), os.geteuid()):
+                remedy = ""
+    text = f"no daemon answers ({'; '.join(problems)})"
+    raise DaemonUnavailable(text, remedy=remedy, reason_code=ReasonCode.NO_DAEMON)
+
+
+def _candidates(socket_path: bytes | None, config_file: bytes | None) -> Iterator[bytes]:
+    yield from standing_sockets(socket_path, config_file)
+    if socket_path or _sockets_of_variable():
+        return
+    for parent in SWARMS_DIRS:
+        try:
+            names = os.listdir(parent)
+        except OSError:
+            continue
+        found = swarm_sockets(parent, names, os.environ, os.geteuid(), os.getsid(0))
+        yield from map(os.fsencode, found)
+
+
+def standing_sockets(socket_path: bytes | None, config_file: bytes | None) -> list[bytes]:
+    """The named socket, or else the default ones. Raises DaemonUnavailable for bad settings."""
+    if named := [socket_path] if socket_path else _sockets_of_variable():
+        return named
+    if configured := configured_socket(config_file):
+        return [configured]
+    return [os.fsencode(path) for path in default_socket_candidates(os.geteuid())]
+
+
+def _sockets_of_variable() -> list[bytes]:
+    try:
+        path = os.fsdecode(_expanded(os.environb.get(b"SWARMCACHE_SOCKET", b"")))
+    except ValueError as error:
+        raise DaemonUnavailable(f"SWARMCACHE_SOCKET: expected {error}") from error
+    found = sockets_meant_by(path, os.environ, os.geteuid()) if path else []
+    return [os.fsencode(each) for each in found]
+
+
+def _expanded(path: bytes) -> bytes:
+    """Expand ``~`` and variables as the daemon does. Raises ValueError."""
+    if b"$" not in path and not path.startswith(b"~"):
+        return path
+    with IMPORTING:
+        from swarmcache.base.path_expansion import expand_path
+
+    return os.fsencode(expand_path(os.fsdecode(path), os.environ, os.getuid()))
+
+
+def configured_socket(config_file: bytes | None) -> bytes | None:
+    """Return the socket named in the settings. Raises DaemonUnavailable if they are invalid.
+
+    Parsing the settings takes longer than a cache hit, so it is skipped unless they mention the
+    socket in an unusual way.
+    """
+    file = config_file or find_config_file(os.environ, os.getuid(), _is_readable)
+    if b"SWARMCACHE_DAEMON__SOCKET" not in os.environb:
+        path = plain_socket_setting(_read_settings(file)) if file else b""
+        if path == b"":
+            return None
+        try:
+            path = _expanded(path or b"")
+        except ValueError:  # the full parser reports it
+            path = b""
+        if path.startswith(b"/") and path == os.path.normpath(path):
+            return path
+    with IMPORTING:
+        from pathlib import Path
+
+        from swarmcache.config.loading import load_setting
+
+    try:
+        named = Path(os.fsdecode(file)) if file else None
+        # The variable may name the swarm of another job.
+        found = load_setting(("daemon", "socket"), {**os.environ, "SWARMCACHE_SOCKET": ""}, named)
+    except ConfigError as error:
+        raise DaemonUnavailable(str(error)) from error
+    return os.fsencode(found) if found else None
+
+
+def _is_readable(file: str) -> bool:
+    """Settings that the user cannot read are the daemon's; the client uses the default socket."""
+    return os.access(file, os.R_OK, effective_ids=True)
+
+
+def plain_socket_setting(text: bytes) -> bytes | None:
+    """Find ``socket = "/path"`` under ``[daemon]``, without a TOML parser. It is not expanded.
+
+    Returns b"" if only comments mention a socket, and None if the text needs the full parser.
+    """
+    section = path = b""
+    if b"socket" not in text:
+        return path
+    if b'"""' in text or b"'''" in text:  # a line may be part of a string
+        return None
+    for line in map(bytes.strip, text.splitlines()):
+        if line.startswith(b"["):
+            section = line.partition(b"#")[0].rstrip()
+        if b"socket" not in line or line.startswith(b"#"):
+            continue
+        key, *quoted = line.split(b'"', 2)
+        if path or section != b"[daemon]" or b"".join(key.split()) != b"socket=" or len(quoted) < 2:
+            return None
+        path, rest = quoted
+        if not (path and path.isascii() and b"\\" not in path and rest.lstrip()[:1] in (b"", b"#")):
+            return None
+    return path
+
+
+def _read_settings(file: str | bytes) -> bytes:
+    try:
+        with open(file, "rb") as opened:
+            data = opened.read(CONFIG_FILE_MAX_BYTES)
+    except OSError as error:
+        raise DaemonUnavailable(f"{os.fsdecode(file)}: {reason_of(error)}") from error
+    if b"\0" in data or not data[:1].isascii():
+        with IMPORTING:
+            from swarmcache.base.text_files import to_utf8
+
+        data = to_utf8(data)
+    return data

@@ -1,0 +1,946 @@
+"""The client's request engine: runs all requests of one call, from opening sources to the answers.
+
+The engine never waits for the daemon. ``start`` and ``receive`` do the work that is possible, and
+one of the file descriptors in ``awaited`` becomes readable when there is more. ``run`` drives it in
+the calling thread, ``aio.py`` in an event loop.
+
+Files are looked up in batches, and the daemon fetches the missing ones of a batch together. Files
+that are still missing, such as large ones, are requested one by one.
+
+A daemon or tracker up to 0.3.0 fetches only small files together, and only from peers. So if many
+are still missing, each client shuffles its remaining files: nodes that start together each read a
+different part, and fetch the rest from each other.
+
+Imported on every cache hit: see ``local_socket.py``.
+
+Invariant: a path with ``cached`` set was named by a daemon of this user or of root, exists, is
+readable and has the size of the source, and the source was the same file version after the
+transfer.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import stat
+import time
+from itertools import chain
+
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.calls.threads import (
+    GRACE_S,
+    AwakeClock,
+    await_daemon,
+    current_names,
+    is_in_branch,
+)
+from swarmcache.client.connection.local_socket import (
+    FOUND_MAX_BYTES,
+    SILENCE_MAX_S,
+    Connection,
+    Connections,
+    get_line,
+    is_failure,
+    is_progress,
+    look_up_line,
+    parse_answer,
+    parse_found,
+    path_of,
+    reason_of,
+)
+from swarmcache.client.files.source import (
+    Source,
+    fallback_path,
+    give_up_copies,
+    is_denied,
+    is_same,
+    open_source,
+    real_path_of,
+    requested_path,
+)
+from swarmcache.errors import (
+    BadMessage,
+    DaemonBusy,
+    DaemonRefused,
+    DaemonUnavailable,
+    NoDescriptor,
+    NotCached,
+    ReasonCode,
+    RequestUnread,
+    SourceUnreadable,
+)
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from typing import Any
+
+REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of small files
+ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
+LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
+# Batch size before the first reply, so that the first answers come early, and while most small
+# files must be requested one by one.
+FEW_FILES = 32
+SMALL_MAX_BYTES = 256 << 10  # see ``core/node/batches.py``
+# Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
+# daemon's threads would only contend.
+LOOK_UPS_MAX = 2
+# How often and how long a call asks a busy daemon again while none of its requests is under way.
+BUSY_PAUSE_S = 0.1
+BUSY_MAX_S = 30.0
+SPARE_FDS = 3  # left free when file descriptors run out: for a connection, and to create an alias
+CLOCK_TICK_MAX_NS = 10_000_000  # file timestamps lag the clock by up to one tick
+
+
+class Answer(str):
+    """The absolute path to use for one file or directory, with details of how it was obtained.
+
+    The string is the path of the verified copy if ``cached``, and otherwise that of the source. For
+    a symbolic link to a file it ends in the link's name. Pickling gives a plain string.
+
+    * ``asked``: the requested path.
+    * ``usable``: False if the source does not exist or cannot be read.
+    * ``hit``: the copy existed before the call.
+    * ``reason``: why the file is not cached, or a warning about a cached one.
+    * ``reason_code``: for a fallback, one word that classifies the reason; otherwise empty.
+    * ``size_bytes``, ``from_peers_bytes``, ``from_file_server_bytes``: the size, and where the
+      transferred bytes came from.
+    * ``copy_path``: where the copy is stored, under the source's real path.
+    * ``replaced``: the call replaced the user's copy of another version.
+    """
+
+    __slots__ = (
+        "asked",
+        "cached",
+        "copy_path",
+        "from_file_server_bytes",
+        "from_peers_bytes",
+        "hit",
+        "reason",
+        "reason_code",
+        "replaced",
+        "size_bytes",
+        "usable",
+    )
+
+    asked: str
+    cached: bool
+    copy_path: bytes
+    hit: bool
+    replaced: bool
+    usable: bool
+    reason: str
+    reason_code: str
+    size_bytes: int
+    from_peers_bytes: int
+    from_file_server_bytes: int
+
+    def __new__(
+        cls,
+        asked: bytes,
+        path: bytes,
+        *,
+        cached: bool = False,
+        hit: bool = False,
+        usable: bool = True,
+        reason: str = "",
+        reason_code: str = "",
+        size_bytes: int = 0,
+        from_peers_bytes: int = 0,
+        from_file_server_bytes: int = 0,
+    ) -> Answer:
+        self = super().__new__(cls, os.fsdecode(path))
+        self.asked = os.fsdecode(asked)
+        self.cached = cached
+        self.copy_path = path if cached else b""
+        self.hit = hit
+        self.replaced = False
+        self.usable = usable
+        self.reason = reason
+        self.reason_code = reason_code
+        self.size_bytes = size_bytes
+        self.from_peers_bytes = from_peers_bytes
+        self.from_file_server_bytes = from_file_server_bytes
+        return self
+
+    def at(self, path: bytes) -> Answer:
+        """Return the same answer with another path that leads to the same file."""
+        other = Answer(b"", path)
+        for name in Answer.__slots__:
+            setattr(other, name, getattr(self, name))
+        return other
+
+    @property
+    def path(self) -> str:
+        """The path as a plain ``str``, which ``yaml.safe_dump`` and ``torch.load`` need."""
+        return str(self)
+
+    def __str__(self) -> str:
+        return self[:]  # a slice of a subclass is a plain string
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (self[:],)
+
+    def complaints(self) -> list[str]:
+        """Return the warnings for the user, one line each."""
+        if self.usable and self.cached and not self.reason:
+            return []
+        rest = "; using the original path" if self.usable and not self.cached else ""
+        return [f"{self.asked!r}: {self.reason}{rest}"]
+
+    def __repr__(self) -> str:
+        state = "hit" if self.hit else "cached" if self.cached else self.reason
+        return f"<Answer {self[:]!r}: {state}>"
+
+    def check(self) -> Answer:
+        """Return this answer if it is a copy. Raises SourceUnreadable, NotCached."""
+        if not self.usable:
+            raise SourceUnreadable(f"{self.asked!r}: {self.reason}")
+        if not self.cached:
+            raise NotCached(f"{self.asked!r} is not cached: {self.reason}")
+        return self
+
+
+class Progress:
+    """The progress of one file.
+
+    ``index``: its position among the files of the call. ``joined``: the daemon was already fetching
+    it for another request. ``waiting_for_slot``: what ``waiting_for`` describes is a file server's
+    queue.
+    """
+
+    __slots__ = (
+        "asked",
+        "from_file_server_bytes",
+        "from_peers_bytes",
+        "index",
+        "joined",
+        "peers",
+        "recovered_bytes",
+        "size_bytes",
+        "waiting_for",
+        "waiting_for_slot",
+    )
+
+    def __init__(self, index: int, asked: bytes, message: dict[str, Any]) -> None:
+        """Raises KeyError, TypeError or ValueError for a malformed message."""
+        self.index = index
+        self.asked = os.fsdecode(asked)
+        self.size_bytes = int(message["size_bytes"])
+        self.from_peers_bytes = int(message["from_peers_bytes"])
+        self.from_file_server_bytes = int(message["from_file_server_bytes"])
+        self.recovered_bytes = int(message["recovered_bytes"])
+        self.peers = int(message["peers"])
+        self.waiting_for = str(message.get("waiting_for", ""))
+        queued = message.get("waiting_for_slot")
+        if queued is None:  # version 0.2.0 sends only the text
+            queued = self.waiting_for.startswith("a slot")
+        self.waiting_for_slot = bool(queued)
+        self.joined = message.get("joined") is True
+
+    def complete(self, answer: Answer) -> None:
+        """Take the final byte counts from the answer."""
+        self.size_bytes = answer.size_bytes
+        self.from_peers_bytes = answer.from_peers_bytes
+        self.from_file_server_bytes = answer.from_file_server_bytes
+        fetched_bytes = answer.from_peers_bytes + answer.from_file_server_bytes
+        self.recovered_bytes = max(0, answer.size_bytes - fetched_bytes)
+        self.waiting_for, self.waiting_for_slot = "", False
+
+
+def time_left_s(end_s: float | None, now_s: float) -> float | None:
+    """Return the time until a deadline, or None if there is no deadline."""
+    return None if end_s is None else max(0.0, end_s - now_s)
+
+
+def reported(connections: Connections, fallback: Answer) -> Answer:
+    """Have the daemon count a fallback that the client has decided on, and return it."""
+    connections.report_fallbacks([fallback.reason_code])
+    return fallback
+
+
+def check_copy(path: bytes, source: Source) -> str:
+    """Return why this copy of ``source`` cannot be used, or an empty string."""
+    try:
+        found = os.stat(path)
+    except OSError as error:
+        return f"the copy cannot be reached: {reason_of(error)}"
+    if not stat.S_ISREG(found.st_mode) or found.st_size != source.size_bytes:
+        return "the copy does not have the size of the source"
+    if not os.access(path, os.R_OK):
+        return "you have no permission to read the copy"
+    source.linked_ns = found.st_ctime_ns
+    return ""
+
+
+def keep_requested_name(answer: Answer, source: Source) -> Answer:
+    """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
+    if not source.is_link:
+        return answer
+    link, copy = requested_path(os.fsencode(answer.asked)), os.fsencode(answer)
+    user_dir = copy.removesuffix(source.real_path)
+    if user_dir == copy or link == source.real_path:
+        return answer
+    if link.startswith(user_dir + b"/"):  # the caller passed a path that ``get`` had printed
+        return answer.at(link) if real_path_of(link) == real_path_of(copy) else answer
+    try:
+        with IMPORTING:
+            from swarmcache.client.files.link_names import make_alias
+        alias, retargeted = make_alias(link, source.fd, copy, user_dir)
+    except OSError as error:  # for example, a container mounts the cache read-only
+        answer.reason = f"cannot give the copy the name of the link: {reason_of(error)}"
+        return answer
+    answer.replaced |= retargeted
+    return answer.at(alias)
+
+
+# --- requests ------------------------------------------------------------------------------------
+
+
+class Exchange:
+    """The state of one file of a call.
+
+    ``reused``: the request went over a pooled connection, and the daemon has not replied yet.
+    """
+
+    __slots__ = (
+        "asked",
+        "attempts",
+        "connection",
+        "index",
+        "progress",
+        "reused",
+        "silent_at_s",
+        "source",
+    )
+
+    def __init__(self, index: int, asked: bytes, source: Source) -> None:
+        self.index = index
+        self.asked = asked
+        self.source = source
+        self.attempts = 0
+        self.connection: Connection | None = None
+        self.progress: Progress | None = None
+        self.reused = False
+        self.silent_at_s = 0.0
+
+
+class LookUp:
+    """A batch of files whose copies are looked up in one request."""
+
+    __slots__ = ("connection", "files", "group", "silent_at_s")
+
+    def __init__(self, files: list[Exchange]) -> None:
+        self.files = files
+        self.connection: Connection | None = None
+        self.group = False
+        self.silent_at_s = 0.0
+
+
+class Found:
+    """The reply to a lookup; see ``protocol/local.py``."""
+
+    __slots__ = ("copies", "fetched", "read", "reason", "reason_code", "timed_out")
+
+    def __init__(self, line: bytes, count: int) -> None:
+        """Raises BadMessage, TypeError."""
+        self.copies, fields = parse_found(line, count)
+        self.fetched = set(fields.get("fetched", ()))
+        self.read = set(fields.get("read", ()))
+        self.timed_out = set(fields.get("timed_out", ()))
+        self.reason = str(fields.get("reason", ""))
+        self.reason_code = str(fields.get("reason_code", ReasonCode.OTHER))
+
+
+class Exchanges:
+    """All requests of one call: at most ``REQUESTS_MAX`` in flight, with the answers in order.
+
+    An unreachable or hung daemon is not retried within the call, so a thousand files cost one
+    timeout.
+    """
+
+    def __init__(
+        self,
+        connections: Connections,
+        paths: Iterable[bytes],
+        timeout_s: float | None = None,
+        on_progress: Callable[[Progress], None] | None = None,
+        trees: Mapping[bytes, bytes] | None = None,
+        *,
+        stream: bool = False,
+    ) -> None:
+        """``stream``: no job gets the paths, so ``cache.min_age`` need not keep the copies."""
+        self._connections = connections
+        self._stream = stream
+        self._trees = trees or {}
+        self._names = current_names()
+        self.links = self._names.links
+        self._waiting: Iterator[tuple[int, bytes]] = enumerate(paths)
+        self._began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
+        self._checked: set[tuple[str, bool]] = set()  # see ``_check_neighbours``
+        self._shuffled = False
+        self._look_up_files = FEW_FILES
+        self._look_up_files_max = FEW_FILES if is_in_branch() else LOOK_UP_FILES  # descriptors
+        self._deferred: list[tuple[int, bytes]] = []
+        self._on_progress = on_progress
+        self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+        self._awake = AwakeClock()  # of each ``silent_at_s``
+        self._sources: set[Source] = set()  # all open sources, so that ``close`` finds them
+        self._missed: list[Exchange] = []  # open, not cached, not yet requested
+        self._in_flight: dict[int, Exchange] = {}  # by the connection's file descriptor
+        self._look_ups: dict[int, LookUp] = {}  # likewise
+        self._answers: dict[int, Answer] = {}
+        self._next_index = 0
+        self._fault: DaemonUnavailable | None = None  # why no more requests are sent
+        self._unreported: list[str] = []  # the reason codes of fallbacks decided here
+        # Out of file descriptors or connections: a request must finish before another starts.
+        self._exhausted = False
+        self._busy_since_s: float | None = None  # since when the daemon has refused all requests
+        self._resume_at_s: float | None = None  # the end of the pause after such a refusal
+
+    def close(self) -> None:
+        """Cancel the requests in flight and close all sources, and report the fallbacks."""
+        for each in self._unanswered():  # not ``_forget``: a signal may have interrupted it
+            if each.connection is not None:
+                each.connection.close()
+        self._look_ups.clear()
+        self._in_flight.clear()
+        self._missed.clear()
+        while self._sources:
+            self._sources.pop().close()
+        reason_codes, self._unreported = self._unreported, []
+        if not isinstance(self._fault, RequestUnread):  # or no daemon would read the report
+            self._connections.report_fallbacks(reason_codes)
+
+    def run(self) -> Iterator[Answer]:
+        """Yield the answers in order, waiting for the daemon in the calling thread."""
+        try:
+            while True:
+                yield from self.take()
+                if self.start():
+                    continue
+                if self.done:
+                    return
+                self.receive(self.poll_timeout_s())
+        finally:
+            self.close()
+
+    def awaited(self) -> list[int]:
+        """Return the file descriptors on which replies are expected."""
+        return [*self._in_flight, *self._look_ups]
+
+    @property
+    def done(self) -> bool:
+        """Whether the answer for every path has been taken."""
+        return not (self._look_ups or self._in_flight or self._missed or self._answers)
+
+    def take(self) -> list[Answer]:
+        """Return the finished answers in request order, up to the first unfinished one."""
+        taken = []
+        while self._next_index in self._answers:
+            taken.append(self._answers.pop(self._next_index))
+            self._next_index += 1
+        return taken
+
+    def start(self) -> bool:
+        """Start on the next paths. Returns False if there are none or enough are in flight."""
+        if self._exhausted or self._resume_at_s is not None:
+            return False
+        if self._missed and len(self._in_flight) < REQUESTS_MAX:
+            self._ask(self._missed.pop(0))  # a few dozen at most
+            return True
+        if self._missed or len(self._look_ups) >= LOOK_UPS_MAX:
+            return False
+        opened, settled = self._open_batch()
+        if len(opened) > 1 and not self._fault:
+            self._look_up(LookUp(opened))
+        else:
+            self._missed += opened  # a single file needs no lookup
+        return settled or bool(opened)
+
+    def poll_timeout_s(self) -> float:
+        """Return the longest time to wait for a reply."""
+        silent_at_s = min((each.silent_at_s for each in self._unanswered()), default=float("inf"))
+        wait_s, now_s = self._awake.wait_s(silent_at_s), time.monotonic()
+        if self._resume_at_s is not None:
+            wait_s = min(wait_s, self._resume_at_s - now_s)
+        if self._deadline_s is not None:
+            wait_s = min(wait_s, self._deadline_s + GRACE_S - now_s)
+        return max(0.0, wait_s) + 0.001
+
+    def receive(self, wait_s: float = 0.0) -> None:
+        """Handle the replies that have arrived, and timeouts."""
+        self._poll(wait_s)
+        if self._resume_at_s is not None and time.monotonic() >= self._resume_at_s:
+            self._resume_at_s = None
+        if self._timed_out():
+            # This process may have been suspended (SIGSTOP) after poll() returned. Replies that
+            # arrived since then were on time, so poll again.
+            self._poll(0.0)
+            for each, fault in self._timed_out():
+                self._time_out(each, fault)
+
+    def _poll(self, wait_s: float) -> None:
+        arrivals = select.poll()  # unlike epoll, gevent provides a cooperative poll
+        for fd in self.awaited():
+            arrivals.register(fd, select.POLLIN)
+        for fd, _ in await_daemon(arrivals, wait_s):
+            if fd in self._in_flight:
+                self._receive(self._in_flight[fd])
+            else:
+                self._receive_found(self._look_ups[fd])
+
+    def _timed_out(self) -> list[tuple[Exchange | LookUp, DaemonUnavailable]]:
+        """Return the requests that have timed out, each with its error."""
+        if self._deadline_s is not None and time.monotonic() >= self._deadline_s + GRACE_S:
+            fault = DaemonUnavailable(
+                "the daemon did not answer in time", reason_code=ReasonCode.TIMEOUT
+            )
+            return [(each, fault) for each in self._unanswered()]
+        fault = DaemonUnavailable(f"the daemon did not respond for {SILENCE_MAX_S:.0f} s")
+        now_s = self._awake.now_s()
+        return [(each, fault) for each in self._unanswered() if now_s >= each.silent_at_s]
+
+    def _has_connection(self) -> bool:
+        """Whether a connection is idle or will become idle."""
+        return self._connections.has_idle or bool(self._unanswered())
+
+    def _unanswered(self) -> list[Exchange | LookUp]:
+        return [*self._in_flight.values(), *self._look_ups.values()]
+
+    # --- opening --------------------------------------------------------------------------------
+
+    def _open_batch(self) -> tuple[list[Exchange], bool]:
+        """Open the next batch. Also returns whether a source failed to open."""
+        opened: list[Exchange] = []
+        denied: list[bytes] = []
+        settled = False
+        while len(opened) < self._look_up_files and (item := self._next_path()) is not None:
+            index, asked = item
+            if opened and self._trees.get(asked) != self._trees.get(opened[0].asked):
+                self._deferred.append(item)  # all files of a request belong to one tree
+                break
+            try:
+                opened.append(Exchange(index, asked, self._open(asked)))
+            except SourceUnreadable as error:
+                short = _is_out_of_fds(error)
+                if short and (opened or self._in_flight or self._look_ups):
+                    self._deferred.append(item)  # retried when other sources are closed
+                    if len(opened) > SPARE_FDS:
+                        self._put_back(opened[-SPARE_FDS:])
+                        del opened[-SPARE_FDS:]
+                    break
+                self._answers[index] = answer = _not_opened(asked, error, usable=short)
+                if short:
+                    answer.reason_code = ReasonCode.OVERLOADED
+                    self._note_fallback(asked, answer.reason_code)
+                elif is_denied(error):
+                    denied.append(asked)
+                settled = True
+        if denied and not self._fault:
+            self._fault = give_up_copies(self._connections, denied, self._wait_s())
+        return opened, settled
+
+    def _open(self, asked: bytes) -> Source:
+        """Raises SourceUnreadable."""
+        source = open_source(asked, real=asked in self._trees, names=self._names)
+        self._sources.add(source)
+        return source
+
+    def _close(self, source: Source) -> None:
+        self._sources.remove(source)
+        source.close()
+
+    def _put_back(self, opened: list[Exchange]) -> None:
+        """Close sources that no request uses, and queue them to be opened again."""
+        while opened:
+            exchange = opened.pop()
+            self._close(exchange.source)
+            self._deferred.append((exchange.index, exchange.asked))
+
+    def _next_path(self) -> tuple[int, bytes] | None:
+        if self._deferred:
+            return self._deferred.pop()
+        return next(self._waiting, None)
+
+    def _wait_s(self) -> float | None:
+        """Return the timeout to send to the daemon."""
+        return None if self._deadline_s is None else max(0.0, self._deadline_s - time.monotonic())
+
+    # --- looking up -----------------------------------------------------------------------------
+
+    def _look_up(self, look_up: LookUp) -> None:
+        look_up.group = self._connections.knows_groups and not self._stream
+        tree = self._trees.get(look_up.files[0].asked)
+        line = look_up_line(len(look_up.files), self._wait_s(), tree, group=look_up.group)
+        fds = [exchange.source.fd for exchange in look_up.files]
+        try:
+            look_up.connection, _ = self._connections.send(line, *fds)
+        except NoDescriptor:  # the sources use them all: close all but one, and connect
+            first, *others = look_up.files
+            self._put_back(others)
+            self._missed.append(first)
+            return
+        except DaemonUnavailable as error:
+            self._give_up(look_up.files, error)
+            return
+        look_up.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
+        self._look_ups[look_up.connection.fileno()] = look_up
+
+    def _receive_found(self, look_up: LookUp) -> None:
+        """Finish the cached files. The others are requested singly, which also gives a reason."""
+        assert look_up.connection is not None
+        reports: list[Progress] = []
+        try:
+            found = _read_found(look_up, reports if self._on_progress else None)
+        except DaemonBusy:
+            self._forget(look_up).close()
+            self._shrink(look_up.files)
+            return
+        except DaemonRefused:
+            self._forget(look_up).close()
+            if look_up.group:  # a daemon up to 0.3.0
+                self._connections.knows_groups = False
+                self._look_up(look_up)
+            else:
+                self._missed += look_up.files
+            return
+        except (DaemonUnavailable, BadMessage, LookupError, TypeError, ValueError):
+            self._forget(look_up).close()
+            self._missed += look_up.files
+            return
+        look_up.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
+        for progress in reports:
+            self._report(progress)
+        if found is not None:
+            self._busy_since_s = None
+            self._connections.give_back(self._forget(look_up))
+            self._take_found(look_up.files, found)
+
+    def _shrink(self, refused: list[Exchange]) -> None:
+        """Ask for the files of a batch that a busy daemon has refused in halves, or singly."""
+        self._look_up_files = self._look_up_files_max = max(len(refused) // 2, FEW_FILES)
+        if len(refused) > FEW_FILES:
+            self._put_back(refused)
+        else:
+            self._missed += refused
+
+    def _take_found(self, files: list[Exchange], found: Found) -> None:
+        missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
+        small = [each for each in missing if each.source.size_bytes <= SMALL_MAX_BYTES]
+        scarce = 2 * len(small) >= len(files)
+        self._look_up_files = FEW_FILES if scarce else self._look_up_files_max
+        if scarce and not self._shuffled:
+            self._shuffle()
+        for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
+            if place in found.timed_out:
+                self._fall_back(exchange, found.reason, found.reason_code)
+            elif copy is None or check_copy(copy, exchange.source):
+                self._missed.append(exchange)
+            elif place not in found.fetched:
+                size_bytes = exchange.source.size_bytes
+                answer = Answer(exchange.asked, copy, cached=True, hit=True, size_bytes=size_bytes)
+                self._settle(exchange, answer)
+            elif is_same(exchange.asked, exchange.source):  # the fetch may have taken long
+                self._settle_fetched(exchange, copy, read=place in found.read)
+            else:
+                self._missed.append(exchange)
+
+    def _shuffle(self) -> None:
+        """Put the remaining files into a random order of batches."""
+        self._shuffled = True
+        rest = list(self._waiting)
+        parts = [rest[start : start + FEW_FILES] for start in range(0, len(rest), FEW_FILES)]
+        # Importing ``random`` would take longer than this sort.
+        self._waiting = chain.from_iterable(sorted(parts, key=lambda _: os.urandom(8)))
+
+    def _settle_fetched(self, exchange: Exchange, copy: bytes, *, read: bool) -> None:
+        size_bytes = exchange.source.size_bytes
+        answer = Answer(
+            exchange.asked,
+            copy,
+            cached=True,
+            size_bytes=size_bytes,
+            from_peers_bytes=0 if read else size_bytes,
+            from_file_server_bytes=size_bytes if read else 0,
+        )
+        if self._on_progress is not None:  # ``_settle`` fills in the bytes
+            counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
+            come = {**dict.fromkeys(counts, 0), "peers": int(not read)}
+            exchange.progress = Progress(exchange.index, exchange.asked, come)
+        self._settle(exchange, answer)
+
+    # --- single requests --------------------------------------------------------------------------
+
+    def _ask(self, exchange: Exchange) -> None:
+        if self._fault:
+            self._give_up([exchange], self._fault)
+            return
+        tree = self._trees.get(exchange.asked)
+        line = get_line(exchange.source.real_path, self._wait_s(), tree, stream=self._stream)
+        try:
+            exchange.connection, exchange.reused = self._connections.send(line, exchange.source.fd)
+        except NoDescriptor as error:
+            self._ask_later(exchange, error)
+            return
+        except DaemonUnavailable as error:
+            self._give_up([exchange], error)
+            return
+        exchange.attempts += 1
+        exchange.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
+        self._in_flight[exchange.connection.fileno()] = exchange
+
+    def _ask_later(self, exchange: Exchange, error: NoDescriptor) -> None:
+        """Retry when a file descriptor is free, or fall back if none can be freed."""
+        if self._missed:
+            self._put_back(self._missed)
+            self._missed.append(exchange)
+        elif self._in_flight or self._look_ups:
+            self._missed.append(exchange)
+            self._exhausted = True
+        else:
+            self._fall_back(exchange, str(error), error.reason_code)
+
+    def _ask_when_free(self, exchange: Exchange, error: DaemonBusy) -> None:
+        """Retry on a connection of this call, or else after a pause, in which the user's other
+        processes may finish their requests."""
+        exchange.attempts -= 1
+        if self._has_connection():
+            self._exhausted = not self._connections.has_idle
+        else:
+            now_s = time.monotonic()
+            self._busy_since_s = self._busy_since_s or now_s
+            if now_s >= self._busy_since_s + BUSY_MAX_S or self._wait_s() == 0:
+                self._give_up([exchange], error)
+                return
+            self._resume_at_s = now_s + BUSY_PAUSE_S
+        self._missed.append(exchange)
+
+    def _time_out(self, late: Exchange | LookUp, fault: DaemonUnavailable) -> None:
+        self._forget(late).close()
+        self._give_up(late.files if isinstance(late, LookUp) else [late], fault)
+
+    def _give_up(self, exchanges: list[Exchange], fault: DaemonUnavailable) -> None:
+        """Fall back for these files, and for all that are not requested yet."""
+        self._fault = fault.with_traceback(None)  # whose frames would keep this object alive
+        for exchange in exchanges:
+            self._fall_back(exchange, str(fault), fault.reason_code)
+
+    def _receive(self, exchange: Exchange) -> None:
+        try:
+            progress, answer, retry = _read_lines(exchange, self._on_progress is not None)
+        except DaemonUnavailable as error:
+            self._forget(exchange).close()
+            if exchange.reused:  # the pooled connection's daemon had already exited
+                exchange.attempts -= 1
+                self._ask(exchange)
+            elif isinstance(error, DaemonBusy):
+                self._ask_when_free(exchange, error)
+            elif not isinstance(error, RequestUnread):
+                self._fall_back(exchange, str(error), error.reason_code)
+            elif exchange.attempts == 1:  # the daemon exited; a new one may be starting
+                self._ask(exchange)
+            else:  # no daemon took over: do not retry for each file
+                self._give_up([exchange], error)
+        except DaemonRefused as error:
+            self._forget(exchange).close()
+            self._fall_back(exchange, str(error), ReasonCode.OVERLOADED)
+        except (BadMessage, KeyError, TypeError, ValueError) as error:
+            self._forget(exchange).close()
+            reason = f"the daemon sent an invalid reply: {error}"
+            self._fall_back(exchange, reason, ReasonCode.DAEMON_FAILED)
+        else:
+            exchange.reused, self._busy_since_s = False, None
+            exchange.silent_at_s = self._awake.now_s() + SILENCE_MAX_S
+            if progress is not None:
+                exchange.progress = progress
+                self._report(progress)
+            if answer is not None:
+                self._connections.give_back(self._forget(exchange))
+                self._finish(exchange, answer, retry)
+
+    def _finish(self, exchange: Exchange, answer: Answer, retry: bool) -> None:
+        """Accept the daemon's final reply, or retry if the source has changed."""
+        if answer.cached:
+            fault = check_copy(os.fsencode(answer.path), exchange.source)
+            if fault:
+                self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
+                return
+            # A hit was validated a moment ago, but a transfer may have taken hours.
+            if answer.hit:
+                self._settle(exchange, answer)
+                return
+        elif not retry:
+            self._settle(exchange, answer)
+            return
+        self._recheck_source(exchange, answer)
+
+    def _recheck_source(self, exchange: Exchange, answer: Answer) -> None:
+        """Reopen the source: finish if it is unchanged, and otherwise retry."""
+        try:
+            source = self._open(exchange.asked)
+        except SourceUnreadable as error:
+            if not _is_out_of_fds(error):
+                self._settle(exchange, _not_opened(exchange.asked, error))
+            elif answer.cached and is_same(exchange.asked, exchange.source):
+                self._settle(exchange, answer)
+            else:
+                self._fall_back(exchange, str(error), ReasonCode.OVERLOADED)
+            return
+        changed = source.version != exchange.source.version
+        self._close(exchange.source)
+        exchange.source = source
+        if answer.cached and not changed:
+            self._settle(exchange, answer)
+        elif exchange.attempts < ATTEMPTS_MAX:
+            self._ask(exchange)
+        elif answer.cached:
+            self._fall_back(exchange, "the source keeps changing", ReasonCode.SOURCE_CHANGED)
+        else:
+            self._fall_back(exchange, answer.reason, answer.reason_code)
+
+    def _fall_back(self, exchange: Exchange, reason: str, reason_code: str) -> None:
+        """Decide on the original path. The daemon itself counts those that it decides on."""
+        self._note_fallback(exchange.asked, reason_code)
+        self._settle(exchange, _original(exchange, reason, reason_code))
+
+    def _note_fallback(self, asked: bytes, reason_code: str) -> None:
+        if asked not in self._trees:  # a directory counts as a whole
+            self._unreported.append(reason_code)
+
+    def _report(self, progress: Progress) -> None:
+        if self._on_progress is not None:
+            self._on_progress(progress)
+
+    def _settle(self, exchange: Exchange, answer: Answer) -> None:
+        if answer.cached and exchange.progress is not None:
+            exchange.progress.complete(answer)
+            self._report(exchange.progress)
+        source = exchange.source
+        single = answer.cached and exchange.asked not in self._trees
+        if single:
+            answer = keep_requested_name(answer, source)
+        self._close(source)
+        if single and (answer.replaced or not answer.hit or source.linked_ns >= self._began_ns):
+            self._check_neighbours(answer, source.real_path)
+        self._answers[exchange.index] = answer
+
+    def _check_neighbours(self, answer: Answer, real_path: bytes) -> None:
+        """Leave no outdated copy beside a new one; each directory is checked once per call."""
+        user_dir = answer.copy_path.removesuffix(real_path)
+        key = (os.path.dirname(answer), answer.replaced)
+        if key in self._checked or user_dir in (b"", answer.copy_path):
+            return
+        self._checked.add(key)
+        printed = os.fsencode(answer)
+        requested = real_path
+        if printed != answer.copy_path:
+            requested = requested_path(os.fsencode(answer.asked))
+        end_s = float("inf") if self._deadline_s is None else self._deadline_s + GRACE_S
+        try:
+            with IMPORTING:
+                from swarmcache.client.files.siblings import Siblings
+            neighbours = Siblings(printed, requested, user_dir, end_s)
+            kept = neighbours.remove_outdated(self._connections, replaced=answer.replaced)
+        except OSError as error:
+            if answer.replaced:
+                answer.reason = f"cannot check the copies beside it: {reason_of(error)}"
+            return
+        trees = {path: os.path.dirname(path) for path in kept}
+        for update in Exchanges(self._connections, kept, self._wait_s(), None, trees).run():
+            if not update.cached:
+                answer.reason = f"the copy of {update.asked!r} is outdated: {update.reason}"
+
+    def _forget(self, each: Exchange | LookUp) -> Connection:
+        """Detach and return the connection of a finished request."""
+        connection = each.connection
+        assert connection is not None
+        in_flight = self._in_flight if isinstance(each, Exchange) else self._look_ups
+        del in_flight[connection.fileno()]
+        self._exhausted = False
+        each.connection = None
+        return connection
+
+
+def _is_out_of_fds(error: SourceUnreadable) -> bool:
+    """Whether the open failed because too many files are open."""
+    return getattr(error.__cause__, "errno", 0) in (errno.EMFILE, errno.ENFILE)
+
+
+def _not_opened(asked: bytes, error: SourceUnreadable, *, usable: bool = False) -> Answer:
+    return Answer(asked, requested_path(asked), usable=usable, reason=str(error))
+
+
+def _original(exchange: Exchange, reason: str, reason_code: str) -> Answer:
+    """Return the fallback: the path of the source, under the requested name."""
+    source = exchange.source
+    path = requested_path(exchange.asked) if source.is_link else source.real_path
+    path = fallback_path(exchange.asked, path, reason_code)
+    return Answer(
+        exchange.asked, path, reason=reason, reason_code=reason_code, size_bytes=source.size_bytes
+    )
+
+
+def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None:
+    """Return the reply to a lookup, if it has arrived. Its progress is added to ``reports``.
+
+    Raises as ``_read_lines`` does, and IndexError.
+    """
+    assert look_up.connection is not None
+    for line in look_up.connection.receive(FOUND_MAX_BYTES):
+        if is_failure(line):
+            busy = parse_answer(line).get("busy") is True
+            raise (DaemonBusy if busy else DaemonRefused)("the daemon has refused a lookup")
+        if not is_progress(line):
+            return Found(line, len(look_up.files))
+        if reports is not None:
+            message = parse_answer(line)
+            exchange = look_up.files[message["index"]]
+            reports.append(Progress(exchange.index, exchange.asked, message))
+    return None
+
+
+def _read_lines(
+    exchange: Exchange, progress_wanted: bool
+) -> tuple[Progress | None, Answer | None, bool]:
+    """Return the latest progress, the final answer and the retry flag, as far as received.
+
+    Raises DaemonUnavailable, DaemonRefused, and BadMessage, KeyError, TypeError or ValueError for
+    a malformed reply.
+    """
+    assert exchange.connection is not None
+    progress = None
+    for line in exchange.connection.receive():
+        if not progress_wanted and is_progress(line):
+            continue
+        message = parse_answer(line)
+        if message["answer"] != "progress":
+            return progress, _read_answer(exchange, message), message.get("retry") is True
+        progress = Progress(exchange.index, exchange.asked, message)
+    return progress, None, False
+
+
+def _read_answer(exchange: Exchange, message: dict[str, Any]) -> Answer:
+    """Convert the daemon's final reply. Raises DaemonBusy, and as ``_read_lines`` does."""
+    source = exchange.source
+    if message["answer"] != "cached":
+        reason = message["reason"]
+        if message.get("busy") is True:
+            raise DaemonBusy(reason)
+        if message["answer"] not in ("original", "failed") or not isinstance(reason, str):
+            raise ValueError(f"answer {message['answer']!r}")
+        if message["answer"] == "failed":
+            raise DaemonRefused(reason)
+        return _original(exchange, reason, str(message.get("reason_code", ReasonCode.OTHER)))
+    answer = Answer(
+        exchange.asked,
+        path_of(message["path"]),
+        cached=True,
+        hit=message["hit"] is True,
+        size_bytes=source.size_bytes,
+        from_peers_bytes=int(message.get("from_peers_bytes", 0)),
+        from_file_server_bytes=int(message.get("from_file_server_bytes", 0)),
+    )
+    answer.replaced = message.get("replaced") is True
+    return answer

@@ -1,0 +1,210 @@
+"""Opens source files with the caller's rights, and resolves their paths.
+
+Imported on every cache hit: see ``local_socket.py``.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.calls import open_files
+from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
+from swarmcache.client.calls.threads import check_cancelled, current_names
+from swarmcache.client.connection.local_socket import Connections, reason_of
+from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
+
+_READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY
+HUB_NAME_REFUSED = "expected a path; hf:// names are for get, prefetch and run"
+
+
+class Source:
+    """A source file that is open for reading, and its version."""
+
+    __slots__ = ("fd", "is_link", "linked_ns", "real_path", "size_bytes", "version")
+
+    def __init__(self, fd: int, real_path: bytes, found: os.stat_result, is_link: bool) -> None:
+        self.fd = fd
+        self.is_link = is_link  # whether the requested name is a symbolic link
+        self.linked_ns = 0  # ctime of its copy, which changes when the daemon links it for a user
+        self.real_path = real_path
+        self.size_bytes = found.st_size
+        self.version = (real_path, found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns)
+
+    def close(self) -> None:
+        open_files.close(self.fd)
+
+
+def open_source(asked: bytes, *, real: bool = False, names: Names | None = None) -> Source:
+    """Open a regular file. ``real``: ``asked`` is a real path already. Raises SourceUnreadable.
+
+    ``names``: those of the request, if that is not the current call.
+
+    The type is checked first, because opening a device or a FIFO has side effects. The open is
+    non-blocking, because the file may have become a FIFO since.
+    """
+    refuse_hub_name(asked)
+    fds: list[int] = []
+    try:
+        check_cancelled()
+        entry = (names or current_names()).lstat(asked)
+        is_link = stat.S_ISLNK(entry.st_mode)
+        _check_regular(os.stat(asked) if is_link else entry)
+        try:
+            _open_into(fds, asked, _READ | os.O_NONBLOCK)
+        except BlockingIOError:  # another process has a kernel lease: wait for it to be broken
+            _open_into(fds, asked, _READ)
+        (fd,) = fds
+        found = os.fstat(open_files.track(fd))
+        _check_regular(found)
+        os.set_blocking(fd, True)  # the daemon reads through this file descriptor
+        real_path = asked if real else _real_path_of_open(fd, asked)
+        check_cancelled()
+        return Source(fd, real_path, found, is_link)
+    except BaseException as error:
+        for fd in fds:
+            open_files.close(open_files.track(fd))
+        if isinstance(error, OSError | ValueError):
+            raise SourceUnreadable(reason_of(error)) from error
+        raise
+
+
+def refuse_hub_name(asked: bytes) -> None:
+    """For operations that do not resolve ``hf://`` names. Raises SourceUnreadable."""
+    if is_hub_name(asked):
+        raise SourceUnreadable(HUB_NAME_REFUSED)
+
+
+def _open_into(fds: list[int], path: bytes, flags: int) -> None:
+    """Open a file and append its descriptor to ``fds`` within one C call.
+
+    After a plain ``os.open``, a signal handler that raises before the assignment would leak it.
+    """
+    fds.extend(map(os.open, [path], [flags]))
+
+
+def is_denied(error: SourceUnreadable) -> bool:
+    """Whether the open failed for lack of permission. sshfs gives EPERM for any other failure."""
+    return getattr(error.__cause__, "errno", 0) == errno.EACCES
+
+
+def give_up_copies(
+    connections: Connections, denied: list[bytes], timeout_s: float | None
+) -> DaemonUnavailable | None:
+    """See ``cache_client.remove_denied``, which a hit does not import."""
+    with IMPORTING:
+        from swarmcache.client.connection.cache_client import remove_denied
+
+    return remove_denied(connections, [real_path_of(each) for each in denied], timeout_s)
+
+
+def is_same(asked: bytes, source: Source) -> bool:
+    """Whether the path still leads to the file version that was opened."""
+    try:
+        found = os.stat(asked)
+    except OSError:
+        return False  # reopening it reports the cause
+    return source.version[1:] == (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns)
+
+
+def _real_path_of_open(fd: int, asked: bytes) -> bytes:
+    """Return the real path of an open file according to the kernel. Raises OSError."""
+    try:
+        path = os.readlink(b"/proc/self/fd/%d" % fd)
+    except FileNotFoundError:  # no /proc
+        return os.path.realpath(asked)
+    if path.startswith(b"/") and not path.endswith(b" (deleted)"):
+        return path
+    return os.path.realpath(asked)  # just deleted, or the name really ends like that
+
+
+def _check_regular(found: os.stat_result) -> None:
+    if not stat.S_ISREG(found.st_mode):
+        kind = "a directory" if stat.S_ISDIR(found.st_mode) else "neither a file nor a directory"
+        raise SourceUnreadable(f"is {kind}")
+
+
+def is_directory(asked: bytes) -> bool:
+    """``os.path.isdir``, as the file server sees it."""
+    check_cancelled()
+    if is_hub_name(asked):
+        return False
+    try:
+        mode = current_names().lstat(asked).st_mode
+    except (OSError, ValueError):
+        return False
+    return os.path.isdir(asked) if stat.S_ISLNK(mode) else stat.S_ISDIR(mode)
+
+
+def lexists(asked: bytes) -> bool:
+    """``os.path.lexists``, as the file server sees it."""
+    current_names().enter(os.path.dirname(asked))
+    return os.path.lexists(asked)
+
+
+def real_path_of(asked: bytes) -> bytes:
+    """Return the real path of a file that need not exist. An empty path stays empty."""
+    if is_hub_name(asked):
+        return asked
+    current_names().revalidate(asked)
+    try:
+        return os.path.realpath(asked) if asked else asked
+    except (OSError, ValueError):  # no current directory; a NUL in the name
+        return asked
+
+
+def is_below_renamed_directory(asked: bytes) -> bool:
+    """Whether a path is relative, and the current directory is no longer at its absolute path.
+
+    The kernel keeps the old name of a current directory that another NFS client has renamed.
+    """
+    if asked.startswith(b"/"):
+        return False
+    current = None
+    try:
+        current, name = os.stat(b"."), os.getcwdb()
+        current_names().revalidate(name)
+        return not os.path.samestat(current, os.stat(name))
+    except OSError as error:
+        return current is not None and isinstance(error, FileNotFoundError | NotADirectoryError)
+
+
+def fallback_path(asked: bytes, resolved: bytes, reason_code: str) -> bytes:
+    """Return the absolute path ``resolved``, unless it may lead to another file than ``asked``."""
+    hangs = reason_code in (ReasonCode.TIMEOUT, ReasonCode.FILE_SERVER_HANGS)
+    return asked if not hangs and is_below_renamed_directory(asked) else resolved
+
+
+def link_target_of(asked: bytes) -> bytes:
+    """``os.path.realpath``, but relative where an absolute path would lead elsewhere.
+
+    Raises OSError.
+    """
+    if not is_below_renamed_directory(asked):
+        return os.path.realpath(asked)
+    for _ in range(LINKS_MAX):
+        if not os.path.islink(asked):
+            break
+        asked = os.path.join(os.path.dirname(asked), os.readlink(asked))
+    return asked
+
+
+def requested_path(asked: bytes) -> bytes:
+    """Return the absolute path with all symbolic links resolved, except a last one to a file.
+
+    The path need not exist. Links such as ``/dev/stdin`` are resolved, because they lead elsewhere
+    in each process.
+    """
+    if is_hub_name(asked):
+        return asked
+    try:
+        if os.path.islink(asked) and not os.path.isdir(asked):
+            directory, name = os.path.split(asked)
+            directory = os.path.realpath(directory)
+            if directory != b"/dev" and not directory.startswith(b"/proc/"):
+                return os.path.join(directory, name)
+        return os.path.realpath(asked) if asked else asked
+    except (OSError, ValueError):  # no current directory; a NUL in the name
+        return asked

@@ -1,0 +1,1 @@
+"""The commands that list, find, fill and empty the caches of nodes."""

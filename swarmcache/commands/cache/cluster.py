@@ -1,0 +1,293 @@
+"""Commands for the caches of all nodes: ``replicas`` and ``forget``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from swarmcache.base.quantities import parse_duration
+from swarmcache.base.units import rounded_size
+from swarmcache.client.connection import reply_stream
+from swarmcache.client.daemon_client import Client
+from swarmcache.commands.options import (
+    ConfigOption,
+    JsonOption,
+    SocketOption,
+    real_paths,
+)
+from swarmcache.commands.terminal.output import (
+    ExitStatus,
+    JsonArray,
+    duration_text,
+    path_fields,
+    printing,
+    shown_path,
+)
+from swarmcache.errors import DaemonUnavailable, LocalError
+from swarmcache.protocol.local import (
+    NODES_MAX,
+    PATHS_MAX,
+    AboutNodes,
+    ForgetOn,
+    NodeForgot,
+    NodeReplicas,
+    NodeSilent,
+    ReplicasOn,
+    decode_node_answer,
+    encode_request,
+)
+
+# The largest reply: a page of 256 replicas with paths of maximum length.
+REPLY_MAX_BYTES = 4 << 20
+NodeReply = NodeReplicas | NodeForgot | NodeSilent
+PATH_HELP = "The path of a source file or directory, which need not exist any more. / selects all."
+
+app = typer.Typer()
+
+OptionalPaths = Annotated[
+    list[str] | None, typer.Argument(metavar="PATH...", show_default=False, help=PATH_HELP)
+]
+
+
+@app.command()
+def replicas(
+    paths: OptionalPaths = None,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """List the files in the caches of all nodes.
+
+    Lists all files, or only those at or below PATH. Each line shows a file's size, the number of
+    nodes that hold it, the time since its last use on any node, and its path. A file that is not
+    cached on this node is shown by its version id. --json also names the nodes. Only for root and
+    the daemon's user.
+
+    On a head node without a daemon, the tracker and the nodes are asked directly. You must be able
+    to read the secret there. All files are then shown by version id, because nodes send no paths.
+
+    Exit code 1: a node could not be queried; it is named on stderr.
+    """
+
+    selected = _request_paths(paths)
+    with Client(socket, config_file) as client:
+        try:
+            status = client.status()
+        except DaemonUnavailable as error:
+            survey = _survey_directly(error, selected, socket, config_file)
+        else:
+            survey = Survey(Nodes(status))
+            for answer in survey.nodes.ask(client, ReplicasOn(paths=selected)):
+                survey.add(answer)
+    _print_files(survey.files, as_json=as_json)
+    raise typer.Exit(survey.nodes.code)
+
+
+@app.command()
+def forget(
+    paths: OptionalPaths = None,
+    unused_for: Annotated[
+        str | None,
+        typer.Option(
+            "--unused-for",
+            metavar="TIME",
+            show_default=False,
+            help="Only remove files unused for this long, such as 30d. 0 selects all. By default,"
+            " files used within cache.min_age are kept.",
+        ),
+    ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", "-f", help="Also remove pinned files and their pins.")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Remove files from the caches of all nodes.
+
+    Selects files at or below PATH, or by --unused-for. Sources are not touched. A file that is in
+    use, or pinned without --force, is kept and named on stderr; "rm" on its node can remove it. A
+    copy also counts as in use while its daemon uploads it, or syncs it to disk after a download.
+    Downloads in progress are not affected. Only for root and the daemon's user.
+
+    Exit code 0: all selected files were removed. 1: a file was kept, or a node could not be
+    queried.
+    """
+
+    unused_s = None
+    if unused_for is not None:
+        try:
+            unused_s = parse_duration(unused_for)
+        except ValueError as error:
+            raise typer.BadParameter(f"expected {error}", param_hint="--unused-for") from error
+    elif not paths:
+        raise typer.BadParameter("expected a PATH or --unused-for")
+    with Client(socket, config_file) as client:
+        request = ForgetOn([], _request_paths(paths), unused_s, force or msgspec.UNSET)
+        code = forget_replicas(client, request, as_json=as_json)
+    raise typer.Exit(code)
+
+
+@dataclass(slots=True)
+class File:
+    """A file version and the nodes that hold it. ``idle_s`` is the minimum over those nodes."""
+
+    size_bytes: int
+    idle_s: float
+    path: bytes = b""
+    nodes: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Totals:
+    """The running totals of ``forget`` for one node."""
+
+    dropped: int = 0
+    dropped_bytes: int = 0
+    kept: int = 0
+
+
+class Nodes(ExitStatus):
+    """The live nodes, according to gossip and the tracker, and the errors of querying them."""
+
+    def __init__(self, status: dict[str, Any]) -> None:
+        super().__init__()
+        self.names: dict[str, str] = {}  # by address
+        if own := status.get("node"):
+            self.names[own["address"]] = str(own.get("name") or own["address"])
+        cluster, members = status.get("cluster"), status.get("members") or []
+        alive = [each for each in members if each["state"] in ("alive", "suspect")]
+        for each in [*alive, *(cluster or {}).get("nodes", [])]:
+            self.names.setdefault(each["node"], str(each.get("name") or each["node"]))
+        if cluster is None and len(self.names) == 1:
+            self.fail(f"only this node can be queried: {status.get('reason')}")
+        if len(set(self.names.values())) < len(self.names):
+            self.names = {node: node for node in self.names}
+
+    def ask(
+        self, client: Client, request: AboutNodes, nodes: Sequence[str] | None = None
+    ) -> Iterator[NodeReply]:
+        """Yield the replies of these nodes (default: all), which the daemon relays.
+
+        Raises DaemonUnavailable, DaemonRefused, BadMessage.
+        """
+        asked = list(self.names) if nodes is None else list(nodes)
+        for start in range(0, len(asked), NODES_MAX):
+            request.nodes = asked[start : start + NODES_MAX]
+            answers: Iterator[NodeReply] = reply_stream.ask(
+                client.connections, encode_request(request), decode_node_answer, REPLY_MAX_BYTES
+            )
+            yield from answers
+
+    def report(self, silent: NodeSilent) -> None:
+        self.fail(f"cannot query {self.names[silent.node]}: {silent.reason}")
+
+
+@dataclass(slots=True)
+class Survey:
+    """The files in all caches, by version id."""
+
+    nodes: Nodes
+    files: dict[str, File] = field(default_factory=dict)
+
+    def add(self, answer: NodeReply) -> None:
+        if isinstance(answer, NodeSilent):
+            self.nodes.report(answer)
+        elif isinstance(answer, NodeReplicas):
+            for each in answer.replicas:
+                file = self.files.setdefault(each.version_id, File(each.size_bytes, each.idle_s))
+                file.idle_s = min(file.idle_s, each.idle_s)
+                file.path = file.path or each.path
+                file.nodes.append(self.nodes.names[answer.node])
+
+
+def _survey_directly(
+    no_daemon: DaemonUnavailable, paths: list[bytes], socket: Path | None, config_file: Path | None
+) -> Survey:
+    """On a head node, access to the secret replaces the daemon's check of the user."""
+    from swarmcache.commands.status.head_node import ask_tracker_instead
+    from swarmcache.net.direct import survey_replicas
+
+    config, cluster = ask_tracker_instead(no_daemon, socket, config_file)
+    if config.cluster.secret_file is None and os.geteuid() != 0:
+        raise LocalError(f"{no_daemon}, and without a secret only root may ask the nodes directly")
+    survey = Survey(Nodes({"cluster": cluster}))
+    survey_replicas(config, list(survey.nodes.names), paths, survey.add)
+    return survey
+
+
+def _print_files(files: dict[str, File], *, as_json: bool) -> None:
+    # Sort by path, with unknown paths last.
+    order = sorted(files.items(), key=lambda item: (not item[1].path, item[1].path, item[0]))
+    with printing(), ExitStack() as stack:
+        array = stack.enter_context(JsonArray()) if as_json else None
+        for number, (version_id, file) in enumerate(order):
+            if array is not None:
+                array.add(
+                    {
+                        "version_id": version_id,
+                        **(path_fields(file.path) if file.path else {"path": None}),
+                        "size_bytes": file.size_bytes,
+                        "idle_s": file.idle_s,
+                        "nodes": sorted(file.nodes),
+                    }
+                )
+                continue
+            if number == 0:
+                print(_row("size", "replicas", "used", "file"))
+            shown = shown_path(file.path) if file.path else version_id
+            used = duration_text(file.idle_s)
+            print(_row(rounded_size(file.size_bytes), str(len(file.nodes)), used, shown))
+
+
+def _row(size: str, replicas: str, used: str, name: str) -> str:
+    return f"{size:>10}  {replicas:>8}  {used:>5}  {name}"
+
+
+def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
+    """Remove files on all nodes, print a line per node, and return the exit code."""
+    status = client.status()
+    nodes = Nodes(status)
+    known: dict[str, bytes] = {}  # other nodes report only version ids
+    for answer in nodes.ask(client, ReplicasOn(paths=request.paths), [status["node"]["address"]]):
+        if isinstance(answer, NodeSilent):
+            nodes.report(answer)
+        elif isinstance(answer, NodeReplicas):
+            known |= {each.version_id: each.path for each in answer.replicas}
+    totals = {node: Totals() for node in nodes.names}
+    for answer in nodes.ask(client, request):
+        if isinstance(answer, NodeSilent):
+            nodes.report(answer)
+        elif isinstance(answer, NodeForgot):
+            node = totals[answer.node]
+            node.dropped += answer.dropped
+            node.dropped_bytes += answer.dropped_bytes
+            node.kept += len(answer.kept)
+            for kept in answer.kept:
+                path = kept.path or known.get(kept.version_id, b"")
+                shown = repr(os.fsdecode(path)) if path else kept.version_id
+                nodes.fail(f"{nodes.names[answer.node]}: {shown} was kept: {kept.why}")
+    with printing(), ExitStack() as stack:
+        array = stack.enter_context(JsonArray()) if as_json else None
+        for name, node in sorted((nodes.names[each], node) for each, node in totals.items()):
+            if array is not None:
+                counts = {"dropped": node.dropped, "dropped_bytes": node.dropped_bytes}
+                array.add({"node": name, **counts, "kept": node.kept})
+            elif node.dropped or node.kept:
+                size = rounded_size(node.dropped_bytes)
+                print(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
+    return nodes.code
+
+
+def _request_paths(names: list[str] | None) -> list[bytes]:
+    paths = real_paths(names)
+    if len(paths) > PATHS_MAX:
+        raise typer.BadParameter(f"expected at most {PATHS_MAX} paths", param_hint="PATH")
+    return paths

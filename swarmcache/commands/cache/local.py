@@ -1,0 +1,302 @@
+"""Commands for this node's cache: ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from swarmcache.client.connection.cache_client import ask
+from swarmcache.client.daemon_client import Client
+from swarmcache.commands import EXIT_FAILED, report
+from swarmcache.commands.cache.table import FileTable
+from swarmcache.commands.options import (
+    ConfigOption,
+    JsonOption,
+    SocketOption,
+    real_paths,
+)
+from swarmcache.commands.terminal.output import (
+    ExitStatus,
+    JsonArray,
+    path_fields,
+    printing,
+    readable_path,
+    shown_path,
+)
+from swarmcache.commands.terminal.screen import Screen
+from swarmcache.errors import LocalError
+from swarmcache.protocol.local import (
+    AboutCache,
+    AboutFile,
+    CachedFile,
+    Ls,
+    Outcome,
+    Pin,
+    Rm,
+    Unpin,
+    Verify,
+)
+
+# The sort order "none" has no key: files are printed as they arrive.
+SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
+    "used": lambda file: (file.idle_s, file.path),
+    "age": lambda file: (file.age_s, file.path),
+    "size": lambda file: (-file.size_bytes, file.path),
+    "path": lambda file: (0, file.path),
+}
+PATH_HELP = (
+    "The path of a source or of its local copy. A directory, even a deleted one, selects all cached"
+    " files below it. An archive also selects what was unpacked from it."
+)
+
+app = typer.Typer()
+
+
+class SortBy(StrEnum):
+    """The sort orders of ``ls``."""
+
+    used = "used"
+    age = "age"
+    size = "size"
+    path = "path"
+    none = "none"
+
+
+Paths = Annotated[list[str], typer.Argument(metavar="PATH...", show_default=False, help=PATH_HELP)]
+OptionalPaths = Annotated[
+    list[str] | None, typer.Argument(metavar="PATH...", show_default=False, help=PATH_HELP)
+]
+
+
+@app.command()
+def ls(
+    paths: OptionalPaths = None,
+    sort: Annotated[
+        SortBy,
+        typer.Option(
+            help="used: most recently used first; age: newest first; size: largest first; path;"
+            " none: unsorted, printed as they arrive."
+        ),
+    ] = SortBy.used,
+    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="Reverse the order.")] = False,
+    directories: Annotated[
+        bool, typer.Option("--directories", "-d", help="Show a cached directory as one line.")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """List this node's cached files, or those at or below PATH.
+
+    "age" is the time since the file was cached and "used" the time since its last use. "replicas"
+    counts the other nodes that hold it ("-" if the tracker is unreachable). "state" shows whether a
+    process has it open; an "unverified" copy is hashed again before its next use. Root sees all
+    files and, under "cached by", the users who asked for them. Other users see only their own.
+    A version that the source has replaced or lost stays listed until it is evicted or removed.
+
+    On a terminal, columns are hidden and long paths shortened to fit its width, and "state" says
+    "pinned" if "pinned by" is hidden. A pipe gets everything, as in: swarmcache ls | less -S
+
+    Exit code 1: nothing is cached at a PATH.
+    """
+
+    client = Client(socket, config_file)
+    request = Ls(real_paths(paths), directories or msgspec.UNSET)
+    raise typer.Exit(show_files(client, request, sort=sort.value, reverse=reverse, as_json=as_json))
+
+
+@app.command()
+def rm(
+    paths: Paths,
+    force: Annotated[
+        bool, typer.Option("--force", "-f", help="Also remove pinned files and their pins.")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Remove files from this node's cache, but not their sources.
+
+    Removes your copy; the data is deleted with the last user's copy. Root removes a file for all
+    users, or for one user by naming that user's copy. Processes that have the file open can keep
+    reading it. Pinned files are kept unless --force is given. Files being downloaded are always
+    kept.
+
+    Exit code 0: all files were removed. 1: a file was not cached or was kept; it is named on
+    stderr, and the others were removed.
+    """
+    _run(Rm(real_paths(paths), force), socket, config_file, as_json=as_json)
+
+
+@app.command()
+def pin(
+    paths: Paths,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Protect cached files from eviction until they are unpinned.
+
+    Pins are per user. When the source changes, the pin moves to the new copy. A directory that was
+    cached as a whole is pinned as a whole; other files cached later below it are not pinned.
+    Pins may take at most half of the cache, except those of root and of the daemon's user. Only
+    root can pin a file without being able to read its source.
+
+    Exit code 1: a file was not cached or could not be pinned; it is named on stderr, and the others
+    were pinned.
+    """
+    _run(Pin(real_paths(paths)), socket, config_file, as_json=as_json)
+
+
+@app.command()
+def unpin(
+    paths: Paths,
+    all_users: Annotated[
+        bool, typer.Option("--all-users", help="Also remove other users' pins (root only).")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Remove your pins. A file without a pin is not an error.
+
+    Exit code 1: a file was not cached; it is named on stderr, and the others were unpinned.
+    """
+    _run(Unpin(real_paths(paths), all_users), socket, config_file, as_json=as_json)
+
+
+@app.command()
+def verify(
+    paths: OptionalPaths = None,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Re-hash all cached files, or only those at or below PATH.
+
+    Prints one line per file, ending in "ok", or in "rotten" if it is corrupt. A corrupt copy is
+    removed from the cache and its bad chunks are fetched again from other nodes; a job that has it
+    open keeps reading the old data. Files are hashed one at a time, with low I/O priority.
+
+    Exit code 1: a file was corrupt, or nothing is cached at a PATH.
+    """
+    _run(Verify(real_paths(paths)), socket, config_file, as_json=as_json)
+
+
+def _run(
+    request: AboutCache, socket: Path | None, config_file: Path | None, *, as_json: bool
+) -> None:
+
+    raise typer.Exit(run_request(Client(socket, config_file), request, as_json=as_json))
+
+
+def show_files(client: Client, request: Ls, *, sort: str, reverse: bool, as_json: bool) -> int:
+    """List cached files on stdout and return the exit code."""
+    replies = _Replies()
+    files = replies.files(ask(client.connections, request))
+    if sort != "none":
+        files = iter(sorted(files, key=SORT_KEYS[sort], reverse=reverse))
+    with printing(), ExitStack() as stack:
+        if as_json:
+            array = stack.enter_context(JsonArray())
+            for file in files:
+                array.add(file_fields(file))
+        else:
+            screen, table = Screen(), None
+            for file in files:
+                if table is None:
+                    table = FileTable(file, screen.width if screen.is_terminal else None)
+                    print(table.heading())
+                print(table.row(file))
+    return replies.code
+
+
+def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
+    """Send a request, report its failures on stderr, and return the exit code."""
+    replies = _Replies()
+    outcomes = replies.outcomes(ask(client.connections, request))
+    try:
+        with ExitStack() as stack:
+            if as_json or isinstance(request, Verify):  # other requests print nothing
+                stack.enter_context(printing())
+            array = stack.enter_context(JsonArray()) if as_json else None
+            for outcome in outcomes:
+                if array is not None:
+                    array.add(outcome_fields(outcome))
+                elif outcome.rotten_chunks is not None:
+                    result = "rotten" if outcome.rotten_chunks else "ok"
+                    print(f"{shown_path(outcome.path)}: {result}", flush=True)
+    except (BrokenPipeError, LocalError):
+        if not isinstance(request, Verify):  # verify is only run for its output
+            for _ in outcomes:  # finish the request even though stdout is broken
+                pass
+        raise
+    return replies.code
+
+
+class _Replies(ExitStatus):
+    """Splits the daemon's replies into results and per-file errors."""
+
+    def note(self, outcome: Outcome) -> None:
+        """Report an outcome's note, and record a failure."""
+        if not outcome.done:
+            self.code = EXIT_FAILED
+        if outcome.note:
+            report(f"{os.fsdecode(outcome.path)!r}: {outcome.note}")
+
+    def outcomes(self, answers: Iterable[AboutFile]) -> Iterator[Outcome]:
+        """Yield the outcomes, reporting each."""
+        for answer in answers:
+            if isinstance(answer, Outcome):
+                self.note(answer)
+                yield answer
+
+    def files(self, answers: Iterable[AboutFile]) -> Iterator[CachedFile]:
+        """Yield the cached files, reporting all other replies."""
+        for answer in answers:
+            if isinstance(answer, CachedFile):
+                yield answer
+            else:
+                self.note(answer)
+
+
+# --- JSON ----------------------------------------------------------------------------------------
+
+
+def file_fields(file: CachedFile) -> dict[str, Any]:
+    """Return the JSON object for a cached file."""
+    return {
+        **path_fields(file.path),
+        "version_id": file.version_id,
+        "size_bytes": file.size_bytes,
+        "age_s": file.age_s,
+        "idle_s": file.idle_s,
+        "copies": [readable_path(copy) for copy in file.copies],
+        "pinned_by": file.pinned_by,
+        "verified": file.verified,
+        "in_use": file.in_use,
+        "replicas_elsewhere": file.replicas_elsewhere,
+        **({} if file.files is None else {"files": file.files}),
+        **({"unpacked": True} if file.unpacked is True else {}),
+        **({"cached_by": file.cached_by} if isinstance(file.cached_by, list) else {}),
+    }
+
+
+def outcome_fields(outcome: Outcome) -> dict[str, Any]:
+    """Return the JSON object for an outcome."""
+    fields: dict[str, Any] = {
+        **path_fields(outcome.path),
+        "done": outcome.done,
+        "note": outcome.note,
+        "size_bytes": outcome.size_bytes,
+    }
+    if outcome.rotten_chunks is not None:
+        fields["rotten_chunks"] = outcome.rotten_chunks
+    return fields

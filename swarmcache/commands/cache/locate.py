@@ -1,0 +1,230 @@
+"""Commands that find replicas: ``locate``, ``hosts`` and ``path``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from swarmcache.client.bundles import NoBundle, read_if_bundle
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.locate import FileLocations, local_path, locate, rank_hosts
+from swarmcache.commands import report
+from swarmcache.commands.options import (
+    BundleOption,
+    ConfigOption,
+    JsonOption,
+    NullOption,
+    SocketOption,
+)
+from swarmcache.commands.terminal.output import (
+    ExitStatus,
+    JsonArray,
+    path_fields,
+    printing,
+    shown_path,
+)
+from swarmcache.errors import DaemonRefused, DirectoryUnusable, SourceUnreadable
+
+FILES_HELP = "A file, a directory (all files below it) or a bundle (the files that it lists)."
+
+app = typer.Typer()
+
+Files = Annotated[list[str], typer.Argument(metavar="FILE...", show_default=False, help=FILES_HELP)]
+LimitOption = Annotated[
+    int | None, typer.Option("--limit", min=1, metavar="N", help="List at most N nodes.")
+]
+
+
+@app.command("locate")
+def locate_command(
+    files: Files,
+    limit: LimitOption = None,
+    bundle: BundleOption = None,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Print NODE:PATH:SIZE for every replica of FILE.
+
+    Each replica is checked first, and is omitted if it is missing, modified or of an older version
+    of FILE. NODE is the host name and SIZE is in bytes. PATH is the location of your copy on that
+    node; if you have not requested FILE there yet, "get" creates it without a download. --limit
+    applies to each FILE.
+
+    Exit code 1: a FILE, or a file below it, is missing or unreadable, or the tracker is
+    unreachable. The known replicas are still printed.
+    """
+
+    client = Client(socket, config_file)
+    raise typer.Exit(
+        show_locations(
+            client, list(map(os.fsencode, files)), limit=limit, bundle=bundle, as_json=as_json
+        )
+    )
+
+
+@app.command()
+def hosts(
+    files: Files,
+    limit: LimitOption = None,
+    bundle: BundleOption = None,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Print NODE BYTES: how much of the FILEs each node holds.
+
+    Sorted by bytes, descending, so that a scheduler can place a job near its files. Replicas are
+    checked as for "locate".
+
+    Exit code 1: a FILE, or a file below it, is missing or unreadable, or the tracker is
+    unreachable. The known nodes are still printed.
+    """
+
+    client = Client(socket, config_file)
+    raise typer.Exit(
+        show_hosts(
+            client, list(map(os.fsencode, files)), limit=limit, bundle=bundle, as_json=as_json
+        )
+    )
+
+
+@app.command("path")
+def path_command(
+    files: Files,
+    bundle: BundleOption = None,
+    nul: NullOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Print the path that the copy of FILE has or would have.
+
+    Copies nothing. Prints one path for a directory, and one per member for a bundle. Without a
+    daemon, the path is derived from the settings.
+
+    Exit code 1: a FILE is missing or unreadable; the other paths are still printed.
+    """
+
+    raise typer.Exit(
+        show_paths(
+            Client(socket, config_file),
+            list(map(os.fsencode, files)),
+            bundle=bundle,
+            end=b"\0" if nul else b"\n",
+            config_file=config_file,
+        )
+    )
+
+
+def show_locations(
+    client: Client, paths: Sequence[bytes], *, limit: int | None, bundle: bool | None, as_json: bool
+) -> int:
+    """Print all replicas and return the exit code."""
+    errors = _Errors()
+    with printing(), ExitStack() as stack:
+        array = stack.enter_context(JsonArray()) if as_json else None
+        for file in errors.files(locate(client, paths, limit, report, bundle)):
+            if array is not None:
+                array.add(_fields(file))
+                continue
+            for replica in file.replicas:
+                print(f"{replica.node}:{shown_path(replica.path)}:{replica.size_bytes}")
+    return errors.code
+
+
+def show_hosts(
+    client: Client, paths: Sequence[bytes], *, limit: int | None, bundle: bool | None, as_json: bool
+) -> int:
+    """Print the nodes, ranked by their cached bytes, and return the exit code."""
+    errors = _Errors()
+    nodes = rank_hosts(errors.files(locate(client, paths, None, report, bundle)))
+    with printing(), ExitStack() as stack:
+        array = stack.enter_context(JsonArray()) if as_json else None
+        for each in nodes[:limit]:
+            if array is not None:
+                array.add({"node": each.node, "size_bytes": each.size_bytes})
+            else:
+                print(each.node, each.size_bytes)
+    return errors.code
+
+
+def show_paths(
+    client: Client,
+    paths: Iterable[bytes],
+    *,
+    bundle: bool | None,
+    end: bytes,
+    config_file: Path | None,
+) -> int:
+    """Print the local path of each copy and return the exit code."""
+    errors = _Errors()
+    with printing():
+        for path in paths:
+            try:
+                members = _members(path, bundle)
+            except NoBundle as error:
+                errors.fail(str(error), path)
+                continue
+            for each in members:
+                try:
+                    copy = local_path(client, each, config_file)
+                except (SourceUnreadable, DaemonRefused, DirectoryUnusable) as error:
+                    errors.fail(str(error), each)
+                else:
+                    sys.stdout.buffer.write(copy + end)
+        sys.stdout.buffer.flush()
+    return errors.code
+
+
+class _Errors(ExitStatus):
+    """Reports unreadable files and incomplete replica lists."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._reasons: set[str] = set()
+
+    def files(self, files: Iterable[FileLocations]) -> Iterator[FileLocations]:
+        """Yield the readable files, reporting any errors."""
+        for file in files:
+            if not file.readable:
+                self.fail(file.reason, file.path)
+                continue
+            if file.reason and file.reason not in self._reasons:  # one line, not one per file
+                self._reasons.add(file.reason)
+                self.fail(f"other nodes may hold replicas, too: {file.reason}")
+            if file.more:
+                nodes = "1 more node is" if file.more == 1 else f"{file.more} more nodes are"
+                report(f"{os.fsdecode(file.path)!r}: {nodes} reported to hold it")
+            yield file
+
+
+def _members(path: bytes, bundle: bool | None) -> list[bytes]:
+    """Return a bundle's members, or ``[path]`` if it is unreadable or not a bundle.
+
+    Raises NoBundle.
+    """
+    try:
+        lines = read_if_bundle(path, bundle)
+    except SourceUnreadable:
+        return [path]
+    return [path] if lines is None else lines
+
+
+def _fields(file: FileLocations) -> dict[str, Any]:
+    """Return the JSON object for a file."""
+    return {
+        **path_fields(file.path),
+        "size_bytes": file.size_bytes,
+        "more": file.more,
+        "reason": file.reason,
+        "replicas": [
+            {"node": each.node, **path_fields(each.path), "linked": each.linked}
+            for each in file.replicas
+        ],
+    }

@@ -1,0 +1,68 @@
+"""The options of ``swarmcache cp`` for typer. Add each new one to ``fast_parser.CP`` too."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from swarmcache.commands.cp.main import prepare_cp
+from swarmcache.commands.options import (
+    BundleOption,
+    ConfigOption,
+    ProgressOption,
+    SocketOption,
+    timeout_option,
+    usage_errors,
+)
+
+app = typer.Typer()
+
+
+@app.command()
+def cp(
+    paths: Annotated[list[str], typer.Argument(metavar="SRC... DST", show_default=False)],
+    recursive: Annotated[
+        bool, typer.Option("--recursive", "-r", help="Copy directories recursively.")
+    ] = False,
+    bundle: BundleOption = None,
+    register: Annotated[
+        bool,
+        typer.Option("--register/--no-register", help="Also cache the copied file on this node."),
+    ] = True,
+    timeout: Annotated[
+        float | None,
+        timeout_option("Time limit for all SRCs together. Unfinished copies are cancelled."),
+    ] = None,
+    progress: ProgressOption = True,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Copy files to a file server, within its slot limit.
+
+    DST is a file, or a directory that receives each SRC under its own name. For a bundle, the files
+    that it lists are copied. With -r, SRC may be a directory; symbolic links in it stay links.
+
+    Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
+    and renamed into place, with the mode and modification time of SRC. It is also cached on this
+    node without a second transfer. If the daemon or tracker is unavailable, the file is still
+    copied, with a notice.
+
+    With -r, nothing appears until all data is on the server. A new directory then appears whole,
+    and the files in existing directories follow, oldest first.
+
+    Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
+    stderr and its DST is unchanged. The others were copied, unless -r withheld them.
+    """
+    with usage_errors():
+        run = prepare_cp(
+            paths,
+            recursive=recursive,
+            bundle=bundle,
+            register=register,
+            timeout=timeout,
+            progress=progress,
+            socket=socket,
+            config_file=config_file,
+        )
+        raise typer.Exit(run())

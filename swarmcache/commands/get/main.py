@@ -1,0 +1,262 @@
+"""The implementation of ``swarmcache get``. ``fast_parser`` and ``command`` parse for it.
+
+Every cache hit imports this module, so keep its imports light (see
+``client/connection/local_socket.py``).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.exchanges import Answer, time_left_s
+from swarmcache.client.lanes import answers_by_mount
+from swarmcache.client.route import get_paths
+from swarmcache.client.timeouts import answers_in_time
+from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, BadOption, abandon_stdout, report
+from swarmcache.errors import NotCached, SourceUnreadable
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from swarmcache.client.daemon_client import AnyPath, Progress
+    from swarmcache.client.directories.options import DirectoryOptions
+    from swarmcache.commands.terminal.meter import Meter
+    from swarmcache.commands.terminal.tally import GetTally
+
+
+def prepare_get(
+    files: list[str],
+    *,
+    strict: bool = False,
+    timeout: float | None = None,
+    progress: bool = True,
+    nul: bool = False,
+    bundle: bool | None = None,
+    all_or_nothing: bool = False,
+    max_stale: str | None = None,
+    writable: list[str] | None = None,
+    extract: bool = False,
+    extract_limit: str | None = None,
+    socket: AnyPath | None = None,
+    config_file: AnyPath | None = None,
+) -> Callable[[], int]:
+    """Validate the options and return the function that runs the command. Raises BadOption."""
+    if all_or_nothing and timeout is not None:
+        raise BadOption(
+            "--timeout with --all-or-nothing",
+            "downloads continue after a timeout, so a bundle could end up partly cached",
+        )
+    if extract_limit is not None and not extract:
+        raise BadOption("--extract-limit", "needs --extract")
+    if extract and (bundle or all_or_nothing or max_stale is not None):
+        raise BadOption("--extract", "is not for bundles or directories")
+    client, end = Client(socket, config_file), b"\0" if nul else b"\n"
+    options = directory_options(max_stale, writable)
+    if extract:
+        limit_bytes, globs = extract_limit_bytes(extract_limit), options.writable if options else []
+        return lambda: print_answers(
+            lambda on_progress: _extracted(client, files, timeout, limit_bytes, globs, on_progress),
+            strict=strict,
+            progress=progress,
+            end=end,
+        )
+    return lambda: run_get(
+        files,
+        client=client,
+        strict=strict,
+        timeout_s=timeout,
+        progress=progress,
+        end=end,
+        bundle=bundle,
+        all_or_nothing=all_or_nothing,
+        options=options,
+    )
+
+
+def directory_options(max_stale: str | None, writable: list[str] | None) -> DirectoryOptions | None:
+    """Validate the options for directories. Raises BadOption."""
+    if max_stale is None and not writable:
+        return None
+    from swarmcache.base.quantities import parse_duration
+    from swarmcache.client.directories.options import DirectoryOptions
+
+    try:
+        max_stale_s = None if max_stale is None else parse_duration(max_stale)
+    except ValueError as error:
+        raise BadOption("--max-stale", f"expected {error}") from error
+    try:
+        return DirectoryOptions(max_stale_s, writable or ())
+    except ValueError as error:
+        raise BadOption("--writable", error) from error
+
+
+def extract_limit_bytes(text: str | None) -> int | None:
+    """Raises BadOption."""
+    if text is None:
+        return None
+    from swarmcache.base.quantities import parse_size
+
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise BadOption("--extract-limit", f"expected {error}") from error
+
+
+def run_get(
+    names: list[str],
+    *,
+    client: Client,
+    strict: bool = False,
+    timeout_s: float | None = None,
+    progress: bool = True,
+    end: bytes = b"\n",
+    bundle: bool | None = None,
+    all_or_nothing: bool = False,
+    options: DirectoryOptions | None = None,
+) -> int:
+    """Print one path per FILE, and nothing else, to stdout. Return the exit code."""
+    paths = [os.fsencode(name) for name in names]
+
+    def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
+        return get_answers(client, paths, show, timeout_s, bundle, all_or_nothing, options)
+
+    return print_answers(answers, strict=strict, progress=progress, end=end)
+
+
+def get_answers(
+    client: Client,
+    paths: list[bytes],
+    on_progress: Callable[[Progress], None] | None,
+    timeout_s: float | None = None,
+    bundle: bool | None = None,
+    all_or_nothing: bool = False,
+    options: DirectoryOptions | None = None,
+) -> Iterator[Answer]:
+    """One answer per path. ``bundle`` says whether they are bundles; None decides by name."""
+
+    def get(
+        some: list[bytes], left_s: float | None, show: Callable[[Progress], None] | None
+    ) -> Iterator[Answer]:
+        def produce(relay: Callable[[Progress], None] | None) -> Iterator[Answer]:
+            return _answers(client, some, left_s, relay, bundle, all_or_nothing, options)
+
+        return answers_in_time(client.connections, produce, some, left_s, show)
+
+    return answers_by_mount(client.connections, get, paths, timeout_s, on_progress)
+
+
+def print_answers(
+    answers: Callable[[Callable[[Progress], None] | None], Iterable[Answer]],
+    *,
+    strict: bool,
+    progress: bool,
+    end: bytes = b"\n",
+) -> int:
+    """Call ``answers`` with the callback of a progress bar, print them and return the exit code."""
+    bar = _Bar(progress)
+    unusable = not_cached = False
+    try:
+        for answer in answers(bar.on_progress):
+            bar.clear()
+            unusable |= not answer.usable
+            not_cached |= not answer.cached
+            for warning in answer.complaints():
+                report(warning)
+            _print_answer(answer, end)
+    except BrokenPipeError:
+        abandon_stdout()
+        return EXIT_FAILED
+    except OSError as error:
+        report(f"cannot write the paths: {error.strerror}")
+        abandon_stdout()
+        return EXIT_FAILED
+    finally:
+        bar.clear()
+    if unusable:
+        return EXIT_FAILED
+    return EXIT_NOT_CACHED if strict and not_cached else 0
+
+
+def _answers(
+    client: Client,
+    paths: list[bytes],
+    timeout_s: float | None,
+    on_progress: Callable[[Progress], None] | None,
+    bundle: bool | None,
+    all_or_nothing: bool,
+    options: DirectoryOptions | None,
+) -> Iterator[Answer]:
+    named = any(path.lower().endswith(b".bundle") for path in paths)
+    if bundle or (named and bundle is None):
+        end_s = None if timeout_s is None else time.monotonic() + timeout_s
+        from swarmcache.commands.get.bundles import get_with_bundles
+
+        return get_with_bundles(
+            client,
+            paths,
+            None if end_s is None else end_s - time.monotonic(),  # the import can take seconds
+            on_progress,
+            bundle=bundle,
+            all_or_nothing=all_or_nothing,
+            options=options,
+        )
+    return get_paths(client, paths, timeout_s, on_progress, options)
+
+
+def _extracted(
+    client: Client,
+    names: list[str],
+    timeout_s: float | None,
+    limit_bytes: int | None,
+    writable: list[bytes],
+    on_progress: Callable[[Progress], None] | None,
+) -> Iterator[Answer]:
+    from swarmcache.client.archives.get import extract_archive
+    from swarmcache.client.archives.variants import SHARED, Writable
+
+    end_s = None if timeout_s is None else time.monotonic() + timeout_s
+    for asked in map(os.fsencode, names):
+        left_s = time_left_s(end_s, time.monotonic())
+        variant = Writable(writable) if writable else SHARED
+        try:
+            yield extract_archive(client, asked, left_s, on_progress, limit_bytes, variant)
+        except (NotCached, SourceUnreadable) as error:
+            yield Answer(asked, asked, usable=False, reason=str(error))
+
+
+def _print_answer(answer: Answer, end: bytes) -> None:
+    if not answer.usable:
+        return
+    if sys.stdout is None:
+        raise OSError(0, "stdout is closed")
+    sys.stdout.buffer.write(os.fsencode(answer.path) + end)
+    sys.stdout.buffer.flush()
+
+
+class _Bar:
+    """Progress on stderr. Its modules are imported at the first update, which a hit never has.
+
+    ``on_progress`` is None if it is disabled, so that the client need not decode progress.
+    """
+
+    def __init__(self, wanted: bool) -> None:
+        self.on_progress = self._show if wanted else None
+        self._shown: tuple[GetTally, Meter] | None = None
+
+    def _show(self, progress: Progress) -> None:
+        if self._shown is None:
+            from swarmcache.commands.terminal.meter import Meter
+            from swarmcache.commands.terminal.tally import GetTally
+
+            self._shown = GetTally(), Meter()
+        tally, meter = self._shown
+        meter.show(tally.add(progress))
+
+    def clear(self) -> None:
+        """Erase the bar before other output. The next update redraws it."""
+        if self._shown is not None:
+            self._shown[1].clear()

@@ -1,0 +1,107 @@
+"""The part of an agent that has the job's inputs fetched, and relays the reports on that.
+
+All nodes fetch at the same time, so they form one swarm per file. The client is a process of its
+own (``fetch``), because its mount may hang.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+
+from swarmcache.commands.run import messages
+from swarmcache.commands.run.inputs import Input
+from swarmcache.commands.run.lifetime import HEARTBEAT_S
+from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
+from swarmcache.commands.run.processes import python_module
+from swarmcache.commands.run.workspace.added_files import Copy
+
+_CLIENT = "swarmcache.commands.run.fetcher.main"
+
+
+class Prefetch:
+    """Call ``start`` once, then ``advance`` regularly and whenever one of ``fds`` is readable.
+
+    Invariant: ``Ready`` is sent once, also if the client dies.
+    """
+
+    def __init__(self) -> None:
+        self.started = self.done = False
+        self._client: subprocess.Popen[bytes] | None = None
+        self._inputs: list[Input] = []
+        self.copies: list[Copy] = []
+        self._received = b""
+        self._output = "it exited without a message"
+        self._began_s, self._sent_s = time.monotonic(), 0.0
+
+    @property
+    def fds(self) -> list[int]:
+        stdout = None if self._client is None or self.done else self._client.stdout
+        return [] if stdout is None else [stdout.fileno()]
+
+    def start(self, order: Fetch, environ: Mapping[str, str]) -> None:
+        self.started = True
+        self._inputs = order.options.inputs
+        if not self._inputs:
+            self._finish()
+            return
+        try:
+            self._client = subprocess.Popen(
+                [*python_module(_CLIENT), str(os.getpid()), repr(self._began_s)],
+                env=environ,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+            )
+        except OSError as error:
+            self._fail(str(error.strerror))
+            return
+        assert self._client.stdin is not None
+        os.set_blocking(self.fds[0], False)
+        with suppress(BrokenPipeError):  # its output says why
+            self._client.stdin.write(messages.encode(order))
+            self._client.stdin.flush()
+
+    def advance(self) -> None:
+        for fd in self.fds:
+            with suppress(BlockingIOError):
+                self._relay(os.read(fd, 1 << 16))
+        if self.fds and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:
+            self._send(messages.Serving(advanced=False))
+
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.kill()  # without waiting for it, since its mount may hang
+
+    def _relay(self, data: bytes) -> None:
+        *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
+        for line in filter(bytes.strip, lines):
+            if (report := messages.decode_report(line)) is None:
+                self._output = line.decode(errors="replace").strip()
+            elif isinstance(report, messages.Cached):
+                self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
+            elif isinstance(report, Ready):
+                self._finish()
+            else:
+                self._send(report)
+        if not (data or self.done):
+            self._fail(self._output)
+
+    def _send(self, report: messages.Report) -> None:
+        self._sent_s = time.monotonic()
+        send(report)
+
+    def _fail(self, reason: str) -> None:
+        text = f"the client that fetches the job's paths has failed: {reason}"
+        send_problem(text)
+        for index, each in enumerate(self._inputs):
+            if each.original is None:
+                send(messages.shortened(messages.Unusable(index, text)))
+        self._finish()
+
+    def _finish(self) -> None:
+        self.done = True
+        send(Ready())

@@ -1,0 +1,211 @@
+"""Saves the files that a job has written into the cache, before the agent removes that.
+
+They go to a new directory and never to the original: several nodes may have written one name, and
+the copy of a permanent daemon may hold the unfinished files of another job.
+
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...      from the copy of an input
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/by-path/...   others, by the path that they stand for
+
+A child process does the work, because the file server may hang.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import stat
+import struct
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import groupby
+
+from swarmcache.base.copies import is_alike
+from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
+from swarmcache.commands.run import messages
+from swarmcache.commands.run.lifetime import ALIVE_S
+from swarmcache.commands.run.messages import Plan, Pulse, send, send_problem
+from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.workspace import places
+from swarmcache.commands.run.workspace.added_files import AddedFile, Search, Zone
+from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.errors import SwarmcacheError
+
+_PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
+
+
+def save_added_files(plan: Plan, search: Search, environ: Mapping[str, str]) -> None:
+    """Return when they are saved, or have made no progress for long. Reports either outcome.
+
+    ``environ``: that of a client of the node's daemon.
+    """
+    if not (files := search.files(messages.clean_up_pulse())):
+        return
+    progress, progress_end = os.pipe()
+    agent, child = os.getpid(), os.fork()
+    if child == 0:
+        status = 1
+        try:
+            die_with(agent)
+            os.environ.update(environ)
+            _Saver(plan, lambda *counts: os.write(progress_end, _PROGRESS.pack(*counts))).run(files)
+            status = 0
+        finally:
+            os._exit(status)
+    os.close(progress_end)
+    if not _ends(progress):
+        os.kill(child, signal.SIGKILL)
+        _report_loss(files, "the file server does not respond")
+    elif os.waitpid(child, 0)[1]:
+        _report_loss(files, "the process that saves them has failed")
+    os.close(progress)
+
+
+def _ends(progress: int) -> bool:
+    """Relay the child's progress until it exits. Counts waits, since the job may be suspended."""
+    pulse, counts, silent_s = Pulse(), (0, 0), 0.0
+    while silent_s < FILE_SERVER_WAIT_S:
+        pulse.send(messages.Leaving(*counts))
+        if not select.select([progress], [], [], ALIVE_S)[0]:
+            silent_s += ALIVE_S
+        elif data := os.read(progress, 256 * _PROGRESS.size):
+            counts, silent_s = _PROGRESS.unpack(data[-_PROGRESS.size :]), 0.0
+        else:
+            return True
+    return False
+
+
+class _Saver:
+    """Tries one place after the other, each for the files that are left."""
+
+    def __init__(self, plan: Plan, on_progress: Callable[[int, int], object]) -> None:
+        self._plan, self._on_progress = plan, on_progress
+        self._sizes: dict[bytes, int] = {}
+        self._saved_bytes = self._total_bytes = 0
+        self._error = ""
+
+    def run(self, files: Sequence[AddedFile]) -> None:
+        left = []
+        for each in sorted(files, key=lambda each: os.path.split(each.path)):
+            with suppress(FileNotFoundError):
+                if _is_result(each):
+                    self._sizes[each.path] = os.lstat(each.path).st_size
+                    left.append(each)
+            self._on_progress(0, 0)
+        self._total_bytes = sum(self._sizes.values())
+        run = self._plan.name.removeprefix(swarm_prefix(os.geteuid()))
+        for place in self._places():
+            if not left:
+                return
+            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run}"))
+            saved: set[bytes] = set()
+            former_error = self._error
+            try:
+                saved.update(self._copy(left, top))
+            except (OSError, SwarmcacheError) as error:
+                self._error = f"{os.fsdecode(place)}: {getattr(error, 'strerror', None) or error}"
+            done = [each for each in left if each.path in saved]
+            _report_saved(done, top, former_error)
+            if self._plan.daemons and self._plan.options.keep_cache:
+                _remove(done)
+            left = [each for each in left if each.path not in saved]
+        _report_loss(left, self._error)
+
+    def _places(self) -> Iterator[bytes]:
+        """The job's working directory and the home, if they outlast it. Then this node's disk."""
+        home = home_dir(os.environ, os.geteuid())
+        for path in filter(None, [os.fsdecode(self._plan.working_directory), home]):
+            place = places.examine(path, self._plan.job, os.environ)
+            if not (place.per_job or place.in_memory):
+                yield os.fsencode(path)
+        yield os.fsencode(SWARMS_DIRS[0])
+
+    def _copy(self, files: Sequence[AddedFile], top: bytes) -> Iterator[bytes]:
+        """Yield the path of each file that is saved. Raises OSError, SwarmcacheError."""
+        try:
+            os.mkdir(top, 0o700)
+        except FileExistsError:  # from another node, unless the place is one like /tmp
+            is_public = os.stat(os.path.dirname(top)).st_mode & stat.S_ISVTX
+            if is_public and os.lstat(top).st_uid != os.geteuid():
+                raise
+        node = os.path.join(top, os.fsencode(socket.gethostname()))
+        for parent, group in groupby(files, lambda each: os.path.dirname(each.saved_as)):
+            target = os.path.join(node, parent)
+            os.makedirs(target, exist_ok=True)
+            yield from self._copy_into([each.path for each in group], target)
+
+    def _copy_into(self, paths: Sequence[bytes], target: bytes) -> Iterator[bytes]:
+        """As ``cp`` does, and so within the file server's slot limit."""
+        from swarmcache.api import Client
+        from swarmcache.client.cp.copy import copy_files
+
+        regular = []
+        for path in paths:
+            if os.path.islink(path):
+                os.symlink(os.readlink(path), os.path.join(target, os.path.basename(path)))
+                yield self._count(path)
+            else:
+                regular.append(path)
+        with closing(Client()) as client:
+            for outcome in copy_files(
+                client,
+                regular,
+                target,
+                bundle=False,
+                register=False,
+                on_progress=lambda progress: self._show(progress.done_bytes),
+            ):
+                if outcome.error:
+                    self._error = f"{os.fsdecode(outcome.destination)}: {outcome.error}"
+                else:
+                    yield self._count(outcome.source)
+
+    def _count(self, path: bytes) -> bytes:
+        self._saved_bytes += self._sizes[path]
+        self._show(0)
+        return path
+
+    def _show(self, more_bytes: int) -> None:
+        self._on_progress(self._saved_bytes + more_bytes, self._total_bytes)
+
+
+def _is_result(file: AddedFile) -> bool:
+    """Not if it is like its original. Away from the inputs, only if it is a changed copy."""
+    if not file.original:
+        return True
+    try:
+        theirs = os.stat(file.original)
+        return not is_alike(os.stat(file.path), theirs)
+    except OSError:
+        return file.zone is not Zone.ELSEWHERE
+
+
+def _remove(files: Sequence[AddedFile]) -> None:
+    """In a kept cache they would hide the originals from the next job."""
+    for each in files:
+        if each.zone is not Zone.INSIDE or os.path.lexists(each.original):
+            with suppress(OSError):
+                os.unlink(each.path)
+
+
+def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:
+    why = f" ({former_error})" if former_error else ""
+    for kind, what in _described(files):
+        where = f"saved in {os.fsdecode(top)}"
+        send_problem(f"{what}; {where}{why}", kind=f"{kind} {where}")
+
+
+def _report_loss(files: Sequence[AddedFile], reason: str) -> None:
+    for _, what in _described(files):
+        send(messages.shortened(messages.Unsaved(f"{what}, and not all could be saved: {reason}")))
+
+
+def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
+    """For each input and zone, a key and the files in words."""
+    for option, zone in dict.fromkeys((each.option, each.zone) for each in files):
+        names = (each.name for each in files if (each.option, each.zone) == (option, zone))
+        first, *others = sorted(names, key=lambda name: (name.count(b"/"), name))
+        more = f" and {len(others):,} more file{'s' if others[1:] else ''}" if others else ""
+        what = f"the job wrote {os.fsdecode(first)!r}{more} {zone.value}"
+        yield f"{option} {zone.name}", f"{option}: {what}" if option else what

@@ -1,0 +1,193 @@
+"""The options of ``run``, ``start`` and ``stop`` for typer. Add new ones to ``fast_parser`` too."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from swarmcache.commands.options import (
+    ExtractLimitOption,
+    MaxStaleOption,
+    WritableOption,
+    timeout_option,
+    usage_errors,
+)
+from swarmcache.commands.run.coordinator.main import (
+    START_TIMEOUT_S,
+    prepare_run,
+    prepare_start,
+    prepare_stop,
+)
+
+app = typer.Typer()
+
+HostsOption = Annotated[
+    str | None,
+    typer.Option(metavar="A,B", help="Use these hosts, through ssh, instead of the job's nodes."),
+]
+CacheDirOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DIR",
+        help="Put the cache below DIR. Default: $SLURM_TMPDIR, $TMPDIR, /tmp or /var/tmp, if it is"
+        " on a local disk.",
+    ),
+]
+PrefetchOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATH",
+        show_default=False,
+        help="First copy this file or directory to all nodes, if it exists. May be repeated.",
+    ),
+]
+ShareOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Form one swarm with your other jobs that give this name, such as the tasks of an"
+        " array. Together they read each file once.",
+    ),
+]
+EncryptOption = Annotated[
+    bool,
+    typer.Option(
+        "--encrypt",
+        help="Encrypt the traffic between the nodes. A daemon that is running already must require"
+        " that.",
+    ),
+]
+KeepCacheOption = Annotated[
+    bool, typer.Option("--keep-cache", help="Keep the cache for your next job with this option.")
+]
+InterfaceOption = Annotated[
+    str | None,
+    typer.Option(metavar="NAME", help="The network interface between the nodes, such as ib0."),
+]
+StartTimeoutOption = Annotated[
+    float, timeout_option("Stop waiting for a node that is silent so long.", min_s=1)
+]
+EnvOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="DIR",
+        show_default=False,
+        help="Cache this venv or conda environment, which may be packed, and activate the copy.",
+    ),
+]
+DataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=PATH",
+        show_default=False,
+        help="Cache this file, directory, prefix of files or hf:// name. The path of the copy"
+        " replaces {NAME} in COMMAND, and is in the variable NAME. May be repeated.",
+    ),
+]
+ExtractOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME=ARCHIVE",
+        show_default=False,
+        help="As --data, but unpack this tar or zip file and pass on the directory.",
+    ),
+]
+
+
+@app.command(context_settings={"allow_interspersed_args": False})
+def run(
+    command: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", show_default=False)],
+    env: EnvOption = None,
+    data: DataOption = None,
+    extract: ExtractOption = None,
+    prefetch: PrefetchOption = None,
+    max_stale: MaxStaleOption = None,
+    writable: WritableOption = None,
+    extract_limit: ExtractLimitOption = None,
+    share: ShareOption = None,
+    encrypt: EncryptOption = False,
+    hosts: HostsOption = None,
+    cache_dir: CacheDirOption = None,
+    keep_cache: KeepCacheOption = False,
+    interface: InterfaceOption = None,
+    start_timeout: StartTimeoutOption = START_TIMEOUT_S,
+) -> None:
+    """Run a job with its data on the nodes' own disks.
+
+    Starts a daemon on each node of the Slurm, PBS, Grid Engine or LSF job, or else on this machine,
+    copies the given paths to all nodes, runs COMMAND and removes everything. It needs no settings
+    and no root. If this node has a daemon already, that one is used.
+
+    Each path that COMMAND gets is valid on every node. On a node that cannot cache it, it leads to
+    the original. Files that COMMAND writes in or beside a copy are saved in a new directory below
+    the current one. Problems are reported on stderr.
+
+    The exit code is COMMAND's, or 1: an input other than --prefetch is unusable or --encrypt cannot
+    be met, so COMMAND was not started, or files that it wrote could not be saved,
+    2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
+    """
+    with usage_errors():
+        prepared = prepare_run(
+            command,
+            env=env,
+            data=data,
+            extract=extract,
+            max_stale=max_stale,
+            writable=writable,
+            extract_limit=extract_limit,
+            prefetch=prefetch,
+            share=share,
+            encrypt=encrypt,
+            hosts=hosts,
+            cache_dir=cache_dir,
+            keep_cache=keep_cache,
+            interface=interface,
+            start_timeout=start_timeout,
+        )
+    raise typer.Exit(prepared())
+
+
+@app.command()
+def start(
+    prefetch: PrefetchOption = None,
+    share: ShareOption = None,
+    encrypt: EncryptOption = False,
+    hosts: HostsOption = None,
+    cache_dir: CacheDirOption = None,
+    keep_cache: KeepCacheOption = False,
+    interface: InterfaceOption = None,
+    start_timeout: StartTimeoutOption = START_TIMEOUT_S,
+) -> None:
+    """Start a private swarm on the job's nodes.
+
+    It serves the following commands, until "stop" or the end of the job. If a daemon is running
+    already, only --prefetch has an effect.
+
+    Exit code 0: at least one node is ready. 1: none is, or --encrypt cannot be met.
+    2: usage error.
+    """
+    with usage_errors():
+        prepared = prepare_start(
+            prefetch=prefetch,
+            share=share,
+            encrypt=encrypt,
+            hosts=hosts,
+            cache_dir=cache_dir,
+            keep_cache=keep_cache,
+            interface=interface,
+            start_timeout=start_timeout,
+        )
+    raise typer.Exit(prepared())
+
+
+@app.command()
+def stop() -> None:
+    """Stop the swarm that "start" has started.
+
+    That is the swarm of this job on this host. Outside a job, it is the swarm of this session, or
+    of one that has ended.
+
+    Exit code 0, also if there is none.
+    """
+    raise typer.Exit(prepare_stop()())

@@ -1,0 +1,99 @@
+"""Builds the command line and the variables of the job, once its inputs are on the nodes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import sysconfig
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from swarmcache.client.hub.variables import RUN_VARIABLE
+from swarmcache.commands import report
+from swarmcache.commands.run.coordinator.exports import with_exports
+from swarmcache.commands.run.inputs import ENVIRONMENT, Input, misspelt, substituted
+from swarmcache.commands.run.job import Context
+from swarmcache.commands.run.workspace import links
+
+_COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
+
+# What a process inherits in the environment at a path. Raises LocalError.
+Activate = Callable[[str, Context], Context]
+
+
+def invocation(
+    command: Sequence[str],
+    inputs: Sequence[Input],
+    directory: bytes | None,
+    context: Context,
+    own: Mapping[str, str],
+    activate: Activate,
+) -> tuple[list[str], Context]:
+    """Return the command and what it inherits. Raises LocalError.
+
+    ``directory``: that of the links on all nodes; without one, the job gets the original paths.
+    ``own``: further variables of the swarm.
+    """
+    paths = {
+        each.name: os.fsdecode(links.path_for_job(directory, each) if directory else each.path)
+        for each in inputs
+        if each.name
+    }
+    environ, context = context.environ, _with_paths(context, paths, activate)
+    result = dict(context.environ)
+    paths.pop(ENVIRONMENT, None)
+    if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
+        from swarmcache.commands.run.hub import variables
+
+        result |= variables(command, inputs, directory, result)
+    result |= {**own, **_own_command(result)}
+    for typed, name in misspelt(command, paths):
+        report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")
+    changed = {name for name, value in result.items() if environ.get(name) != value}
+    changed |= result.keys() & {_COMMAND_VARIABLE}
+    words, result = with_exports(
+        substituted(command, paths), result, {"PATH", *own, *paths, *changed}
+    )
+    return words, context._replace(environ=result)
+
+
+def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables of a job that gets the original paths of its inputs. Raises LocalError."""
+    paths = {each.name: os.fsdecode(each.path) for each in inputs if each.name and each.original}
+    return dict(
+        _with_paths(Context(environ, {}), paths, partial(activated_here, quiet=True)).environ
+    )
+
+
+def activated_here(prefix: str, context: Context, *, quiet: bool = False) -> Context:
+    """``activation.activated``, which only a job with an environment imports."""
+    from swarmcache.commands.run.activation import activated
+
+    return activated(prefix, context, quiet=quiet)
+
+
+def _with_paths(context: Context, paths: Mapping[str, str], activate: Activate) -> Context:
+    variables = dict(paths)
+    if (prefix := variables.pop(ENVIRONMENT, None)) is not None:
+        context = activate(prefix, context)
+    return context._replace(environ={**context.environ, **variables})
+
+
+def is_missing(program: str, inputs: Sequence[Input], environ: Mapping[str, str]) -> bool:
+    """Whether it is clear before any copy that the job's program does not exist."""
+    if "{" in program or any(each.is_environment for each in inputs):
+        return False
+    path = _own_command(environ)["PATH"]
+    return shutil.which(program, path=path) is None and not os.path.exists(program)
+
+
+def _own_command(environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables with which a job finds ``swarmcache``."""
+    path = environ.get("PATH", os.defpath)
+    directories = [os.path.dirname(sys.argv[0]), sysconfig.get_path("scripts")]
+    own = shutil.which("swarmcache", path=os.pathsep.join(filter(None, directories)))
+    if own is None or shutil.which("swarmcache", path=path):
+        return {"PATH": path}
+    forwarder = os.path.join(os.path.dirname(os.path.dirname(__file__)), "bin")
+    return {"PATH": os.pathsep.join([path, forwarder]), _COMMAND_VARIABLE: os.path.abspath(own)}

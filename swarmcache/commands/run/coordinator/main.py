@@ -1,0 +1,305 @@
+"""The implementation of ``run``, ``start`` and ``stop``. It needs no typer."""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+
+import msgspec
+
+from swarmcache.base.locations import (
+    SWARM_SOCKET_NAME,
+    SWARMS_DIRS,
+    job_of,
+    sockets_meant_by,
+    swarm_owner,
+    swarm_prefix,
+)
+from swarmcache.client import prefetched
+from swarmcache.commands import EXIT_FAILED, BadOption, report
+from swarmcache.commands.run import handover, job
+from swarmcache.commands.run.coordinator import background, slurm
+from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
+from swarmcache.commands.run.coordinator.launcher import Launcher
+from swarmcache.commands.run.coordinator.launchers import find_launchers
+from swarmcache.commands.run.coordinator.resolving import resolved
+from swarmcache.commands.run.coordinator.share import advice_to_array, checked_name, shared
+from swarmcache.commands.run.coordinator.swarm import Swarm
+from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
+from swarmcache.commands.run.job_processes import SWARM_VARIABLE, users_of_swarm
+from swarmcache.commands.run.messages import Options, Plan
+from swarmcache.commands.run.processes import allow_descriptors
+from swarmcache.commands.run.running_daemon import (
+    has_permanent_daemon,
+    inability_to_encrypt,
+    refusal_to_encrypt,
+    settings_require_encryption,
+)
+from swarmcache.commands.run.workspace.link_directories import (
+    has_agents_links,
+    make_links_for_command,
+)
+from swarmcache.commands.run.workspace.places import socket_places
+
+START_TIMEOUT_S = 60.0
+
+
+def prepare_run(
+    command: list[str],
+    *,
+    env: list[str] | None = None,
+    data: list[str] | None = None,
+    extract: list[str] | None = None,
+    max_stale: str | None = None,
+    writable: list[str] | None = None,
+    extract_limit: str | None = None,
+    prefetch: list[str] | None = None,
+    share: str | None = None,
+    encrypt: bool = False,
+    hosts: str | None = None,
+    cache_dir: str | None = None,
+    keep_cache: bool = False,
+    interface: str | None = None,
+    start_timeout: float = START_TIMEOUT_S,
+) -> Callable[[], int]:
+    """Validate the options and return the function that runs the command. Raises BadOption."""
+    inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [])
+    options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
+    if max_stale is not None or writable or extract_limit is not None:
+        from swarmcache.commands.get.main import directory_options, extract_limit_bytes
+
+        if extract_limit is not None and not extract:
+            raise BadOption("--extract-limit", "needs --extract")
+        options.extract_limit_bytes = extract_limit_bytes(extract_limit)
+        if given := directory_options(max_stale, writable):
+            options.max_stale_s, options.writable = given.max_stale_s or 0.0, given.writable
+    return lambda: _run(command, hosts, options, start_timeout)
+
+
+def prepare_start(
+    *,
+    prefetch: list[str] | None = None,
+    share: str | None = None,
+    encrypt: bool = False,
+    hosts: str | None = None,
+    cache_dir: str | None = None,
+    keep_cache: bool = False,
+    interface: str | None = None,
+    start_timeout: float = START_TIMEOUT_S,
+) -> Callable[[], int]:
+    """As ``prepare_run``."""
+    inputs = parse_inputs(prefetch or [], [], [], [])
+    options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
+    return lambda: _start(hosts, options, start_timeout)
+
+
+def prepare_stop() -> Callable[[], int]:
+    return _stop
+
+
+def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
+    if is_missing(command[0], options.inputs, os.environ):
+        report(f"cannot run {command[0]}: command not found")
+        return job.EXIT_NOT_FOUND
+    plan, launchers = _prepare(hosts, options)
+    if not _encrypts_if_asked(plan):
+        return EXIT_FAILED
+    swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)
+    context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})
+    with ExitStack() as stack:
+        try:
+            began_s = time.time()
+            swarm.start(launchers, start_timeout_s, report)
+            if _may_start(plan.options.inputs, swarm.inputs, "the command was not started"):
+                own = _own_variables(plan, launchers, began_s)
+                words, context = _hand_over(command, plan, swarm, context, own, stack)
+                ending = job.run_job(words, context, lambda: swarm.served_in_thread(report))
+        finally:
+            # The scheduler ends what the command has left behind only once this process has exited.
+            left_behind = (
+                ending.terminated and plan.stays and users_of_swarm(plan.name, plan.job).exist()
+            )
+            for line in swarm.stop(at_once=not ending.terminated, wait=not left_behind):
+                report(line)
+    if ending.status < 0:
+        job.die_of(-ending.status)
+    return ending.status or (EXIT_FAILED if swarm.lost_files else 0)
+
+
+def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
+    plan, launchers = _prepare(hosts, options)
+    if not _encrypts_if_asked(plan):
+        return EXIT_FAILED
+    swarm = _swarm(plan, start_timeout_s)
+    allow_descriptors()
+
+    def launch() -> bool:
+        ready = not launchers or swarm.start(launchers, start_timeout_s, report)
+        return _may_start(plan.options.inputs, swarm.inputs) and ready
+
+    if plan.daemons:
+        if any(each.exclusive for each in launchers) and "SLURM_OVERLAP" not in os.environ:
+            report("before Slurm 22.05, srun waits for the swarm to end: export SLURM_OVERLAP=1")
+        ready = background.start(swarm, launch)
+    else:
+        report("using the daemon that is already running")
+        ready = launch()
+        swarm.stop()
+    return 0 if ready else EXIT_FAILED
+
+
+def _stop() -> int:
+    lines = background.stop()
+    if lines is None:
+        report("nothing to stop: 'swarmcache start' has no swarm in this job and host")
+    for line in lines or ():
+        report(line)
+    return 0
+
+
+def _encrypts_if_asked(plan: Plan) -> bool:
+    """Report if this host cannot encrypt, or the job would use a daemon that may not.
+
+    The setting alone stops no job: while a cluster converts, the file is ahead of the daemons.
+    """
+    if not plan.options.encrypt and (plan.daemons or not settings_require_encryption()):
+        return True
+    if refusal := inability_to_encrypt() if plan.daemons else refusal_to_encrypt():
+        asked = "--encrypt" if plan.options.encrypt else 'cluster.encryption = "require" is not met'
+        report(f"{asked}: {refusal}")
+    return not (refusal and plan.options.encrypt)
+
+
+def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> bool:
+    """Report what is wrong with the inputs."""
+    refusals = handover.refusals(inputs, nodes)
+    for line in [*refusals, *if_not] if refusals else handover.warnings(inputs, nodes):
+        report(line)
+    return not refusals
+
+
+def _hand_over(
+    command: list[str],
+    plan: Plan,
+    swarm: Swarm,
+    context: job.Context,
+    own: dict[str, str],
+    stack: ExitStack,
+) -> tuple[list[str], job.Context]:
+    """The command with its paths, and what it inherits. Raises LocalError.
+
+    A host that is no node gets the nodes' directory of links too, with links to the originals.
+    """
+    inputs, common = plan.options.inputs, handover.common_directories(swarm.inputs)
+    directory, packed = next(iter(common), ""), []
+    if common and not has_agents_links(directory, plan):
+        directory = make_links_for_command(plan, common, stack)
+        packed = [each for each in inputs if each.original is None]
+
+    def activate(prefix: str, before: job.Context) -> job.Context:
+        if any(each.is_environment for each in packed):
+            from swarmcache.commands.run.node_activation import activated_on_node
+
+            return activated_on_node(swarm.activate, command[0], prefix, before)
+        with swarm.served_in_thread(report):  # its scripts can take long
+            return activated_here(prefix, before)
+
+    result = invocation(command, inputs, os.fsencode(directory) or None, context, own, activate)
+    for each in packed:
+        report(
+            f"{each.option}: this host is not one of the job's nodes, so the archive is unpacked"
+            " only for the tasks of srun or ssh"
+        )
+    return result
+
+
+def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) -> dict[str, str]:
+    own = {SWARM_VARIABLE: plan.name} if plan.stays else {}
+    if plan.daemons:
+        own["SWARMCACHE_SOCKET"] = _socket_of(plan)
+    if plan.stays and any(launcher.exclusive for launcher in launchers):
+        own["SLURM_OVERLAP"] = "1"
+    if paths := [each.path for each in plan.options.inputs]:
+        own[prefetched.VARIABLE] = prefetched.describe(paths, began_s, time.time())
+    return own
+
+
+def _options(
+    inputs: list[Input],
+    cache_dir: str | None,
+    keep_cache: bool,
+    interface: str | None,
+    share: str | None,
+    encrypt: bool,
+) -> Options:
+    if interface is not None and not (interface.isascii() and interface):
+        raise BadOption("--interface", "is not an interface name")
+    base = None if cache_dir is None else absolute(cache_dir, "--cache-dir")
+    return Options(inputs, base, keep_cache, interface, checked_name(share), encrypt)
+
+
+def _swarm(plan: Plan, start_timeout_s: float) -> Swarm:
+    """A daemon that is running already shares with all its peers, with or without ``--share``."""
+    if plan.options.share is None:
+        return Swarm(plan, advice_to_array(os.environ))
+    if plan.daemons:
+        plan = shared(plan, plan.options.share, os.environ, start_timeout_s)
+    return Swarm(plan)
+
+
+def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
+    """The plan and its launchers, of which there are none if there is nothing to do."""
+    uid = os.geteuid()
+    if not sockets_meant_by(os.environ.get("SWARMCACHE_SOCKET", ""), os.environ, uid):
+        del os.environ["SWARMCACHE_SOCKET"]  # another job's
+    daemons = not _has_daemon()
+    if daemons and settings_require_encryption():  # the other nodes may have other settings
+        options = msgspec.structs.replace(options, encrypt=True)
+    stays = daemons or options.hands_over
+    needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
+    # Invalid hosts are an error in any case.
+    launchers = (
+        find_launchers(hosts, os.environ, daemons=daemons, stays=stays)
+        if needed or hosts is not None
+        else []
+    )
+    plan = Plan(
+        name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
+        job=job_of(os.environ),
+        secret=os.urandom(32).hex().encode(),
+        options=msgspec.structs.replace(options, inputs=resolved(options.inputs)),
+        alone=sum(len(launcher.nodes) for launcher in launchers) == 1,
+        environ=[
+            (variable, value)
+            for variable, value in os.environb.items()
+            if variable.startswith(b"SWARMCACHE_") or variable in (b"TMPDIR", b"SLURM_TMPDIR")
+        ],
+        memory_bytes=slurm.memory_bytes(os.environ),
+        swarms_per_node=slurm.swarms_per_node(os.environ),
+        daemons=daemons,
+        working_directory=_working_directory(),
+    )
+    return plan, launchers if needed else []
+
+
+def _working_directory() -> bytes:
+    with suppress(OSError):
+        return os.getcwdb()
+    return b""
+
+
+def _socket_of(plan: Plan) -> str:
+    """Its path on this node. Where it is in another of ``SWARMS_DIRS``, clients find it there."""
+    parent = next((place.path for place in socket_places()), SWARMS_DIRS[0])
+    return f"{parent}/{plan.name}/{SWARM_SOCKET_NAME}"
+
+
+def _has_daemon() -> bool:
+    """Whether a daemon outlasts this command: the site's, the user's, or that of ``start``."""
+    if (coordinator := background.connect()) is not None:
+        coordinator.close()
+        return True
+    return has_permanent_daemon()

@@ -1,0 +1,248 @@
+"""The program that brings a job's inputs to one node; see ``prefetch``, which starts it.
+
+It reads ``Fetch`` from stdin and writes reports to stdout. Afterwards it keeps the copies that the
+job was given open, until stdin ends.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain, islice
+from typing import NoReturn
+
+import msgspec
+
+from swarmcache.api import Client
+from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.directories.options import DirectoryOptions
+from swarmcache.client.files.exchanges import Answer, Progress
+from swarmcache.commands.get.main import get_answers
+from swarmcache.commands.run import messages
+from swarmcache.commands.run.fetcher import neighbours
+from swarmcache.commands.run.inputs import Input, Kind
+from swarmcache.commands.run.lifetime import HEARTBEAT_S
+from swarmcache.commands.run.messages import Fetch, send, send_problem
+from swarmcache.commands.run.processes import allow_descriptors, die_with
+from swarmcache.commands.run.workspace import links
+from swarmcache.commands.run.workspace.added_files import mark_unpacked
+from swarmcache.commands.terminal.tally import Figures, GetTally
+from swarmcache.errors import SwarmcacheError
+
+_PROBLEMS_MAX = 5
+_WAIT_COLUMNS_MAX = 100
+_TICK_S = 0.01  # the clock of file times lags by up to this much
+_TOO_MANY = (
+    f"its directory is large, so only the {neighbours.LINKS_MAX:,} most similar names are beside"
+    " the copy"
+)
+
+
+class _Fetcher:
+    """Gets all inputs side by side, in one thread for each request.
+
+    Any scan of a directory will do that started after ``began_s``, the start of the agent. So the
+    nodes share one, where exact requests would cost a second one after it.
+    """
+
+    def __init__(self, order: Fetch, began_s: float) -> None:
+        self._order, self._began_s = order, began_s
+        self._inputs = order.options.inputs
+        self._members: dict[int, list[bytes]] = {}  # of the inputs that are prefixes
+        self._current: set[bytes] = set()  # all copies
+        self._files: dict[int, Answer] = {}  # those that wait for their neighbours
+        self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
+        self._copies: dict[int, bytes] = {}  # by the index of their input
+        self._linking = threading.Lock()
+        self._waits: dict[int, str] = {}  # by request
+        self._advanced = False
+        self._problems = 0
+
+    def run(self) -> None:
+        # A request gets its files before its directories, and would tell their size too late.
+        files: list[int] = []
+        directories: list[int] = []
+        requests = [files, directories]
+        for index, each in enumerate(self._inputs):
+            is_absent = each.kind is Kind.DATA and not os.path.lexists(each.path)
+            if is_absent and (members := neighbours.members_of(each.path)):
+                self._members[index] = members
+                files.append(index)
+            elif problem := _problem_of(each):
+                _refuse(index, f"{os.fsdecode(each.path)!r}: {problem}")
+            elif each.kind is Kind.DATA:
+                (directories if os.path.isdir(each.path) else files).append(index)
+            else:
+                requests.append([index])
+        threads = [threading.Thread(target=self._get, args=(each,)) for each in requests if each]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(HEARTBEAT_S)
+            while thread.is_alive():
+                self._send_progress()
+                thread.join(HEARTBEAT_S)
+        for index, answer in self._files.items():
+            self._link_file(index, answer)
+        self._send_progress()
+
+    def _send_progress(self) -> None:
+        figures, advanced, self._advanced = list(self._figures.values()), self._advanced, False
+        totals = [each.total_bytes for each in figures]
+        send(
+            messages.Fetching(
+                advanced,
+                sum(each.done_bytes for each in figures),
+                None if None in totals or not totals else sum(filter(None, totals)),
+                next(filter(None, list(self._waits.values())), "")[:_WAIT_COLUMNS_MAX],
+            )
+        )
+
+    def _get(self, indexes: Sequence[int]) -> None:
+        """One request. Whatever goes wrong, the coordinator hears of each of its inputs."""
+        client, left = Client(), list(indexes)
+        paths = [self._members.get(index, [self._inputs[index].path]) for index in indexes]
+        try:
+            note = partial(self._note, indexes[0], GetTally())
+            answers = iter(self._answers(client, self._inputs[indexes[0]], [*chain(*paths)], note))
+            for some in paths:
+                self._take(left[0], list(islice(answers, len(some))))
+                del left[0]
+            client.close()
+        except Exception as error:
+            text = str(error) if isinstance(error, SwarmcacheError) else repr(error)
+            for index in left:
+                if self._inputs[index].original is None:
+                    _refuse(index, text)
+                else:
+                    self._warn(index, f"{text}; using the original path")
+        self._waits[indexes[0]] = ""
+
+    def _note(self, request: int, tally: GetTally, progress: Progress) -> None:
+        key, figures = (request, hasattr(progress, "unpacked_bytes")), tally.add(progress)
+        before = self._figures.get(key, Figures("", 0, None))
+        # A scan may take any time. The daemon gives up on one that hangs.
+        scanning = getattr(progress, "files", None) == 0
+        moved = figures.done_bytes != before.done_bytes
+        self._advanced |= progress.waiting_for_slot or scanning or moved
+        self._figures[key], self._waits[request] = figures, progress.waiting_for
+
+    def _answers(
+        self, client: Client, first: Input, paths: list[bytes], note: Callable[[Progress], None]
+    ) -> Iterable[Answer]:
+        options = self._order.options
+        stale_s = options.max_stale_s + time.monotonic() - self._began_s
+        if first.kind is Kind.DATA:
+            return get_answers(
+                client, paths, note, options=DirectoryOptions(stale_s, options.writable)
+            )
+        if first.is_environment:
+            return [client.env(first.path, None, note, max_stale_s=stale_s)]
+        from swarmcache.client.archives.get import get_extracted
+        from swarmcache.client.archives.variants import SHARED, Writable
+
+        globs = [b"*"] if self._order.editable else options.writable
+        variant = Writable(globs, shared=not options.writable) if globs else SHARED
+        return [get_extracted(client, first.path, None, note, options.extract_limit_bytes, variant)]
+
+    def _take(self, index: int, answers: Sequence[Answer]) -> None:
+        """``answers``: several for a prefix."""
+        each, directories = self._inputs[index], self._order.directories
+        if not any(answer.usable for answer in answers):
+            _refuse(index, "; ".join(answers[0].complaints()))
+            return
+        for complaint in chain(*(answer.complaints() for answer in answers)):
+            self._warn(index, complaint)
+        if not (cached := [answer for answer in answers if answer.cached]):
+            return
+        copy, since_ns = os.fsencode(cached[0]), time.time_ns()
+        if each.kind is Kind.ARCHIVE and directories:
+            with suppress(OSError):  # a chmod then counts as a change
+                mark_unpacked(directories[0], each, copy)
+        with self._linking:
+            for path in {p for a in cached for p in (os.fsencode(a), a.copy_path) if p}:
+                self._current.add(path)
+                send(messages.Cached(index, path, since_ns))
+        for answer in cached if self._order.hold and each.is_linked else ():
+            # The job names only a link. A copy that is open stays, also if the daemon restarts.
+            os.open(answer, os.O_RDONLY)
+        is_bundle = each.path.lower().endswith(b".bundle")
+        if each.name and os.path.isfile(copy) and not (each.pinned or is_bundle):
+            self._files[index] = cached[0]
+        elif each.is_linked:
+            self._link(index, copy)
+
+    def _link_file(self, index: int, answer: Answer) -> None:
+        """Hand over a file or a prefix. It comes last, since other inputs may be its neighbours."""
+        path, copy = self._inputs[index].path, os.fsencode(answer)
+        directory, name = os.path.split(path)
+        given = os.path.join(os.path.dirname(copy), name)
+        sources = {given: os.path.join(os.path.realpath(directory), name)}
+        if index not in self._members:  # a program may resolve a link first
+            sources.setdefault(answer.copy_path, os.path.realpath(path))
+        try:
+            with Client() as client:
+                for ours, theirs in sources.items():
+                    if not neighbours.link_neighbours(
+                        client.connections, ours, theirs, self._current
+                    ):
+                        self._warn(index, _TOO_MANY)
+            self._link(index, given if index in self._members else copy)
+        except OSError as error:
+            self._warn(
+                index, f"cannot link its neighbours: {reason_of(error)}; using the original path"
+            )
+
+    def _link(self, index: int, copy: bytes) -> None:
+        with self._linking:
+            self._copies[index] = copy
+            for directory in self._order.directories:
+                links.point_at_copy(directory, self._inputs, self._copies, index)
+
+    def _warn(self, index: int, text: str) -> None:
+        self._problems += 1
+        if self._order.has_daemon and self._problems <= _PROBLEMS_MAX:
+            send_problem(f"{self._inputs[index].option}: {text}")
+
+
+def _problem_of(each: Input) -> str:
+    """What is wrong with an input, as far as that can be seen before any transfer."""
+    try:
+        os.stat(each.path)
+    except OSError as error:
+        return reason_of(error) + (": all nodes must see the Hub cache" if each.pinned else "")
+    if each.kind is Kind.ENVIRONMENT and os.access(each.path, os.X_OK):
+        from swarmcache.client.environments.venvs import NO_ENVIRONMENT, is_environment
+
+        if not is_environment(each.path):
+            return NO_ENVIRONMENT
+        python = os.path.join(each.path, b"bin/python")
+        if os.path.islink(python) and not os.path.exists(python):  # the next in PATH would run
+            return f"its base Python is missing: {os.fsdecode(os.path.realpath(python))}"
+    return ""
+
+
+def _refuse(index: int, text: str) -> None:
+    send(messages.shortened(messages.Unusable(index, text)))
+
+
+def main(parent: int, began_s: float) -> NoReturn:
+    die_with(parent)
+    allow_descriptors()  # it may hold each file of a prefix
+    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Fetch)
+    fetcher = _Fetcher(order, began_s)
+    fetcher.run()
+    time.sleep(_TICK_S)  # so that all that the job writes is later than the copies
+    send(messages.Ready())
+    if order.hold:
+        sys.stdin.buffer.read()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), float(sys.argv[2]))

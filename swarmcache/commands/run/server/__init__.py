@@ -1,0 +1,1 @@
+"""The agent's child that is the node's daemon."""

@@ -1,0 +1,277 @@
+"""An agent's server process: the node's daemon. Without ``--share``, one forks the tracker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import tempfile
+import time
+import zlib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import chain, islice
+from typing import NoReturn, TypeVar
+
+import msgspec
+import uvloop
+
+from swarmcache.base.locations import SWARM_SOCKET_NAME
+from swarmcache.base.procfs import memory_limit_bytes
+from swarmcache.base.units import HostPort, rounded_size
+from swarmcache.commands.run import messages
+from swarmcache.commands.run.coordinator.share import ALONE
+from swarmcache.commands.run.messages import Plan, send, send_problem
+from swarmcache.commands.run.server.addresses import own_address
+from swarmcache.commands.run.server.limits import shared_settings, space_settings
+from swarmcache.commands.run.server.log import FirstAttempts, start_logging
+from swarmcache.commands.run.workspace.directories import Directories
+from swarmcache.config import Config, load
+from swarmcache.config.loading import load_with_origins
+from swarmcache.core import sharing
+from swarmcache.core.node.events import NodeEffect, WarnUnreachable
+from swarmcache.daemon.cluster.sharing import SharedTrackerClient
+from swarmcache.errors import LocalError
+from swarmcache.net.http import serving_on
+from swarmcache.peer import Daemon
+from swarmcache.protocol.auth import Keyring
+from swarmcache.runtime import lifecycle
+from swarmcache.runtime.executor import ThreadPool
+from swarmcache.storage.meeting_place import MeetingPlace
+from swarmcache.tracker import Tracker
+
+_TRACKER_WAIT_MAX_S = 15.0
+# Enough to see that nodes read the same files, and few enough for one line of srun.
+_FILES_SAMPLED_MAX = 32
+
+Result = TypeVar("Result")
+
+
+def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> None:
+    """Serve until stdin ends. Raises SwarmcacheError or OSError if the daemon cannot start.
+
+    ``alive_fd`` stays open while a tracker runs on this node. ``ready_fd`` gets a byte when the
+    daemon has reached the tracker, or has failed to.
+    """
+    lifecycle.raise_descriptor_limit()
+    if plan.meeting_root is not None and (host := _address_for_other_jobs(plan)):
+        os.close(alive_fd)
+        uvloop.new_event_loop().run_until_complete(_serve_shared(plan, host, directories, ready_fd))
+    host = "127.0.0.1" if plan.alone else own_address(plan.options.interface)
+    listener = lifecycle.bind(HostPort(host, 0))
+    offer = str(HostPort(host, listener.getsockname()[1]))
+    # A node with bad settings must not offer.
+    options, given = _options(plan, host, offer, directories)
+    send(messages.Hello(socket.gethostname(), offer))
+    if (tracker := _joined()) is None:
+        return
+    config = load({**options, "cluster.tracker": tracker}, os.environ)
+    keyring = lifecycle.cluster_keyring(config)
+    attempts = start_logging(directories.own / "log", alone=plan.alone)
+    if tracker == offer and os.fork() == 0:
+        uvloop.new_event_loop().run_until_complete(_serve_tracker(config, keyring, listener))
+    listener.close()
+    os.close(alive_fd)
+    daemon, loop = _JobDaemon(config, keyring), uvloop.new_event_loop()
+    loop.run_until_complete(_start(plan, config, daemon, directories, given))
+    loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
+
+
+def _address_for_other_jobs(plan: Plan) -> str | None:
+    """None if a job of one node has none, and so must run alone."""
+    try:
+        return own_address(plan.options.interface)
+    except LocalError as error:
+        if not plan.alone:
+            raise
+        send_problem(f"{ALONE}: {error}")
+        return None
+
+
+async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_fd: int) -> NoReturn:
+    """The daemon starts before it offers its address, so a refused connection means its end."""
+    assert plan.meeting_root is not None and plan.options.share is not None
+    options, given = _options(plan, host, str(HostPort(host, 1)), directories)  # never dialled
+    config = load({**options, **shared_settings(given)}, os.environ)
+    attempts = start_logging(directories.own / "log", alone=False)
+    encrypted = config.cluster.encryption == "require"
+    place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share, encrypted=encrypted)
+    daemon = _SharedDaemon(config, lifecycle.cluster_keyring(config), place)
+    await _start(plan, config, daemon, directories, given)
+    send(messages.Hello(socket.gethostname(), daemon.address.node))
+    if (delegate := await _in_thread(_joined)) is None:
+        os._exit(0)
+    daemon.shared.meet(delegate)
+    await _serve(daemon, directories, attempts, ready_fd)
+
+
+def _joined() -> str | None:
+    """Wait for ``Join`` and return its address; None if stdin ends before."""
+    with open(0, "rb", closefd=False) as orders:
+        line = orders.readline()
+    return msgspec.json.decode(line, type=messages.Join).tracker if line else None
+
+
+def _options(
+    plan: Plan, host: str, tracker: str, directories: Directories
+) -> tuple[Mapping[str, object], set[str]]:
+    """The swarm's own settings, and the keys that the user has set. Raises ConfigError."""
+    secret, name = tempfile.mkstemp(dir=directories.own)
+    os.unlink(name)  # before the secret is written, so that it cannot be left behind
+    os.write(secret, plan.secret)
+    options = {
+        "cluster.label": "run",
+        "cluster.tracker": tracker,
+        "cluster.secret_file": f"/proc/self/fd/{secret}",
+        "tracker.state_dir": directories.own / "tracker",
+        "daemon.listen": str(HostPort(host, 0)),
+        "daemon.advertise": "none",
+        "daemon.socket": directories.own / SWARM_SOCKET_NAME,
+        "cache.dir": directories.cache,
+    }
+    if plan.options.encrypt:
+        options["cluster.encryption"] = "require"
+    given = {".".join(key) for key in load_with_origins(options, os.environ).given}
+    memory_bytes = None
+    if directories.in_memory:
+        memory_bytes = min(filter(None, [memory_limit_bytes(), plan.memory_bytes]))
+        memory_bytes //= plan.swarms_per_node
+    return options | space_settings(given, kept=directories.kept, memory_bytes=memory_bytes), given
+
+
+async def _serve_tracker(config: Config, keyring: Keyring, listener: socket.socket) -> NoReturn:
+    """Serve until stdin has ended and all nodes have left, since they may be saving checkpoints."""
+    tracker = Tracker(config, keyring)
+    async with serving_on(listener, tracker.application(), 4096):
+        await _end_of_stdin()
+        while len(tracker.view().nodes):  # noqa: ASYNC110 (it has no event)
+            await asyncio.sleep(0.02)
+        os._exit(0)  # without the tracker's shutdown, whose state is discarded
+
+
+class _JobDaemon(Daemon):
+    """A daemon whose cache belongs to one job."""
+
+    @property
+    def tracker_wait_max_s(self) -> float:
+        """How long the job's start waits for the first connection."""
+        return _TRACKER_WAIT_MAX_S
+
+    async def leave(self) -> None:
+        """The process is about to exit."""
+
+    def keep_what_is_used(self) -> None:
+        """From now on evict no copy that the job has used, and any other at once."""
+        for directory in self._context.cache.all_directories:
+            directory.evictor.hooks.job_start_s = time.time()
+
+    def make_copies_editable(self) -> None:
+        for directory in self._context.cache.all_directories:
+            directory.store.objects.editable_since_ns = time.time_ns()
+
+    def sample_of_files(self) -> set[int]:
+        """Checksums of the first paths in the cache."""
+        with suppress(LocalError):
+            entries = chain.from_iterable(self._context.cache.entries(b"/"))
+            return {zlib.crc32(each.replica.path) for each in islice(entries, _FILES_SAMPLED_MAX)}
+        return set()
+
+
+class _SharedDaemon(_JobDaemon):
+    """A job's daemon that finds its tracker through a meeting place."""
+
+    def __init__(self, config: Config, keyring: Keyring, place: MeetingPlace) -> None:
+        super().__init__(config, keyring)
+        self._place = place
+
+    @property
+    def tracker_wait_max_s(self) -> float:
+        return sharing.STALL_S
+
+    async def leave(self) -> None:
+        await self.shared.leave()
+
+    def _carry_out(self, effect: NodeEffect) -> None:
+        """The loss of a peer is no news: its job has ended."""
+        if not (isinstance(effect, WarnUnreachable) and effect.lost):
+            super()._carry_out(effect)
+
+    def _build_tracker_client(self) -> SharedTrackerClient:
+        self.shared = SharedTrackerClient(
+            self._config,
+            self._session,
+            self._keyring,
+            self.address,
+            self._place,
+            self._context.spawn,
+            self._on_tracker_event,
+        )
+        return self.shared
+
+
+async def _start(
+    plan: Plan, config: Config, daemon: _JobDaemon, directories: Directories, given: set[str]
+) -> None:
+    await daemon.start()
+    if plan.editable:
+        daemon.make_copies_editable()
+    if "cache.min_age" not in given:
+        daemon.keep_what_is_used()
+    if directories.in_memory:
+        _warn_in_memory(config, directories)
+
+
+async def _serve(
+    daemon: _JobDaemon, directories: Directories, attempts: FirstAttempts, ready_fd: int
+) -> NoReturn:
+    earlier_files = daemon.sample_of_files()
+    send(messages.Serving())
+    preparing = asyncio.create_task(_prepare(daemon, attempts, ready_fd))
+    await _end_of_stdin()
+    preparing.cancel()
+    status = daemon.status()
+    send(
+        messages.Totals(
+            file_server_bytes=status["read_bytes"],
+            peers_bytes=sum(status["received_bytes"].values()),
+            cache_bytes=status["hit_bytes"],
+            uploaded_bytes=status["uploaded_bytes"],
+            files=sorted(daemon.sample_of_files() - earlier_files),
+        )
+    )
+    await daemon.leave()
+    if directories.kept:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(daemon.stop(), lifecycle.END_S)
+    os._exit(0)
+
+
+def _warn_in_memory(config: Config, directories: Directories) -> None:
+    disk = os.statvfs(directories.cache)
+    most = rounded_size(config.cache.max_usage.resolve_bytes(disk.f_blocks * disk.f_frsize))
+    send_problem(
+        f"the cache is in memory, because {directories.cache.parents[1]} is a tmpfs, and takes up"
+        f" to {most} of the job's memory: name a disk with --cache-dir, or set cache.max_usage",
+        kind="in memory",
+    )
+
+
+async def _end_of_stdin() -> None:
+    await _in_thread(lambda: os.read(0, 1))  # nothing follows ``Join``
+
+
+async def _prepare(daemon: _JobDaemon, attempts: FirstAttempts, ready_fd: int) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(daemon.tracker_wait_max_s):
+            while not daemon.status()["tracker_connected"]:  # noqa: ASYNC110 (it has no event)
+                await asyncio.sleep(0.02)
+    status = daemon.status()
+    attempts.end(connected=status["tracker_connected"])
+    if not status["tracker_connected"]:
+        send_problem(f"cannot reach the tracker at {status['tracker']}: try --interface")
+    os.write(ready_fd, b"\n")
+
+
+async def _in_thread(function: Callable[[], Result]) -> Result:
+    """Like ``asyncio.to_thread``, without occupying the pool that the daemon uses."""
+    return await asyncio.wrap_future(ThreadPool(1, "stdin").submit(function))

@@ -1,0 +1,218 @@
+"""Finds the files that a job has written into the cache, where they do not last.
+
+Only local disks are read. A file that this finds may still be a copy, which a later request has
+brought or the job has only given another mode: ``saving`` compares it with its original.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import zlib
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import NamedTuple
+
+from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
+from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.commands.run.inputs import HUB_CACHE, Input, Kind
+
+# See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
+_CACHE_TAG = b"CACHEDIR.TAG"
+_LAG_NS = 2 * 10**9  # by which the times of files may lag behind the clock
+# Beside the directories of the inputs among the saved files. No input can have these names.
+_BY_PATH, _REPLACED = b"by-path", b"replaced-copies"
+
+
+class Copy(NamedTuple):
+    """This node's copy of an input, and the time when it was complete."""
+
+    input: Input
+    path: bytes
+    since_ns: int
+
+
+class Zone(Enum):
+    """Where a file is, as a message says it."""
+
+    INSIDE = "into the copy"
+    BESIDE = "beside the copy"  # or above it
+    ELSEWHERE = "into the cache"
+
+
+class AddedFile(NamedTuple):
+    """``name``: for messages. ``saved_as``: a relative path. ``original``: empty if it has none."""
+
+    path: bytes
+    option: str
+    zone: Zone
+    name: bytes
+    saved_as: bytes
+    original: bytes = b""
+
+
+class Search:
+    """``links``: the node's directories of links.
+
+    ``editable``: the cache's directory, if the job can change any copy in it since ``began_ns``.
+    """
+
+    def __init__(
+        self, copies: Sequence[Copy], links: Sequence[bytes], editable: bytes, began_ns: int
+    ) -> None:
+        self._roots = {copy.path: copy for copy in copies}
+        self._given = {
+            c.path: c for c in copies if c.input.is_linked and not c.input.is_environment
+        }
+        self._links, self._editable, self._began_ns = links, editable, began_ns
+        self._on_progress: Callable[[], object] = lambda: None
+
+    def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
+        self._on_progress = on_progress
+        searches = [*map(self._inside, self._given.values()), self._beside(), self._among_links()]
+        if self._editable:
+            with suppress(OSError), os.scandir(self._editable) as users:
+                searches += [self._elsewhere(e.path) for e in users if not e.name.startswith(b".")]
+        found: dict[bytes, AddedFile] = {}
+        for search in searches:
+            for each in search:
+                found.setdefault(each.path, each)
+        return list(found.values())
+
+    def _inside(self, copy: Copy) -> Iterator[AddedFile]:
+        """All that is new or changed in the copy of an input."""
+        top, each = user_directory_of(os.path.dirname(copy.path)), copy.input
+        unpacked = array("q")
+        if each.kind is Kind.ARCHIVE and self._links:
+            with (
+                suppress(OSError, ValueError),
+                open(_marks_path(self._links[0], each), "rb") as file,
+            ):
+                unpacked.frombytes(file.read())
+        marks, folder = set(unpacked), each.name.encode() or b"prefetch"
+        for path, status in self._walk(copy.path, lambda path: path not in self._given):
+            if _is_new(status, copy.since_ns) and _mark(path, status) not in marks:
+                name = path[len(copy.path) + 1 :] or os.path.basename(path)
+                original = path.removeprefix(top) if top else b""
+                yield AddedFile(
+                    path, each.option, Zone.INSIDE, name, folder + b"/" + name, original
+                )
+
+    def _beside(self) -> Iterator[AddedFile]:
+        """What is new in the directories above the copies, and in those that the job has used."""
+        above: dict[bytes, tuple[bytes, Copy]] = {}
+        for path, copy in {os.path.dirname(c.path): c for c in self._given.values()}.items():
+            top, directory = user_directory_of(path), path
+            while top and directory.startswith(top):
+                if directory == path or directory not in above:
+                    above[directory] = top, copy
+                directory = os.path.dirname(directory)
+        since_ns = min((copy.since_ns for copy in self._given.values()), default=0)
+
+        def is_used(path: bytes) -> bool:
+            if path in above or path in self._roots:
+                return False
+            status = os.lstat(path)  # the daemon's directories are sticky
+            if not status.st_mode & stat.S_ISVTX:
+                return True
+            return status.st_mtime_ns > since_ns and not _is_reserved(os.path.dirname(path))
+
+        for directory, (top, copy) in above.items():
+            for path, status in self._walk(directory, is_used):
+                is_replica = status.st_nlink > 1 and not was_written(status)
+                if _is_new(status, since_ns) and not is_replica:
+                    name, original = (
+                        os.path.relpath(path, os.path.dirname(copy.path)),
+                        path[len(top) :],
+                    )
+                    option = copy.input.option
+                    yield AddedFile(path, option, Zone.BESIDE, name, _BY_PATH + original, original)
+
+    def _among_links(self) -> Iterator[AddedFile]:
+        """A program that cuts names off the path of an input ends in the directory of links."""
+        for top in self._links:
+            for path, status in self._walk(top, lambda path: os.path.basename(path) != HUB_CACHE):
+                if stat.S_ISREG(status.st_mode):
+                    name = path[len(top) + 1 :].lstrip(b".")
+                    yield AddedFile(path, "", Zone.BESIDE, name, _BY_PATH + b"/" + name)
+
+    def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
+        """The files that the job has written in any other copy."""
+        skipped = {*self._given, *(p for p, c in self._roots.items() if c.input.is_environment)}
+        for path, status in self._walk(top, lambda path: path not in skipped):
+            if (
+                stat.S_ISREG(status.st_mode)
+                and was_written(status)
+                and _is_new(status, self._began_ns)
+            ):
+                name = path[len(top) :]
+                yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
+        for path, _ in self._walk(replaced := top + b"/" + REPLACED_DIRECTORY, lambda _: True):
+            name = path[len(replaced) :]
+            yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
+
+    def _walk(
+        self, top: bytes, enter: Callable[[bytes], bool]
+    ) -> Iterator[tuple[bytes, os.stat_result]]:
+        for each in _walk(top, enter):
+            self._on_progress()
+            yield each
+
+
+def mark_unpacked(links: bytes, each: Input, copy: bytes) -> None:
+    """Record the files of an archive, which have no originals to compare with. Raises OSError."""
+    with open(_marks_path(links, each), "wb") as file:
+        array("q", (_mark(*found) for found in _walk(copy, lambda _: True))).tofile(file)
+
+
+def _marks_path(links: bytes, each: Input) -> bytes:
+    return os.path.join(links, b".swarmcache-unpacked-" + each.name.encode())
+
+
+def _mark(path: bytes, status: os.stat_result) -> int:
+    return hash((zlib.crc32(path), status.st_size, status.st_mtime_ns))
+
+
+def _walk(top: bytes, enter: Callable[[bytes], bool]) -> Iterator[tuple[bytes, os.stat_result]]:
+    """The files and symbolic links at or below ``top``, except for caches and locks."""
+    with suppress(OSError):
+        if not stat.S_ISDIR((status := os.lstat(top)).st_mode):
+            yield top, status
+            return
+    directories = [top]
+    while directories:
+        entries: list[os.DirEntry[bytes]] = []
+        with suppress(OSError), os.scandir(directories.pop()) as listing:
+            entries = [entry for entry in listing if not _is_disposable(entry.name)]
+        if any(entry.name == _CACHE_TAG and not entry.is_symlink() for entry in entries):
+            continue
+        for entry in entries:
+            try:
+                if entry.is_dir(follow_symlinks=False):
+                    directories += [entry.path] if enter(entry.path) else []
+                elif entry.is_symlink() or entry.is_file():
+                    status = os.lstat(entry.path)
+                    if status.st_size or not entry.name.endswith(b".lock"):
+                        yield entry.path, status
+            except OSError:
+                continue
+
+
+def _is_reserved(path: bytes) -> bool:
+    return os.path.basename(path).startswith(b".swarmcache-")
+
+
+def _is_disposable(name: bytes) -> bool:
+    return name in (b"__pycache__", b"lock.mdb") or name.startswith(b".swarmcache-")
+
+
+def _is_new(status: os.stat_result, since_ns: int) -> bool:
+    """A file that was last changed by a write is the job's even if its time is doubtful."""
+    if stat.S_ISLNK(status.st_mode):
+        return status.st_ctime_ns > since_ns and status.st_mtime_ns != LINK_MTIME_NS
+    if status.st_uid != os.geteuid() and not status.st_mode & stat.S_IWUSR:  # a system daemon's
+        return False
+    lag_ns = _LAG_NS if status.st_mode & stat.S_IWUSR and was_written(status) else 0
+    return status.st_ctime_ns > since_ns - lag_ns

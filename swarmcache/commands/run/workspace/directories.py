@@ -1,0 +1,154 @@
+"""Creates and removes a swarm's directories on one node.
+
+    /var/tmp/NAME           the daemon's socket and log, and the tracker's journal
+    /var/tmp/STABLE.paths   the ``links`` to the job's inputs
+    /var/tmp/NAME.paths     the same, for a job whose nodes differ in STABLE
+    BASE/STABLE.cache       the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
+    BASE/NAME.cache         unused; if it exists already, another node of the job shares BASE
+
+NAME is unique to the swarm. STABLE has the lowest number that no other job of the user has on this
+node, so that consecutive jobs get the same paths. Programs key their own caches by those paths.
+
+An agent holds an ``flock`` on each, which tells them from the ``leftovers`` of a killed one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarmcache.base.locations import SWARMS_DIRS, swarm_prefix
+from swarmcache.commands.run.messages import Plan, clean_up_pulse, send_problem
+from swarmcache.commands.run.workspace import places
+from swarmcache.commands.run.workspace.leftovers import CACHE_BASE_LINK
+from swarmcache.commands.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
+from swarmcache.commands.run.workspace.removal import remove_tree
+from swarmcache.errors import DirectoryUnusable
+from swarmcache.storage.fs.own_directory import open_own_directory
+
+_CACHE_SUFFIX = ".cache"
+
+
+@dataclass(frozen=True, slots=True)
+class Directories:
+    """``own`` is for the socket. ``kept`` and ``in_memory`` describe the cache."""
+
+    own: Path
+    cache: Path
+    kept: bool
+    in_memory: bool
+
+
+def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    """The places for the cache, best first."""
+    candidates = places.cache_candidates(plan.job, environ)
+    return [*_chosen(plan, environ), *places.best_first(candidates, keep=plan.options.keep_cache)]
+
+
+def make_directories(
+    plan: Plan,
+    parents: Sequence[places.Place],
+    bases: Sequence[places.Place],
+    is_needed: IsNeeded,
+    stack: ExitStack,
+) -> Directories:
+    """Create the socket's directory in one of ``parents``, and the cache's in one of ``bases``.
+
+    ``stack`` removes them. Raises DirectoryUnusable, OSError.
+    """
+    if (own := _temporary(parents, plan.name, "", stack)) is None:
+        raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+    if plan.options.keep_cache and bases and (kept := _kept(bases[0], plan.name, is_needed, stack)):
+        return Directories(own[1], kept / "files", True, bases[0].in_memory)
+    if (cache := _temporary(bases, plan.name, _CACHE_SUFFIX, stack)) is None:
+        raise DirectoryUnusable(
+            "found no local disk for the cache", remedy="name one with --cache-dir"
+        )
+    (own[1] / CACHE_BASE_LINK).symlink_to(cache[0].path.absolute())
+    files = stable_directory(cache[0].path, _CACHE_SUFFIX, plan.name, stack) / "files"
+    return Directories(own[1], files, False, cache[0].in_memory)
+
+
+def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    if plan.options.cache_dir is None:
+        return []
+    place = places.examine(os.fsdecode(plan.options.cache_dir), plan.job, environ, make=True)
+    if place.problem:
+        send_problem(f"ignoring --cache-dir {place.path}: {place.problem}")
+        return []
+    return [place]
+
+
+def _temporary(
+    parents: Iterable[places.Place], swarm: str, suffix: str, stack: ExitStack
+) -> tuple[places.Place, Path] | None:
+    """Create a directory in the first parent that is this node's alone."""
+    for parent in parents:
+        path = parent.path / (swarm + suffix)
+        try:
+            temporary_directory(path, swarm, stack)
+        except FileExistsError:
+            send_problem(f"not using {parent.path}, which other nodes of this job share")
+            continue
+        return parent, path
+    return None
+
+
+def temporary_directory(path: Path, swarm: str, stack: ExitStack) -> None:
+    """Create and lock a directory, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
+    path.mkdir(0o700)
+    _lock(path, stack)
+    stack.callback(lambda: remove_tree(path, clean_up_pulse()))
+    set_owner(path, swarm)
+
+
+def stable_directory(parent: Path, suffix: str, swarm: str, stack: ExitStack) -> Path:
+    """``temporary_directory`` with the first stable name that is free."""
+    numbers = itertools.count()
+    while True:
+        path = parent / f"{swarm_prefix(os.geteuid())}stable{next(numbers)}{suffix}"
+        with suppress(FileExistsError):
+            temporary_directory(path, swarm, stack)
+            return path
+
+
+def _kept(base: places.Place, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> Path | None:
+    path = base.path / places.kept_name()
+    if not _take_over(path, swarm, is_needed, stack):
+        send_problem(f"another job uses {path}, so this job's cache is not kept")
+        return None
+    if base.per_job:
+        send_problem(
+            f"the cache is not kept if the scheduler removes {base.path} with the job:"
+            " name a lasting directory with --cache-dir"
+        )
+    return path
+
+
+def _take_over(path: Path, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> bool:
+    """Own a lasting directory until ``stack`` ends. False if another job uses it."""
+    with ExitStack() as held:
+        try:
+            fd = _lock(path, held)
+        except BlockingIOError:
+            return False
+        if is_reserved(fd, is_needed):
+            return False
+        clear_owner(path)
+        with suppress(OSError):  # on a full disk, the daemon must still start and evict
+            set_owner(path, swarm)
+        held.callback(clear_owner, path)
+        stack.enter_context(held.pop_all())
+        return True
+
+
+def _lock(path: Path, stack: ExitStack) -> int:
+    fd = open_own_directory(path, "--cache-dir")
+    stack.callback(os.close, fd)
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    return fd

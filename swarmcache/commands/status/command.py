@@ -1,0 +1,155 @@
+"""``swarmcache status``. Its text is in ``status_tables``."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, NoReturn
+
+import typer
+
+from swarmcache.base.quantities import parse_duration
+from swarmcache.client.daemon_client import Client
+from swarmcache.commands import report
+from swarmcache.commands.options import (
+    ConfigOption,
+    JsonOption,
+    SocketOption,
+)
+from swarmcache.commands.status.tables import Limits, statistics_lines, status_lines
+from swarmcache.commands.terminal.layout import ERROR, Line, paragraph
+from swarmcache.commands.terminal.output import DAY_S, printing
+from swarmcache.commands.terminal.screen import Screen
+from swarmcache.errors import DaemonUnavailable, PeerUnavailable, RemoteError
+
+INTERVAL_S = 2.0
+INTERVAL_MIN_S = 0.1  # each update costs the tracker a status of all nodes
+TERMINAL_ROWS_MAX = 20  # of each table
+
+app = typer.Typer()
+
+
+@app.command()
+def status(
+    tracker: Annotated[
+        bool,
+        typer.Option("--tracker", help="Show statistics since the tracker started."),
+    ] = False,
+    everything: Annotated[
+        bool, typer.Option("--all", "-a", help="Show all rows and columns, and whole paths.")
+    ] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Update the output until Ctrl-C.")
+    ] = False,
+    interval: Annotated[
+        str | None,
+        typer.Option(
+            "--interval",
+            metavar="DURATION",
+            help="The time between updates. Implies --watch. Default: 2s.",
+        ),
+    ] = None,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Show this node and the cluster: nodes, disks, transfers, slots.
+
+    On a terminal, a table has the columns that fit and at most 20 rows. Nodes with a problem come
+    first. Each node reports its own figures; "updated" is the age of that report. Transfers and
+    slots come from the tracker. Only root sees the names of files that this node fetches for other
+    users.
+
+    With --tracker: requests and hits, fallbacks, bytes from file servers and from peers, waits for
+    slots, expired and failed leases, and replica counts. Nodes report these with their heartbeat,
+    at least every ten seconds.
+
+    On a head node without a daemon, the tracker is asked directly. You must be able to read the
+    secret there, and "node" and "members" are null in the JSON.
+
+    --watch redraws a terminal and appends to a pipe or file. With --json it prints one object per
+    line, with the Unix time as "time_s". It continues while the daemon or the tracker is down.
+
+    Exit code 1: no daemon answers or, on a head node or with --tracker, the tracker does not.
+    """
+    view = View(socket, config_file, tracker, everything)
+    if watch or interval is not None:
+        _repeat(view.update_json if as_json else view.update_text, _interval_s(interval))
+    elif as_json:
+        _print_json(view.query())
+    else:
+        screen = Screen()
+        screen.append(view.lines(view.query(), screen))
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """What the options of ``status`` select."""
+
+    socket: Path | None
+    config_file: Path | None
+    statistics: bool
+    everything: bool
+
+    def query(self) -> dict[str, Any]:
+        """Return what ``--json`` prints. Raises RemoteError."""
+        try:
+            answer = Client(self.socket, self.config_file).status()
+        except DaemonUnavailable as error:
+            from swarmcache.commands.status.head_node import ask_tracker_instead
+
+            _, cluster = ask_tracker_instead(error, self.socket, self.config_file)
+            answer = {"cluster": cluster, "reason": ""}
+        if not self.statistics:
+            return {key: answer.get(key) for key in ("node", "cluster", "reason", "members")}
+        if answer.get("cluster") is None:
+            raise PeerUnavailable(f"cannot query the tracker: {answer.get('reason')}")
+        return dict(answer["cluster"]["statistics"])
+
+    def lines(self, answer: dict[str, Any], screen: Screen) -> list[Line]:
+        limits = Limits(screen.width, TERMINAL_ROWS_MAX if screen.is_terminal else None)
+        render = statistics_lines if self.statistics else status_lines
+        return list(render(answer, Limits(sys.maxsize) if self.everything else limits))
+
+    def update_json(self) -> None:
+        try:
+            _print_json({**self.query(), "time_s": round(time.time(), 3)})
+        except RemoteError as error:
+            report(str(error))
+
+    def update_text(self) -> None:
+        screen = Screen()  # the terminal may have been resized
+        try:
+            lines = self.lines(self.query(), screen)
+        except RemoteError as error:
+            lines = list(paragraph(str(error), screen.width, ERROR))
+        lines.insert(0, Line(time.strftime("%Y-%m-%d %H:%M:%S")))
+        if screen.can_redraw:
+            screen.redraw(lines)
+        else:
+            screen.append([*lines, Line()])
+
+
+def _print_json(answer: dict[str, Any]) -> None:
+    with printing():
+        print(json.dumps(answer, sort_keys=True))
+
+
+def _interval_s(text: str | None) -> float:
+    try:
+        interval_s = INTERVAL_S if text is None else parse_duration(text)
+    except ValueError as error:
+        raise typer.BadParameter(f"expected {error}", param_hint="--interval") from error
+    if not INTERVAL_MIN_S <= interval_s <= DAY_S:
+        raise typer.BadParameter(f"expected {INTERVAL_MIN_S}s to 1d", param_hint="--interval")
+    return interval_s
+
+
+def _repeat(update: Callable[[], None], interval_s: float) -> NoReturn:
+    while True:
+        update()
+        time.sleep(interval_s)

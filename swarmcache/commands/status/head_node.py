@@ -1,0 +1,40 @@
+"""Lets ``status`` and ``replicas`` work on a head node that runs the tracker and no daemon."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from swarmcache.client.connection.local_socket import standing_sockets
+from swarmcache.config import Config, load
+from swarmcache.errors import ConfigError, DaemonUnavailable, RemoteError
+from swarmcache.net.direct import is_this_host, tracker_status
+from swarmcache.protocol.status import Cluster
+
+
+def ask_tracker_instead(
+    no_daemon: DaemonUnavailable, socket: Path | None, config_file: Path | None
+) -> tuple[Config, Cluster]:
+    """Return the settings and the tracker's status. Raises DaemonUnavailable.
+
+    Scripts use the exit code of ``status`` to check a daemon. So the error stands wherever a daemon
+    is expected: on other hosts, if its socket was named, and if it has left its socket behind.
+    """
+    if socket or os.environ.get("SWARMCACHE_SOCKET"):
+        raise no_daemon
+    try:
+        config = load({}, os.environ, config_file)
+    except ConfigError:
+        raise no_daemon from None
+    sockets = standing_sockets(None, os.fsencode(config_file) if config_file else None)
+    if any(map(os.path.lexists, sockets)) or not is_this_host(config.cluster.tracker):
+        raise no_daemon
+    try:
+        return config, tracker_status(config)
+    except ConfigError as error:
+        raise DaemonUnavailable(
+            f"{no_daemon}, and asking the tracker needs the cluster's secret: {error.problem}",
+            remedy=error.remedy or "run this as root or the secret's owner, or on a node",
+        ) from error
+    except RemoteError as error:
+        raise DaemonUnavailable(f"{no_daemon}, and asking the tracker failed: {error}") from error

@@ -1,0 +1,29 @@
+"""Which nodes ``status`` and ``doctor`` name as not encrypting, besides those a tracker lists."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from swarmcache.commands.terminal.output import duration_text
+
+# A running tracker lists the nodes that it rejects, so old gossip would only name daemons that have
+# been stopped. Recent gossip also finds those that cannot reach it.
+RECENT_S = 30.0
+
+
+def refused_plain_nodes(node: Mapping[str, Any], cluster: Mapping[str, Any] | None) -> list[str]:
+    """Addresses, with the age of any gossip. Omits the nodes that ``cluster`` reports."""
+    cluster = cluster or {}
+    ages_s = (node.get("gossip") or {}).get("plain_nodes", {})
+    if not node.get("tracker_connected"):
+        addresses = {*ages_s, *node.get("rejected_nodes", [])}
+    elif cluster.get("encryption") == "require":
+        addresses = {address for address, age_s in ages_s.items() if age_s < RECENT_S}
+    else:
+        return []  # that tracker accepts plain nodes, and lists them as connected
+    known = {each["node"] for key in ("nodes", "turned_away") for each in cluster.get(key, [])}
+    return [
+        f"{each} (heard {duration_text(ages_s[each])} ago)" if each in ages_s else each
+        for each in sorted(addresses - known)
+    ]

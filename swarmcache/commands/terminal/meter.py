@@ -1,0 +1,77 @@
+"""Shows progress on stderr: as a bar on a terminal, and otherwise as an occasional line."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import TYPE_CHECKING
+
+from swarmcache.base.quantities import rounded_size
+from swarmcache.commands import report
+
+if TYPE_CHECKING:
+    from swarmcache.commands.terminal.progress import TransferDisplay
+    from swarmcache.commands.terminal.tally import Figures
+
+LINE_EVERY_S = 30.0
+
+
+class ProgressLines:
+    """Decides when a log gets a line, and words it. Pure logic.
+
+    The rate is that since the previous line, so that it shows a transfer that has stalled. What was
+    done at the first update, such as the cached part of a directory, does not count for it.
+    """
+
+    def __init__(self) -> None:
+        self._since: tuple[float, int] | None = None  # a time, and the bytes done by then
+
+    def line(self, figures: Figures, now_s: float) -> str | None:
+        if self._since is None:
+            self._since = (now_s, figures.done_bytes)
+        since_s, before_bytes = self._since
+        if figures.done_bytes < before_bytes:  # the next phase, such as unpacking
+            self._since = (since_s, 0)
+            before_bytes = 0
+        if now_s < since_s + LINE_EVERY_S:
+            return None
+        self._since = (now_s, figures.done_bytes)
+        rate = (figures.done_bytes - before_bytes) / max(now_s - since_s, 1e-3)
+        text = f"{figures.what}: {rounded_size(figures.done_bytes)}"
+        if figures.total_bytes is not None:
+            text += f" of {rounded_size(figures.total_bytes)}"
+        text += f", {rounded_size(int(rate))}/s"
+        if rate >= 1 and (left_bytes := (figures.total_bytes or 0) - figures.done_bytes) > 0:
+            text += f", about {_rounded_duration(left_bytes / rate)} left"
+        return f"{text} ({figures.details})" if figures.details else text
+
+
+def _rounded_duration(duration_s: float) -> str:
+    if duration_s < 90:
+        return f"{max(1, round(duration_s))} s"
+    return f"{round(duration_s / 60)} min" if duration_s < 5400 else f"{duration_s / 3600:.1f} h"
+
+
+class Meter:
+    """A bar or lines, as suits stderr. rich is imported only when a bar is first shown."""
+
+    def __init__(self) -> None:
+        self.has_bar = sys.stderr is not None and sys.stderr.isatty()
+        self._lines = ProgressLines()
+        self._bar: TransferDisplay | None = None
+
+    def show(self, figures: Figures) -> None:
+        if not self.has_bar:
+            if line := self._lines.line(figures, time.monotonic()):
+                report(line)
+            return
+        if self._bar is None:
+            from swarmcache.commands.terminal.progress import TransferDisplay
+
+            self._bar = TransferDisplay()
+        self._bar.show(*figures)
+
+    def clear(self) -> None:
+        """Erase the bar before other output. The next update redraws it."""
+        if self._bar is not None:
+            self._bar.clear()

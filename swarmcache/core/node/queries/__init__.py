@@ -1,0 +1,1 @@
+"""Questions about other nodes: who holds a file, and who should."""

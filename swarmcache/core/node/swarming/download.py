@@ -1,0 +1,872 @@
+"""BitTorrent-style chunk scheduling for one download: requests to peers, and announcements.
+
+``state.py`` feeds in the events and returns the resulting messages as effects.
+
+A chunk is missing, in flight (requested from one or more peers), being read (in a range leased to
+this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a run of
+chunks (``runs.py``), is named by the first of them, and succeeds or fails as a whole.
+
+If racks are configured, each chunk should enter a rack once. Peers in other racks are asked only
+for chunks that no neighbour in this rack has or is fetching (``rack_view.py``); these are the
+rarest, so they come first. A new chunk is first announced to one peer of each other rack,
+round-robin, so that the peers there need not agree on which of them fetches it.
+
+A *retry* is a request to a peer whose last one failed, and will probably time out too. So that it
+does not delay the other peers, they get one more stream meanwhile, and it may be hedged at once.
+
+Invariant: every chunk is in exactly one of the four states; a chunk is requested only from a peer
+that announced it with the expected digest, at most once per peer, and from two peers concurrently
+only when nothing else is left to request.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from random import Random
+
+from swarmcache.chunks import (
+    DIGEST_BYTES,
+    ChunkLayout,
+    FileVersion,
+    chunks_in,
+    full_mask,
+    range_mask,
+)
+from swarmcache.core.node.events import FetchChunk, SendToPeer
+from swarmcache.core.node.swarming.chunk_picker import ChunkPicker
+from swarmcache.core.node.swarming.rack_view import RackView
+from swarmcache.core.node.swarming.runs import (
+    RUN_MAX_BYTES,
+    RUN_MAX_S,
+    run_around,
+    run_length,
+    smooth,
+)
+from swarmcache.core.node.swarming.streams import Stream, pipeline_depth
+from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
+
+# The peer that has just delivered is preferred, unless it is this many times slower than average.
+SLOW_FACTOR = 2.0
+# Announcements are batched for up to this long, which limits a download to 200 messages per second
+# and neighbour.
+ANNOUNCE_INTERVAL_S = 0.005
+# A chunk that this many neighbours have is *common*, and its announcement is delayed: one more
+# source matters little, and many neighbours soon have it and need no announcement. This saves half
+# of the messages in a large swarm. The last of 300 simulated nodes finishes 1 % later (3 % with a
+# delay of 0.5 s).
+COMMON_HOLDERS = 3
+# With this few neighbours, one holder makes a chunk common, since it can serve them all. Measured
+# with eight nodes at 200 Mbit/s: 30 % fewer messages and 14 % less CPU time in the daemons.
+FEW_NEIGHBOURS_MAX = 8
+# A common chunk is announced with the next urgent one, or after this many typical chunk times, up
+# to the limit. A fixed 0.1 s is three times the transfer time of a 4 MiB file: with it, the last of
+# eight nodes at 1 Gbit/s finishes after 150 ms instead of 94 ms.
+COMMON_FACTOR = 1.5
+COMMON_INTERVAL_S = 0.1
+# Hedged requests: when nothing else is left to request, a request that has taken this many typical
+# chunk times is repeated at another peer.
+HEDGE_FACTOR = 3.0
+HEDGE_MIN_S = 0.2
+HEDGES_MIN = 2  # and one more for every hundred chunks
+STALL_S = 2.0
+DEADLINE_S = 5.0
+DEADLINE_RATE_BYTES_PER_S = 256 * 1024
+# Backoff from a busy peer. Its upload slots change hands as fast as chunks arrive, so the backoff
+# starts at this many typical chunk times and doubles while the peer stays busy. Simulated with 60
+# nodes against a fixed 50 ms: at 10 Gbit/s the last node gets 1 GiB 1.5 % sooner, and at 1 Gbit/s a
+# third fewer requests are refused.
+BUSY_FACTOR = 1.5
+BUSY_BACKOFF_S = 0.01  # until the first chunk has arrived
+BUSY_BACKOFF_MIN_S = 0.002
+BUSY_BACKOFF_MAX_S = 0.15
+FAILURE_BACKOFF_S = 1.0
+FAILURE_BACKOFF_MAX_S = 30.0
+# The digest of a chunk that no neighbour has announced.
+UNKNOWN = b""
+ALL = -1  # the mask of all chunks
+
+
+@dataclass(slots=True)
+class PeerView:
+    """A download's view of one neighbour.
+
+    * ``mask``: the chunks that it has announced. ``complete``: it has all. ``runs``: it serves
+      runs, which daemons up to 0.3.0 do not.
+    * ``announced``: the chunks announced to it. ``turns``: the chunks that are announced to it
+      without delay; the peers of another rack share them round-robin.
+    * ``source``: it is not distrusted. ``near``: it is in this node's rack.
+    * ``busy``: it had no free upload slot when it was added. ``busy_backoff_s``: the current
+      backoff from a busy peer; 0 once it delivers.
+    * ``streams``: the streams to it, each with up to ``depth`` requests. ``service_s``: a stream's
+      smoothed time per chunk. ``turnaround_s``: smoothed too; see ``streams.py``.
+    * ``responsive``: it replied to the last request that ended. ``error``: why requests have been
+      failing since ``failing_since_s``; empty if they are not.
+    """
+
+    address: NodeAddress
+    mask: int = 0
+    announced: int = 0
+    complete: bool = False
+    runs: bool = False
+    source: bool = True
+    busy: bool = False
+    streams: int = 0
+    depth: int = 1
+    turnaround_s: float = 0.0
+    near: bool = False
+    turns: int = ALL
+    service_s: float = 0.0
+    failures: int = 0
+    busy_backoff_s: float = 0.0
+    not_before_s: float = 0.0
+    responsive: bool = False
+    error: str = ""
+    failing_since_s: float = 0.0
+
+    def replied(self) -> None:
+        """The peer has replied to a chunk request, with or without the chunk."""
+        self.responsive = True
+        self.error = ""
+
+
+class Download:
+    """The chunks of one file version, and the neighbours that have them."""
+
+    def __init__(
+        self,
+        version: FileVersion,
+        layout: ChunkLayout,
+        rng: Random,
+        window: int,
+        rack: str,
+    ) -> None:
+        """``window``: the most streams without a retry, equal to a peer's number of upload slots.
+        ``rack``: this node's rack."""
+        self.version = version
+        self._version_id = version.version_id
+        self.layout = layout
+        self.chunk_count = layout.chunk_count
+        self.peers: dict[str, PeerView] = {}
+        self._neighbours_most = 0  # the peak, since complete neighbours leave
+        self.held = 0
+        self.from_peers_bytes = 0
+        self.from_file_server_bytes = 0
+        self.recovered_bytes = 0
+        self.hedges = 0
+        self._hedges_max = HEDGES_MIN + self.chunk_count // 100
+        self.conflicts = 0
+        self._full = full_mask(self.chunk_count)
+        self._missing = self._full
+        self._reading = 0
+        self._flights: dict[int, dict[str, float]] = {}  # by the first chunk of the run
+        self._run_lengths: dict[int, int] = {}  # likewise
+        self._retried = 0  # the chunks in flight that were requested in a retry
+        self.run_length = 1  # of new requests, at most
+        self.older: tuple[tuple[bytes, ...], ...] = ()  # see ``SpaceReserved``
+        self._streams: dict[int, Stream] = {}
+        self._stream_of: dict[tuple[int, str], Stream] = {}
+        self._digests = [UNKNOWN] * self.chunk_count
+        self._picker = ChunkPicker(self.chunk_count, rng)
+        self._rng = rng
+        self._window = window
+        self._last_source: PeerView | None = None
+        self._rack = RackView(rack)
+        self._bringing = 0  # requested from other racks, not yet announced in this one
+        self._claimed = 0
+        self._fresh = 0
+        self._late = 0
+        self._late_due_s = math.inf
+        self._turns_taken = False
+        self._common = 0
+        self._announced_s = -math.inf
+        self._common_since_s = math.inf
+        self._service_s = 0.0  # a stream's time per chunk
+        self._request_s = 0.0  # and per request
+        self._backoff_ends_s: list[float] = []
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    @property
+    def complete(self) -> bool:
+        """All chunks are held."""
+        return self.held == self._full
+
+    @property
+    def digests(self) -> tuple[bytes, ...]:
+        """The digests of all chunks of a complete download."""
+        assert self.complete, "digests of a file that is not complete"
+        return tuple(self._digests)
+
+    def unreachable(self, now_s: float) -> int:
+        """Mask of the missing chunks that no usable neighbour has."""
+        reach = 0
+        for peer in self.peers.values():
+            if peer.source and peer.not_before_s <= now_s:
+                reach |= peer.mask
+        return self._missing & ~reach
+
+    def stranded(self, *, trust_untried: bool) -> int:
+        """Mask of the chunks that are neither held, being read nor offered by a responsive peer.
+
+        With ``trust_untried``, every peer counts as responsive until a request to it fails.
+        """
+        stranded = self._full & ~self.held & ~self._reading
+        for peer in self.peers.values():
+            if peer.source and (peer.responsive or (trust_untried and not peer.error)):
+                stranded &= ~peer.mask
+        return stranded
+
+    # --- neighbours -----------------------------------------------------------------------------
+
+    def add_peer(
+        self, address: NodeAddress, *, source: bool, busy: bool = False, again: bool = False
+    ) -> list[SendToPeer]:
+        """Add a neighbour (again) and announce all held chunks to it.
+
+        ``again``: ask it to repeat its own announcements, which were ignored.
+        """
+        is_new = address.node not in self.peers
+        if is_new:
+            near = self._rack.meet(address.node, address.rack)
+            # It may reconnect before its earlier requests have ended.
+            streams = sum([each.node == address.node for each in self._streams.values()])
+            self.peers[address.node] = PeerView(
+                address, source=source, busy=busy, streams=streams, near=near
+            )
+            self._take_turns(address.rack)
+            self._neighbours_most = max(self._neighbours_most, len(self.peers))
+        self.peers[address.node].announced = told = self.held & ~self._fresh
+        haves = self._haves(told)
+        haves[0].again, haves[0].first = again, is_new
+        return [SendToPeer(address.node, have) for have in haves]
+
+    def remove_peer(self, node: str) -> None:
+        """Remove a neighbour. Its requests in flight end in their own events."""
+        peer = self.peers.pop(node, None)
+        if peer is not None:
+            self._forget_chunks(peer, peer.mask)
+            self._stop_preferring(peer)
+            self._rack.part(node)
+            self._take_turns(peer.address.rack)
+
+    def distrust(self, node: str) -> None:
+        """Stop requesting chunks from this neighbour. It may still request them from this node."""
+        peer = self.peers.get(node)
+        if peer is not None and peer.source:
+            self._forget_chunks(peer, peer.mask)
+            peer.source = False
+            self._stop_preferring(peer)
+
+    def peer_restarted(self, node: str) -> bool:
+        """Discard a neighbour's announcements. Returns whether there were any: those chunks were
+        never announced to it."""
+        peer = self.peers[node]
+        has_announced = peer.complete or peer.mask != 0
+        if has_announced:
+            self._forget_chunks(peer, peer.mask)
+            peer.complete = False
+        return has_announced
+
+    def peer_has(
+        self, node: str, chunks: Sequence[int], digests: bytes, *, runs: bool = False
+    ) -> bool:
+        """Record a neighbour's announcement; ``digests`` are in the order of ``chunks``.
+
+        The first digest announced for a chunk holds until all its announcers are gone. A neighbour
+        with a different digest does not count as a holder. Returns whether there may be something
+        new to request.
+        """
+        peer = self.peers.get(node)
+        if peer is None:
+            return False
+        peer.runs |= runs
+        known = self._digests
+        mask = 0
+        start = 0
+        for chunk in chunks:
+            digest = digests[start : start + DIGEST_BYTES]
+            start += DIGEST_BYTES
+            if chunk >= self.chunk_count:
+                self.conflicts += 1
+            elif known[chunk] == digest:
+                mask |= 1 << chunk
+            elif known[chunk] == UNKNOWN and peer.source:
+                known[chunk] = digest
+                mask |= 1 << chunk
+            else:
+                self.conflicts += 1
+        mask &= ~peer.mask
+        peer.mask |= mask
+        if peer.near:
+            self._rack.came(mask)
+        mask &= ~self.held
+        if not mask or not peer.source:
+            return False
+        self._picker.add(mask)
+        may_request = len(self._streams) < self._streams_max or peer.depth > 1
+        return may_request and bool(mask & (self._missing | self._retried))
+
+    def peer_brings(self, node: str, chunks: Sequence[int], now_s: float) -> None:
+        """A neighbour in this rack has requested chunks from another rack; see ``RackView``."""
+        here = [chunk for chunk in chunks if chunk < self.chunk_count]
+        self._rack.brings(node, here, now_s)
+
+    def peer_completed(self, node: str) -> None:
+        """The neighbour has announced that it holds every chunk."""
+        peer = self.peers.get(node)
+        if peer is not None:
+            peer.complete = True
+
+    def peer_is_complete(self, node: str) -> bool:
+        """This neighbour holds every chunk."""
+        peer = self.peers.get(node)
+        return peer is not None and (peer.complete or peer.mask == self._full)
+
+    # --- chunk events -----------------------------------------------------------------------------
+
+    def recovered(self, digests: dict[int, bytes]) -> None:
+        """Take over the chunks that an earlier attempt left on disk."""
+        for chunk, digest in digests.items():
+            self._digests[chunk] = digest
+            self._hold(chunk)
+            self.recovered_bytes += self.layout.length_bytes(chunk)
+
+    def read_begins(self, first: int, count: int) -> None:
+        """This node starts to read a leased range, including any chunks of it that it holds."""
+        mask = range_mask(first, count) & self._full & self._missing
+        self._missing ^= mask
+        self._reading |= mask
+
+    def read_ends(self, first: int, count: int) -> None:
+        """The lease has ended; its unread chunks are missing again."""
+        mask = range_mask(first, count) & self._reading
+        self._reading ^= mask
+        self._missing |= mask
+        self._forget_digests(mask)
+
+    def chunk_read(self, chunk: int, digest: bytes) -> None:
+        """A leased chunk is on disk. Its digest overrides what peers have announced."""
+        known = self._digests[chunk]
+        if known not in (UNKNOWN, digest):
+            self.conflicts += 1
+            for peer in self.peers.values():
+                self._forget_chunks(peer, peer.mask & 1 << chunk)
+        self._digests[chunk] = digest
+        self.from_file_server_bytes += self.layout.length_bytes(chunk)
+        self._hold(chunk)
+
+    def chunk_arrived(
+        self,
+        chunk: int,
+        node: str,
+        now_s: float,
+        turnaround_s: float = 0.0,
+        *,
+        reused: bool = False,
+    ) -> None:
+        """A run from a peer is on disk."""
+        assert node in self._flights.get(chunk, {}), "a chunk arrived that was not asked for"
+        count = self._run_lengths[chunk]
+        for each in range(chunk, chunk + count):
+            self._hold(each)
+        request_s = self._stream_of[chunk, node].service_s(
+            chunk, now_s - self._flights[chunk][node]
+        )
+        self._end_request(chunk, node, now_s)
+        length_bytes = self.layout.run_bytes(chunk, count)
+        if reused:  # from an older local copy, which says nothing about the peer
+            self.recovered_bytes += length_bytes
+            return
+        self.from_peers_bytes += length_bytes
+        service_s = request_s / count
+        self._request_s = smooth(self._request_s, request_s)
+        self._service_s = smooth(self._service_s, service_s)
+        peer = self.peers.get(node)
+        if peer is not None:
+            peer.replied()
+            peer.failures = 0
+            peer.busy_backoff_s = 0.0
+            peer.service_s = smooth(peer.service_s, service_s)
+            if peer.source and peer.service_s < SLOW_FACTOR * self._service_s:
+                self._last_source = peer
+                peer.turnaround_s = smooth(peer.turnaround_s, turnaround_s / count)
+                peer.depth = pipeline_depth(peer.turnaround_s, peer.service_s)
+            else:
+                peer.depth = 1
+
+    def chunk_absent(self, chunk: int, node: str, now_s: float) -> None:
+        """The peer does not have the run after all."""
+        run = self._run(chunk)
+        self._end_request(chunk, node, now_s)
+        peer = self.peers.get(node)
+        if peer is not None:
+            peer.replied()
+            self._forget_chunks(peer, peer.mask & run)
+
+    def peer_busy(self, chunk: int, node: str, now_s: float) -> None:
+        """The peer has no free upload slot: back off briefly."""
+        stream = self._stream_of.get((chunk, node))
+        self._end_request(chunk, node, now_s)
+        peer = self.peers.get(node)
+        if peer is not None:
+            peer.replied()
+            peer.depth = 1
+            if stream is not None and stream.requests:
+                return  # the refusals of one pipeline count as one
+            usual_s = max(BUSY_FACTOR * self._request_s or BUSY_BACKOFF_S, BUSY_BACKOFF_MIN_S)
+            peer.busy_backoff_s = min(max(2 * peer.busy_backoff_s, usual_s), BUSY_BACKOFF_MAX_S)
+            self._back_off(node, now_s + peer.busy_backoff_s)
+
+    def peer_failed(self, chunk: int, node: str, now_s: float, reason: str = "failed") -> None:
+        """The request stalled, was reset or was refused: back off exponentially."""
+        elapsed_s = self._end_request(chunk, node, now_s)
+        peer = self.peers.get(node)
+        if peer is None:
+            return
+        if not peer.error:
+            peer.failing_since_s = now_s - elapsed_s
+        peer.responsive = False
+        peer.depth = 1
+        peer.error = reason
+        # Concurrent requests fail together, which counts as one failure.
+        if peer.not_before_s <= now_s:
+            peer.failures += 1
+            wait_s = FAILURE_BACKOFF_S * 2 ** (peer.failures - 1)
+            self._back_off(node, now_s + min(wait_s, FAILURE_BACKOFF_MAX_S))
+
+    def chunk_corrupt(self, chunk: int, node: str, now_s: float) -> None:
+        """The peer delivered corrupt data: stop using it."""
+        self._end_request(chunk, node, now_s)
+        self.distrust(node)
+
+    # --- scheduling -------------------------------------------------------------------------------
+
+    def set_rate(self, bytes_per_s: float) -> None:
+        """Size the following runs for the rate at which this node receives."""
+        size_bytes = self.layout.chunk_size_bytes
+        self.run_length = run_length(bytes_per_s, size_bytes, small_swarm=self._is_small)
+
+    def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
+        """The requests to send now: the first of up to ``streams_max`` new streams, then those that
+        fill the pipelines. They count as in flight from here on."""
+        requests: list[FetchChunk] = []
+        while len(requests) < streams_max and len(self._streams) < self._streams_max:
+            request = self._next_request(now_s) or self._next_hedge(now_s)
+            if request is None:
+                break
+            requests.append(request)
+        for stream in self._streams.values():
+            peer = self.peers.get(stream.node)
+            if peer is not None and len(stream.requests) < peer.depth:
+                requests += self._fill_pipeline(stream, peer, now_s)
+        return requests
+
+    def announcements(self, now_s: float) -> list[SendToPeer]:
+        """Announce the chunks that have arrived since the last call to the neighbours that lack
+        them."""
+        if self._common and now_s >= self._common_due_s(now_s):
+            self._fresh |= self._common
+            self._common = 0
+            self._common_since_s = math.inf
+        messages = self._claims() if self._bringing != self._claimed else []
+        fresh, late = self._due(now_s)
+        if not fresh | late:
+            return messages
+        haves: dict[int, list[Have]] = {}
+        random = self._rng.random
+        # Random order, or the oldest neighbours would fill each other's upload slots.
+        lacking = []
+        for node, peer in self.peers.items():
+            unknown = ~(peer.mask | peer.announced)
+            mask = (fresh & peer.turns | (0 if peer.near else late)) & unknown
+            if mask:  # delayed chunks can ride along in this message
+                mask |= self._common & peer.turns & unknown
+                peer.announced |= mask
+                lacking.append((random(), node, mask))
+        lacking.sort()
+        for _, node, mask in lacking:
+            if mask not in haves:
+                haves[mask] = self._haves(mask)
+            for have in haves[mask]:
+                messages.append(SendToPeer(node, have))
+        return messages
+
+    def _due(self, now_s: float) -> tuple[int, int]:
+        """The chunks to announce now: new ones, and those not yet announced to every peer in other
+        racks."""
+        late_is_due = self._late and now_s >= self._late_due_s
+        if not (self._fresh or late_is_due) or now_s < self._announced_s + ANNOUNCE_INTERVAL_S:
+            return 0, 0
+        self._announced_s = now_s
+        fresh, self._fresh = self._fresh, 0
+        self._bringing &= ~fresh  # announced chunks are no longer incoming
+        self._claimed &= ~fresh
+        if self._turns_taken:
+            if not self._late:
+                self._late_due_s = now_s + COMMON_INTERVAL_S
+            self._late |= fresh
+        late = self._late if now_s >= self._late_due_s else 0
+        self._late ^= late
+        return fresh, late
+
+    def wake_at_s(self, now_s: float) -> float | None:
+        """When ``requests`` or ``announcements`` may have something new without any event."""
+        at_s = self._common_due_s(now_s) if self._common else math.inf
+        if self._late:
+            at_s = min(at_s, max(self._late_due_s, self._announced_s + ANNOUNCE_INTERVAL_S))
+        if self._fresh:
+            at_s = min(at_s, self._announced_s + ANNOUNCE_INTERVAL_S)
+        if self._rack:
+            self._rack.coming(now_s)
+            at_s = min(at_s, self._rack.wake_at_s() or math.inf)
+        ends_s = self._backoff_ends_s
+        while ends_s and ends_s[0] <= now_s:
+            heapq.heappop(ends_s)
+        # With a full window, the next request follows the end of another one.
+        if ends_s and ends_s[0] < at_s and len(self._streams) < self._streams_max:
+            at_s = ends_s[0]
+        may_hedge = self._flights and self.hedges < self._hedges_max
+        if may_hedge and not self._missing & self._picker.available:
+            after_s = self._hedge_after_s()
+            for since_s, _ in self._asked_once():
+                if now_s < since_s + after_s < at_s:
+                    at_s = since_s + after_s
+        return None if at_s == math.inf else at_s
+
+    # --- internals --------------------------------------------------------------------------------
+
+    @property
+    def _is_small(self) -> bool:
+        """Whether the swarm has had few neighbours throughout."""
+        return self._neighbours_most <= FEW_NEIGHBOURS_MAX
+
+    @property
+    def _streams_max(self) -> int:
+        return self._window + bool(self._retried)
+
+    def _haves(self, mask: int) -> list[Have]:
+        chunks = chunks_in(mask)
+        return [
+            Have(
+                self._version_id,
+                part,
+                b"".join([self._digests[chunk] for chunk in part]),
+                chunk_size_bytes=self.layout.chunk_size_bytes,
+                runs=True,
+            )
+            for start in range(0, max(len(chunks), 1), HAVE_CHUNKS_MAX)
+            for part in (chunks[start : start + HAVE_CHUNKS_MAX],)
+        ]
+
+    def _claims(self) -> list[SendToPeer]:
+        """Announce to this rack the chunks that this node is fetching from other racks."""
+        self._claimed = self._bringing
+        have = Have(self._version_id, [], b"", coming=chunks_in(self._bringing))
+        return [SendToPeer(node, have) for node, peer in self.peers.items() if peer.near]
+
+    def _take_turns(self, rack: str) -> None:
+        """Divide the chunks among the neighbours in another rack, so that only one of them fetches
+        each. The others get the announcement a little later, in case it does not."""
+        if not rack or rack == self._rack.label:
+            return
+        others = sorted(node for node, peer in self.peers.items() if peer.address.rack == rack)
+        # One bit in every group of len(others) bits: all ones, divided by one group of ones.
+        groups = -(-self.chunk_count // max(len(others), 1))
+        every = ((1 << len(others) * groups) - 1) // ((1 << len(others)) - 1) if others else 0
+        for turn, node in enumerate(others):
+            self.peers[node].turns = every << turn if len(others) > 1 else ALL
+        self._turns_taken = any(peer.turns != ALL for peer in self.peers.values())
+
+    def _common_due_s(self, now_s: float) -> float:
+        """When the common chunks are due to be announced, counted from the first of them."""
+        if self._common_since_s == math.inf:
+            self._common_since_s = now_s
+        usual_s = COMMON_FACTOR * self._request_s or COMMON_INTERVAL_S
+        return self._common_since_s + min(max(usual_s, ANNOUNCE_INTERVAL_S), COMMON_INTERVAL_S)
+
+    def _hold(self, chunk: int) -> None:
+        bit = 1 << chunk
+        if self.held & bit:
+            return
+        self.held |= bit
+        self._missing &= ~bit
+        self._reading &= ~bit
+        if not self.peers:
+            self._bringing &= ~bit  # a new neighbour gets the full list anyway
+        elif self._bringing & bit or not self._is_common(chunk):
+            self._fresh |= bit
+        else:
+            self._common |= bit
+        self._picker.forget(chunk)
+
+    def _is_common(self, chunk: int) -> bool:
+        """Whether enough neighbours have the chunk to delay its announcement."""
+        enough = 1 if self._is_small else COMMON_HOLDERS
+        return self._picker.holders(chunk) >= enough
+
+    def _end_request(self, chunk: int, node: str, now_s: float) -> float:
+        """End a request and return its duration. Its chunks are missing again unless they are
+        held, being read or requested from another peer."""
+        flights = self._flights.get(chunk, {})
+        since_s = flights.pop(node, None)
+        if since_s is None:
+            return 0.0
+        if not flights:
+            lacking = self._run(chunk) & ~self.held
+            self._retried &= ~self._run(chunk)
+            del self._flights[chunk], self._run_lengths[chunk]
+            self._bringing &= ~lacking
+            if lacking := lacking & ~self._reading:
+                self._missing |= lacking
+                self._forget_digests(lacking)
+        stream = self._stream_of.pop((chunk, node))
+        stream.free_since_s = now_s
+        del stream.requests[chunk]
+        if not stream.requests:
+            del self._streams[stream.number]
+            if node in self.peers:
+                self.peers[node].streams -= 1
+        return now_s - since_s
+
+    def _run(self, first: int) -> int:
+        """Mask of the run that is requested from this chunk on."""
+        return range_mask(first, self._run_lengths.get(first, 0))
+
+    def _forget_chunks(self, peer: PeerView, mask: int) -> None:
+        peer.mask &= ~mask
+        if not peer.source:
+            return
+        self._picker.remove(mask & ~self.held)
+        self._forget_digests(mask)
+
+    def _forget_digests(self, mask: int) -> None:
+        """Forget the digests of missing chunks that have lost all their announcers."""
+        for chunk in chunks_in(mask & ~self._picker.available & self._missing):
+            self._digests[chunk] = UNKNOWN
+
+    def _stop_preferring(self, peer: PeerView) -> None:
+        if self._last_source is peer:
+            self._last_source = None
+
+    def _back_off(self, node: str, until_s: float) -> None:
+        peer = self.peers.get(node)
+        if peer is not None:
+            peer.not_before_s = until_s
+            self._stop_preferring(peer)
+            heapq.heappush(self._backoff_ends_s, until_s)
+
+    def _wanted_elsewhere(self, wanted: int, now_s: float) -> int:
+        """The wanted chunks that no neighbour in this rack has or is fetching."""
+        if not self._rack:
+            return wanted
+        here = self._rack.coming(now_s)
+        for peer in self.peers.values():
+            if peer.near and peer.source and not peer.failures:
+                here |= peer.mask
+        return wanted & ~here
+
+    def _usable(self, now_s: float, wanted: int, elsewhere: int) -> list[PeerView]:
+        """The peers that can take a request now and have a wanted chunk. ``elsewhere``: the chunks
+        wanted from other racks."""
+        peers = self.peers.values()
+        may_retry = len(self._streams) < self._window
+        usable = [
+            peer
+            for peer in peers
+            if peer.not_before_s <= now_s
+            and peer.source
+            and peer.mask & (wanted if peer.near else elsewhere)
+            and (may_retry or not peer.error)
+        ]
+        streams_max = 1
+        if len(usable) < self._window:
+            sources = sum([1 for peer in peers if peer.source and peer.mask])
+            streams_max = -(-self._window // max(sources, 1))
+        return [peer for peer in usable if peer.streams < streams_max]
+
+    def _next_request(self, now_s: float) -> FetchChunk | None:
+        """Request the rarest chunk of the peer that has just delivered, or else of the least loaded
+        peer. Chunks that are not yet in this rack come first.
+
+        A peer that has just delivered has a free upload slot; see ``upload_slots.py``. A peer that
+        was busy and has not delivered yet ranks below the others.
+        """
+        wanted = self._missing & self._picker.available
+        if not wanted:
+            return None
+        elsewhere = self._wanted_elsewhere(wanted, now_s)
+        last, self._last_source = self._last_source, None
+        if last is not None and last.mask & (wanted if last.near else elsewhere):
+            return self._ask_rarest(last, wanted if last.near else elsewhere, now_s)
+        usable = self._usable(now_s, wanted, elsewhere)
+        if not usable:
+            return None
+        if self._rack:
+            usable = [peer for peer in usable if not peer.near] or usable
+        random = self._rng.random
+        loads = [peer.streams + (peer.busy and not peer.service_s) + random() for peer in usable]
+        peer = usable[loads.index(min(loads))]
+        return self._ask_rarest(peer, wanted if peer.near else elsewhere, now_s)
+
+    def _fill_pipeline(self, stream: Stream, peer: PeerView, now_s: float) -> list[FetchChunk]:
+        """Request the peer's rarest chunks until the stream has the peer's depth."""
+        if not peer.source or peer.not_before_s > now_s:
+            return []
+        wanted = self._missing & peer.mask
+        if wanted and not peer.near:
+            wanted = self._wanted_elsewhere(wanted, now_s)
+        requests = []
+        while len(stream.requests) < peer.depth and (wanted := wanted & self._missing):
+            requests.append(self._ask_rarest(peer, wanted, now_s, stream))
+        return requests
+
+    def _ask_rarest(
+        self, peer: PeerView, wanted: int, now_s: float, stream: Stream | None = None
+    ) -> FetchChunk:
+        chunk = self._picker.pick(wanted & peer.mask)
+        assert chunk is not None, "the peer has no wanted chunk"
+        count = self._run_length_of(peer)
+        if count > 1:
+            chunk, count = run_around(chunk, wanted & peer.mask, count)
+        for digests in self.older:  # an older copy has all of a run or none of it
+            pairs = zip(
+                digests[chunk : chunk + count], self._digests[chunk : chunk + count], strict=False
+            )
+            same = [old == new for old, new in pairs]
+            if any(same) and not all(same):
+                count = same.index(not same[0])
+        while count > 1 and self.layout.run_bytes(chunk, count) > RUN_MAX_BYTES:
+            count -= 1  # the chunks of a group differ in size
+        self._missing ^= range_mask(chunk, count)
+        self._run_lengths[chunk] = count
+        return self._ask(chunk, peer, now_s, stream)
+
+    def _run_length_of(self, peer: PeerView) -> int:
+        """A slow peer gets shorter runs. One that has failed may have missed a run's deadline.
+
+        A short run takes longer per chunk, so a peer that was unlucky once would keep looking
+        slow. Only a large swarm, which many late runs delay, therefore compares its peers.
+        """
+        count = self.run_length if peer.runs and not peer.failures else 1
+        if count > 1 and peer.service_s:
+            if not self._is_small and peer.service_s > SLOW_FACTOR * self._service_s:
+                count = int(count * self._service_s / peer.service_s)
+            count = min(count, int(RUN_MAX_S / peer.service_s))
+        return max(count, 1)
+
+    def _next_hedge(self, now_s: float) -> FetchChunk | None:
+        """With nothing new to request, repeat the oldest overdue request at a second peer."""
+        if self._missing & self._picker.available or self.hedges >= self._hedges_max:
+            return None
+        overdue_s = now_s - self._hedge_after_s()
+        late = [
+            (since_s, chunk)
+            for since_s, chunk in self._asked_once()
+            if since_s <= overdue_s or self._retried >> chunk & 1
+        ]
+        for since_s, chunk in sorted(late):
+            asked, run = self._flights[chunk], self._run(chunk)
+            others = [
+                peer
+                for peer in self._usable(now_s, run, run)
+                if peer.address.node not in asked and peer.mask & run == run
+                if peer.runs or run == 1 << chunk
+                if since_s <= overdue_s or not peer.error
+            ]
+            if others:
+                self.hedges += 1
+                return self._ask(chunk, self._best(others), now_s)
+        return None
+
+    def _asked_once(self) -> list[tuple[float, int]]:
+        """The runs that are requested from one peer and not yet held, each after the time since
+        which its stream has delivered nothing."""
+        return [
+            (max(since_s, self._stream_of[chunk, node].free_since_s), chunk)
+            for chunk, flights in self._flights.items()
+            if len(flights) == 1 and self._run(chunk) & ~self.held
+            for node, since_s in flights.items()
+        ]
+
+    def _hedge_after_s(self) -> float:
+        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._request_s)
+
+    def _best(self, peers: Iterable[PeerView]) -> PeerView:
+        """The peer that is expected to deliver first; ties are broken at random."""
+        usual_s = self._service_s or 1.0
+        random = self._rng.random
+        return min(
+            peers,
+            key=lambda peer: (
+                (peer.streams + 1) * (peer.service_s or usual_s) + 0.1 * usual_s * random()
+            ),
+        )
+
+    def _ask(
+        self, chunk: int, peer: PeerView, now_s: float, stream: Stream | None = None
+    ) -> FetchChunk:
+        """Request the run from ``chunk`` on, on ``stream`` or on a new one."""
+        node, count = peer.address.node, self._run_lengths[chunk]
+        if stream is None:
+            number = next(each for each in range(self._streams_max) if each not in self._streams)
+            stream = self._streams[number] = Stream(node, number)
+            peer.streams += 1
+        self._flights.setdefault(chunk, {})[node] = now_s
+        self._stream_of[chunk, node] = stream
+        stream.requests[chunk] = len(stream.requests) + 1
+        if peer.error:
+            self._retried |= self._run(chunk)
+        if self._rack and not peer.near:
+            self._bringing |= self._run(chunk) & ~self.held
+        length_bytes = self.layout.run_bytes(chunk, count)
+        return FetchChunk(
+            self._version_id,
+            chunk,
+            length_bytes,
+            b"".join(self._digests[chunk : chunk + count]),
+            peer.address,
+            self.held.bit_count(),
+            deadline_s=DEADLINE_S + length_bytes / DEADLINE_RATE_BYTES_PER_S,
+            stall_s=STALL_S,
+            stream=stream.number,
+        )
+
+    def check(self) -> None:
+        """Assert the invariant."""
+        self._picker.check()
+        self._rack.check()
+        assert self._flights.keys() == self._run_lengths.keys(), "a request has no length"
+        requested = 0
+        for chunk in self._flights:
+            assert not requested & self._run(chunk), "two runs overlap"
+            requested |= self._run(chunk)
+        assert not self._retried & ~requested, "a retry has no request"
+        known = requested | self._fresh
+        assert not self._bringing & ~known, (
+            "an incoming chunk is neither in flight nor waiting to be announced"
+        )
+        for node, peer in self.peers.items():
+            streams = sum(each.node == node for each in self._streams.values())
+            assert peer.streams == streams, "a neighbour's streams are miscounted"
+            assert peer.near == (node in self._rack), "a neighbour has moved to another rack"
+            assert peer.turns == ALL or not peer.near, "announcements within the rack are delayed"
+        flying = requested & ~self.held & ~self._reading
+        assert not self.held & self._missing, "a held chunk is missing"
+        assert not self.held & self._reading, "a held chunk is being read"
+        assert not self._reading & self._missing, "a chunk being read is missing"
+        assert not flying & self._missing, "a chunk in flight is missing"
+        assert self.held | self._missing | self._reading | flying == self._full, "a chunk is lost"
+        asked = {(chunk, node) for chunk, flights in self._flights.items() for node in flights}
+        assert asked == set(self._stream_of), "a request has no stream"
+        requests = {stream: len(stream.requests) for stream in self._streams.values()}
+        assert Counter(self._stream_of.values()) == requests, "a stream's requests are miscounted"
+        for chunk in chunks_in(self.held):
+            assert self._digests[chunk] != UNKNOWN, "a held chunk without a digest"
+        available = 0
+        for peer in self.peers.values():
+            available |= peer.mask if peer.source else 0
+        assert available & ~self.held == self._picker.available, "the picker miscounts"

@@ -1,0 +1,99 @@
+"""The node's budget of streams (see ``streams.py``) and their receive buffers.
+
+All downloads share it. A stream needs one buffer, however many requests it has outstanding. A
+download that finds the budget exhausted is queued and resumed, FIFO, when a stream ends.
+
+Invariant: there are at most ``STREAMS_MAX`` streams, and their buffers are within the budget.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
+from swarmcache.core.node.events import (
+    ChunkAbsent,
+    ChunkArrived,
+    ChunkCorrupt,
+    FetchChunk,
+    PeerBusy,
+    PeerUnreachable,
+)
+from swarmcache.core.node.swarming.runs import RateMeter
+
+STREAMS_MAX = 16
+# By default the chunk size never limits the number of streams.
+BUFFERS_MAX_BYTES = STREAMS_MAX * CHUNK_SIZE_MAX_BYTES
+
+StreamId = tuple[bytes, int]
+FetchEnded = ChunkArrived | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
+
+
+class InFlight:
+    """The chunk requests of one node."""
+
+    def __init__(self, buffers_bytes_max: int) -> None:
+        self._buffers_bytes_max = buffers_bytes_max
+        self._flights: dict[tuple[bytes, int, str], FetchChunk] = {}
+        self._requests: dict[StreamId, int] = {}
+        self._buffers_bytes: dict[StreamId, int] = {}
+        self._total_bytes = 0
+        self._starved: dict[bytes, None] = {}
+        self.rate = RateMeter()
+
+    def capacity(self, buffer_bytes: int) -> int:
+        """How many more streams with a buffer of this size may begin."""
+        left_bytes = self._buffers_bytes_max - self._total_bytes
+        return min(STREAMS_MAX - len(self._requests), left_bytes // buffer_bytes)
+
+    def begin(self, request: FetchChunk, buffer_bytes: int, now_s: float) -> None:
+        """Account for a request that is being sent."""
+        if not self._flights:
+            self.rate.resume(now_s)
+        self._flights[request.version_id, request.chunk, request.address.node] = request
+        stream = (request.version_id, request.stream)
+        if stream not in self._requests:
+            self._requests[stream] = 0
+            self._buffers_bytes[stream] = buffer_bytes
+            self._total_bytes += buffer_bytes
+        self._requests[stream] += 1
+
+    def end(self, event: FetchEnded, now_s: float) -> FetchChunk:
+        """Account for a request that has ended, and return it."""
+        version_id = event.version_id
+        request = self._flights.pop((version_id, event.chunk, event.node))
+        if isinstance(event, ChunkArrived) and not event.reused:
+            self.rate.request_ended(request.length_bytes, event.receive_s, now_s)
+        else:
+            self.rate.request_ended(0, 0.0, now_s)
+        stream = (version_id, request.stream)
+        self._requests[stream] -= 1
+        if not self._requests[stream]:
+            del self._requests[stream]
+            self._total_bytes -= self._buffers_bytes.pop(stream)
+        return request
+
+    def starve(self, version_id: bytes) -> None:
+        """Queue a download that has exhausted the budget."""
+        self._starved[version_id] = None
+
+    def forget(self, version_id: bytes) -> None:
+        """Remove an ended download from the queue."""
+        self._starved.pop(version_id, None)
+
+    def take_starved(self) -> Iterator[bytes]:
+        """Dequeue downloads for as long as buffers are free."""
+        for version_id in list(self._starved):
+            if self.capacity(1) <= 0:
+                return
+            del self._starved[version_id]
+            yield version_id
+
+    def check(self) -> None:
+        """Assert the invariant."""
+        assert len(self._requests) <= STREAMS_MAX, "more streams than allowed"
+        streams = Counter((each.version_id, each.stream) for each in self._flights.values())
+        assert streams == self._requests, "the requests of a stream are miscounted"
+        assert self._total_bytes == sum(self._buffers_bytes.values()), "buffers are miscounted"
+        assert self._total_bytes <= self._buffers_bytes_max, "more buffers than allowed"

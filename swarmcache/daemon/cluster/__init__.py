@@ -1,0 +1,1 @@
+"""The daemon's place in the cluster: its ports, its tracker and the gossip."""

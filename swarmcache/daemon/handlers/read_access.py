@@ -1,0 +1,66 @@
+"""Finds out whether a client's user may still read sources, by opening them with the user's rights.
+
+Invariant: access counts as lost only if the file system answers EACCES. A source that is missing,
+or whose file server fails or hangs, is not lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import Credentials, acting_as
+from swarmcache.daemon.local.ipc import LocalConnection
+
+DENIED = "you may no longer read its source"
+OPEN_MAX_S = 3.0  # then the file server counts as hung, for the rest of the request
+OPENS_MAX = 4  # at once: half of the user's threads for one mount
+
+
+class ReadAccess:
+    """The checks of one request. Root passes all of them, since it acts on others' copies."""
+
+    def __init__(self, context: Context, connection: LocalConnection) -> None:
+        self._context = context
+        self._credentials = connection.credentials
+        self._hung: set[bytes | None] = set()  # mount points
+
+    async def denied(self, paths: Sequence[bytes]) -> set[bytes]:
+        """The real paths among these that the user may not read. Raises NoThread."""
+        denied: set[bytes] = set()
+        for start in range(0, len(paths) if self._credentials.uid else 0, OPENS_MAX):
+            some = paths[start : start + OPENS_MAX]
+            answers = await asyncio.gather(*map(self._is_denied, some))
+            denied.update(path for path, answer in zip(some, answers, strict=True) if answer)
+        return denied
+
+    async def _is_denied(self, path: bytes) -> bool:
+        mount, credentials = self._context.examiner.mount_point(path), self._credentials
+        if mount in self._hung:
+            return False
+        threads = self._context.threads.examine
+        try:
+            async with asyncio.timeout(OPEN_MAX_S):
+                return await threads.run(credentials.uid, mount, _refuses, path, credentials)
+        except TimeoutError:
+            self._hung.add(mount)
+            return False
+
+
+def _refuses(path: bytes, credentials: Credentials) -> bool:
+    """Runs in a thread. The type is checked first, because opening a device has side effects."""
+    try:
+        with acting_as(credentials), ExitStack() as stack:
+            fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+            stack.callback(os.close, fd)
+            if stat.S_IFMT(os.fstat(fd).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
+                flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
+                os.close(os.open(f"/proc/self/fd/{fd}", flags))
+    except OSError as error:
+        return error.errno == errno.EACCES
+    return False

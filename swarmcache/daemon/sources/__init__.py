@@ -1,0 +1,1 @@
+"""Identifies and reads the files on file servers."""

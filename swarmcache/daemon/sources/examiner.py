@@ -1,0 +1,312 @@
+"""Identifies the source file behind a client's file descriptor.
+
+The daemon trusts nothing in a request except the descriptor. The real path is the kernel's name for
+it, and must resolve to the same file in the daemon's mount namespace; see ``path_check.py``.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import socket
+import stat
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from swarmcache.base.clock import boot_uuid
+from swarmcache.base.file_servers import user_mount_name
+from swarmcache.chunks import FileVersion, sparse_data_bytes
+from swarmcache.config import Config
+from swarmcache.core.directories.snapshot import DirectorySource
+from swarmcache.daemon.credentials import Credentials, acting_as
+from swarmcache.daemon.sources.identity import LOCAL_FILE_SYSTEMS, FileSystem, Identities
+from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
+from swarmcache.daemon.sources.path_check import access_denied, check_name
+from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
+from swarmcache.runtime.server_stat import server_stat
+
+log = logging.getLogger(__name__)
+
+# Pseudo file systems: their files are generated on read and have no meaningful size.
+WITHOUT_SIZES = frozenset({"cgroup", "cgroup2", "configfs", "debugfs", "proc", "sysfs", "tracefs"})
+# Manifests and the index store times as 64-bit nanoseconds.
+TIME_NS_MAX = 2**63 - 1
+PLACES_MAX = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class SourceFile:
+    """A source's file version and the name of its file server.
+
+    ``seen_s``: when it was examined, by ``time.monotonic``. It may have changed since.
+    """
+
+    version: FileVersion
+    file_server: str
+    seen_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class SourceDirectory:
+    """A directory that a client may list. ``local``: it is on a disk of this node.
+
+    ``immutable``: the settings say that it never changes. ``stable_inodes``: see ``FileSystem``.
+    """
+
+    source: DirectorySource
+    file_server: str
+    local: bool
+    immutable: bool
+    stable_inodes: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _View:
+    """What is derived from one mount table. ``places`` caches ``_place`` by directory."""
+
+    mounts: dict[bytes, Mount]
+    identities: Identities
+    places: dict[bytes, tuple[str, FileSystem]]
+
+
+class SourceExaminer:
+    """Turns descriptors into ``SourceFile`` values. May block on a slow file server."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._mounts = MountTable()
+        self._host = socket.gethostname()
+        self._boot_id = boot_uuid()
+        self._latest = _View({}, Identities(config, self._boot_id), {})
+        prefixes = [path for server in config.file_servers.values() for path in server.paths]
+        self._prefixes = {bytes(path) for path in (*prefixes, *config.daemon.node_local_paths)}
+
+    def close(self) -> None:
+        self._mounts.close()
+
+    def examine(self, fd: int, client: Credentials | None = None) -> SourceFile:
+        """Identify the source. Raises SourceUnreadable, SourceFailed."""
+        return self._examine(fd, client, self._view())
+
+    def _examine(self, fd: int, client: Credentials | None, view: _View) -> SourceFile:
+        seen_s = time.monotonic()
+        with acting_as(client):
+            path, status = _stat_source(fd, view.mounts, client)
+        file_server, file_system = self._place(path, view)
+        origin = view.identities.origin(file_system, status)
+        return SourceFile(_version(path, status, origin), file_server, seen_s)
+
+    def is_local(self, path: bytes) -> bool:
+        """Whether this machine's clock sets the timestamps of a real path."""
+        return find_mount(self._mounts.current(), path).fs_type in LOCAL_FILE_SYSTEMS
+
+    def _view(self) -> _View:
+        mounts, view = self._mounts.current(), self._latest
+        if view.mounts is not mounts:
+            view = self._latest = _View(mounts, Identities(self._config, self._boot_id), {})
+        return view
+
+    def place(self, fd: int) -> bytes | None:
+        """The mount point of an open file, which is the bulkhead for calls on it. Never blocks.
+
+        None if the descriptor is not a file.
+        """
+        try:
+            return self.mount_point(os.readlink(b"/proc/self/fd/%d" % fd))
+        except OSError as error:
+            log.debug("no mount point: %s", error)  # ``examine`` will reject it
+            return None
+
+    def mount_point(self, path: bytes) -> bytes | None:
+        """``place`` for a real path."""
+        try:
+            return find_mount(self._mounts.current(), path).point
+        except (OSError, SourceUnreadable) as error:
+            log.debug("no mount point: %s", error)
+            return None
+
+    def examine_all(
+        self, fds: Sequence[int], client: Credentials | None = None
+    ) -> list[SourceFile | None]:
+        """``examine`` for many descriptors, with None for those that it would refuse."""
+        view = self._view()
+        with acting_as(client):  # once for all of them
+            return [self._examine_or_none(fd, client, view) for fd in fds]
+
+    def _examine_or_none(
+        self, fd: int, client: Credentials | None, view: _View
+    ) -> SourceFile | None:
+        try:
+            return self._examine(fd, client, view)
+        except (SourceUnreadable, SourceFailed) as error:
+            log.debug("cannot stat a source: %s", error)  # the following ``get`` reports it
+            return None
+
+    def file_server_of_directory(self, fd: int, client: Credentials | None = None) -> str:
+        """The file server of a directory. Raises SourceUnreadable, SourceFailed.
+
+        A directory that may be entered but not listed can be opened with O_PATH only.
+        """
+        path, status = _named(fd, "the directory", client)
+        if not stat.S_ISDIR(status.st_mode):
+            raise SourceUnreadable("not a directory")
+        view = self._view()
+        check_name(fd, path, status, view.mounts, client)
+        return self._place(path, view)[0]
+
+    def examine_directory(
+        self, fd: int, uid: int, client: Credentials | None = None
+    ) -> SourceDirectory:
+        """Identify a directory that a user has opened. Raises SourceUnreadable, SourceFailed."""
+        path, status = _named(fd, "the directory", client)
+        if not stat.S_ISDIR(status.st_mode) or fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_PATH:
+            raise SourceUnreadable("the descriptor is not a directory that is open for reading")
+        view = self._view()
+        check_name(fd, path, status, view.mounts, client)
+        file_server, file_system = self._place(path, view)
+        identity = view.identities.of_directory(file_system, status)
+        prefixes = tuple(os.path.join(bytes(each), b"") for each in self._config.get.immutable)
+        return SourceDirectory(
+            DirectorySource(
+                path,
+                uid,
+                file_system.home,
+                identity,
+                aliased=file_system.named_by_mount,
+                mtime_ns=status.st_mtime_ns,
+            ),
+            file_server,
+            self.is_local(path),
+            (path + b"/").startswith(prefixes),
+            file_system.stable_inodes,
+        )
+
+    def kernel_network_mounts(self) -> list[tuple[bytes, str]]:
+        """The mount point and the file server of each. Never blocks.
+
+        FUSE is left out, because a thread that waits for it keeps the daemon from exiting.
+        """
+        return [
+            (point, self._file_server(point, mount))
+            for point, mount in self._mounts.current().items()
+            if mount.networked and not mount.fs_type.startswith("fuse")
+        ]
+
+    def file_server(self, version: FileVersion) -> str | None:
+        """The file server of an earlier source, or None if it is unmounted. Does not access the
+        source."""
+        try:
+            file_server, file_system = self._place(version.path, self._view())
+        except SourceUnreadable:
+            return None
+        return file_server if version.home == file_system.home else None
+
+    def _place(self, path: bytes, view: _View) -> tuple[str, FileSystem]:
+        """The file server and the file system of a real path. Raises SourceUnreadable."""
+        # The entries of a directory agree in both, except mount points and configured prefixes.
+        special = path in view.mounts or path in self._prefixes
+        key = path if special else path.rpartition(b"/")[0] + b"/."
+        place = view.places.get(key)
+        if place is None:
+            mount = find_mount(view.mounts, path)
+            if mount.fs_type in WITHOUT_SIZES:
+                raise SourceUnreadable(
+                    f"files of {mount.fs_type} are generated on read and cannot be cached"
+                )
+            place = self._file_server(path, mount), view.identities.file_system(path, mount)
+            if len(view.places) >= PLACES_MAX:
+                view.places.clear()
+            view.places[key] = place
+        return place
+
+    def _file_server(self, path: bytes, mount: Mount) -> str:
+        """The name under which the tracker counts the slots for a real path."""
+        file_server = self._config.file_server_for_path(path)
+        if file_server is not None and mount.trusted:
+            return file_server
+        if mount.uid:
+            # A user chooses the name, the mount point and the file owners of their own mount, so it
+            # shares neither slots nor copies with other users.
+            return user_mount_name(mount.source, mount.uid)
+        if mount.fs_type in LOCAL_FILE_SYSTEMS:
+            return f"{self._host}:{mount.source}"
+        return mount.source
+
+
+def _version(path: bytes, status: os.stat_result, origin: str) -> FileVersion:
+    return FileVersion(
+        path,
+        status.st_size,
+        status.st_mtime_ns,
+        origin,
+        executable=bool(status.st_mode & 0o111),
+        data_bytes=sparse_data_bytes(status),
+    )
+
+
+def _stat_source(
+    fd: int, mounts: dict[bytes, Mount], client: Credentials | None
+) -> tuple[bytes, os.stat_result]:
+    """The real path and status of a regular file that is open for reading.
+
+    Raises SourceUnreadable, SourceFailed.
+    """
+    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+    if flags & os.O_PATH or flags & os.O_ACCMODE == os.O_WRONLY:
+        raise SourceUnreadable("the descriptor is not open for reading")
+    path, status = _named(fd, "the source", client)
+    if not stat.S_ISREG(status.st_mode):
+        raise SourceUnreadable("not a regular file")
+    if abs(status.st_mtime_ns) > TIME_NS_MAX:
+        raise SourceUnreadable("its modification time is not between the years 1677 and 2262")
+    check_name(fd, path, status, mounts, client)
+    return path, status
+
+
+def _named(fd: int, what: str, client: Credentials | None) -> tuple[bytes, os.stat_result]:
+    """The kernel's path and the status of an open file. Raises SourceFailed."""
+    try:
+        with acting_as(client):
+            status = os.fstat(fd)
+        return os.readlink(b"/proc/self/fd/%d" % fd), status
+    except PermissionError as error:
+        raise access_denied(what) from error
+    except OSError as error:
+        raise SourceFailed(f"cannot stat {what}: {error}") from error
+
+
+def is_current(fd: int, version: FileVersion, client: Credentials | None = None) -> bool:
+    """Whether the file server confirms the attributes of this version. Raises SourceFailed."""
+    try:
+        with acting_as(client):
+            return server_stat(fd) == (version.size_bytes, version.mtime_ns, version.ctime_ns)
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ESTALE):
+            raise SourceChanged("the source was removed or replaced") from error
+        raise SourceFailed(f"cannot stat the source: {error}") from error
+
+
+def same_version(fd: int, version: FileVersion, client: Credentials | None = None) -> bool:
+    """Whether the open file is still this version, and its path still resolves to it.
+
+    If ``client`` may not resolve the path, the kernel's name for the descriptor must be unchanged;
+    a replaced file has another. Raises SourceFailed.
+
+    The ctime is ignored. Each read checked it, so a complete copy has the content that the source
+    had when it was examined, whatever changed the ctime afterwards.
+    """
+    try:
+        with acting_as(client):
+            status = os.fstat(fd)
+            if (status.st_size, status.st_mtime_ns) != (version.size_bytes, version.mtime_ns):
+                return False
+            return os.path.samestat(os.stat(version.path, follow_symlinks=False), status)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except PermissionError:
+        return os.readlink(b"/proc/self/fd/%d" % fd) == version.path
+    except OSError as error:
+        raise SourceFailed(f"cannot stat the source: {error}") from error

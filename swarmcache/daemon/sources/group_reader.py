@@ -1,0 +1,227 @@
+"""Reads a leased range of a group from a file server: whole files, into memory.
+
+The pieces of all files share one window (see ``source_reader.py``), so the server is kept as busy
+as by one large file. The thread that reads the last piece of a file checks that the source is
+unchanged, and hashes the file. Finished chunks are stored beside the reads, several at a time.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from itertools import count
+
+from swarmcache.chunks import FileVersion, chunk_digests
+from swarmcache.core.groups import MEMBER_CHUNK_BYTES
+from swarmcache.core.node.swarming.runs import RUN_MAX_BYTES
+from swarmcache.daemon.sources.reader import ReadWindow, Source, SourceAccess, direct_io
+from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed
+from swarmcache.net.buffer_pool import BufferPool
+
+
+@dataclass(slots=True, eq=False)
+class ReadFile:
+    """A file that is being read. ``ends_chunk``: the chunk of which it is the last file, if any."""
+
+    source: Source
+    ends_chunk: int | None
+    data: memoryview = field(init=False)
+    digests: bytes = b""
+    resources: ExitStack = field(default_factory=ExitStack)
+    unread: set[int] = field(default_factory=set)  # the offsets of its unfinished pieces
+    finishers: count[int] = field(default_factory=count)
+
+    @property
+    def version(self) -> FileVersion:
+        return self.source.version
+
+
+@dataclass(frozen=True, slots=True)
+class _Piece:
+    file: ReadFile
+    is_last: bool
+    size_bytes: int
+    in_flight_bytes: int
+    elapsed_s: Future[float]
+
+
+class StoreFence:
+    """Lets a reader store files until it is closed. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._storing = 0
+        self._on_closed: Callable[[], None] | None = None
+
+    @contextmanager
+    def storing(self) -> Iterator[None]:
+        """Raises LeaseExpired once the fence is closed."""
+        with self._lock:
+            if self._on_closed is not None:
+                raise LeaseExpired("the group has ended while its read hung")
+            self._storing += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._storing -= 1
+                self._notify()
+
+    def close(self, on_closed: Callable[[], None]) -> None:
+        """Does not block: ``on_closed`` is called when the running stores have ended."""
+        with self._lock:
+            self._on_closed = on_closed
+            self._notify()
+
+    def _notify(self) -> None:
+        if self._on_closed is not None and not self._storing:
+            self._on_closed()
+
+
+class GroupReading:
+    """One range while it is read. ``store`` gets the files of whole chunks, in another thread, and
+    must not keep their data."""
+
+    def __init__(
+        self,
+        access: SourceAccess,
+        window: ReadWindow,
+        buffers: BufferPool,
+        store: Callable[[Sequence[ReadFile]], None],
+    ) -> None:
+        self._access = access
+        self._window = window
+        self._buffers = buffers
+        self._store = store
+        self._pieces: deque[_Piece] = deque()
+        self._in_flight_bytes = 0
+        self._base_latency_s = math.inf
+        self._finished: list[ReadFile] = []
+        self._finished_bytes = 0
+        self._storable = 0  # how many of them make up whole chunks
+        self._store_at_s = math.inf
+        self._storing: Future[None] | None = None
+
+    def run(self, files: Sequence[ReadFile], *, direct: bool) -> None:
+        """Raises SourceChanged, SourceFailed, LeaseExpired, or what ``store`` raises. No thread
+        uses the files after the call has ended."""
+        try:
+            for file in files:
+                self._begin(file, direct)
+            while self._pieces:
+                self._finish_oldest()
+        except (LeaseExpired, SourceChanged, SourceFailed):
+            self._store_rest()
+            self._store_later_chunks(files)
+            raise
+        else:
+            self._store_rest()
+        finally:
+            wait([piece.elapsed_s for piece in self._pieces])
+            wait([self._storing] if self._storing else [])
+            _release(files)
+
+    def _begin(self, file: ReadFile, direct: bool) -> None:
+        """Start the reads of a file, each as soon as the window has room for it."""
+        size_bytes, window = file.version.size_bytes, self._window
+        aligned = file.resources.enter_context(
+            self._buffers.lend(size_bytes + -size_bytes % mmap.PAGESIZE)
+        )
+        file.data = aligned[:size_bytes]
+        if direct:
+            file.resources.enter_context(direct_io(file.source.fd))
+        os.posix_fadvise(file.source.fd, 0, 0, os.POSIX_FADV_RANDOM)
+        offsets = range(0, size_bytes, window.piece_bytes)
+        file.unread.update(offsets)
+        for offset in offsets:
+            piece_bytes = min(offsets.step, size_bytes - offset)
+            while self._pieces and (
+                len(self._pieces) >= window.streams_max
+                or self._in_flight_bytes + piece_bytes > window.size_bytes
+            ):
+                self._finish_oldest()
+            self._in_flight_bytes += piece_bytes
+            reading = self._access.start(self._read, file, offset, piece_bytes, aligned[offset:])
+            last = offset == offsets[-1]
+            self._pieces.append(_Piece(file, last, piece_bytes, self._in_flight_bytes, reading))
+
+    def _read(self, file: ReadFile, offset: int, size_bytes: int, buffer: memoryview) -> float:
+        """Runs in a stream thread. Returns how long the read took."""
+        elapsed_s = self._access.read(file.source, offset, size_bytes, buffer)
+        file.unread.remove(offset)
+        if not file.unread and next(file.finishers) == 0:  # two may see the set empty
+            self._access.require_unchanged(file.source)
+            file.digests = chunk_digests(MEMBER_CHUNK_BYTES, file.data)
+        return elapsed_s
+
+    def _finish_oldest(self) -> None:
+        piece = self._pieces[0]
+        if self._storable:
+            left_s = self._store_at_s - time.monotonic()
+            if left_s > 0 and self._finished_bytes < RUN_MAX_BYTES and not piece.elapsed_s.done():
+                wait([piece.elapsed_s], left_s)
+            if time.monotonic() >= self._store_at_s or self._finished_bytes >= RUN_MAX_BYTES:
+                self._start_storing()
+        elapsed_s = piece.elapsed_s.result()
+        self._pieces.popleft()
+        self._in_flight_bytes -= piece.size_bytes
+        self._base_latency_s = min(self._base_latency_s, elapsed_s)
+        self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
+        if piece.is_last:
+            self._finished.append(piece.file)
+            self._finished_bytes += piece.file.version.size_bytes
+            if piece.file.ends_chunk is not None:
+                self._storable = len(self._finished)
+                due_s = time.monotonic() + self._window.commit_interval_s
+                self._store_at_s = min(self._store_at_s, due_s)
+
+    def _start_storing(self) -> None:
+        """Waits for the previous store, which bounds the memory if the disk is the slower."""
+        if self._storing is not None:
+            self._storing.result()
+        self._storing = self._access.start(self._store_and_release, self._take_storable())
+
+    def _store_rest(self) -> None:
+        if self._storable:
+            self._store_and_release(self._take_storable())
+        if self._storing is not None:
+            self._storing.result()
+
+    def _store_later_chunks(self, files: Sequence[ReadFile]) -> None:
+        """After a failed read, store the chunks behind it that are sound, or they would be read
+        again."""
+        wait([piece.elapsed_s for piece in self._pieces])
+        sound: list[ReadFile] = []
+        chunk: list[ReadFile] = []
+        for file in files:
+            chunk.append(file)
+            if file.ends_chunk is not None:
+                sound += chunk if all(each.digests and each.data for each in chunk) else []
+                chunk = []
+        if sound:
+            self._store(sound)
+
+    def _take_storable(self) -> list[ReadFile]:
+        files = self._finished[: self._storable]
+        del self._finished[: self._storable]
+        self._finished_bytes = sum(file.version.size_bytes for file in self._finished)
+        self._storable, self._store_at_s = 0, math.inf
+        return files
+
+    def _store_and_release(self, files: Sequence[ReadFile]) -> None:
+        self._store(files)
+        _release(files)
+
+
+def _release(files: Sequence[ReadFile]) -> None:
+    for file in files:
+        file.resources.close()
+        file.data = memoryview(b"")

@@ -1,0 +1,315 @@
+"""Moves the bytes of downloads: chunks and small files from peers, ranges from the file server.
+
+Invariant: every effect ends in an event, whatever fails. Otherwise a chunk would stay in flight,
+or a reader count as hung, forever.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, closing
+from functools import lru_cache
+from functools import partial as bind
+
+from swarmcache import errors
+from swarmcache.base.clock import now_s
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile, chunk_digests
+from swarmcache.core.node import events
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.sources.reader import RangeSink, SourceReader
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.predecessors import Predecessors
+from swarmcache.disk import Partial, User
+from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
+from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, Timing, threads_per_stream
+from swarmcache.net.link import address_of
+from swarmcache.protocol.data import ChunkRequest
+from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.runtime.buffers import drop_tracebacks
+from swarmcache.runtime.executor import ThreadPool
+
+log = logging.getLogger(__name__)
+
+BATCH_THREADS = 2  # one receives while the other writes; more would only contend for the GIL
+SOURCE_ERRORS = errors.SourceChanged | errors.SourceFailed | errors.LeaseExpired
+
+
+@lru_cache(1024)  # parsing an address for every chunk shows in profiles
+def _host_of(node: str) -> str:
+    return address_of(node).host
+
+
+def read_failure(effect: events.ReadRange, error: BaseException) -> events.RangeReadFailed:
+    """The event for a read that has raised an error."""
+    lease = (effect.version_id, effect.lease_id)
+    if not isinstance(error, SwarmcacheError):
+        log.error("cannot read a range", exc_info=error)
+        return events.RangeReadFailed(*lease, f"internal error: {error}")
+    changed = isinstance(error, errors.SourceChanged)
+    unreadable = isinstance(error, EntryUnreadable)
+    return events.RangeReadFailed(*lease, str(error), changed, unreadable)
+
+
+class ChunkIO:
+    """Carries out ``FetchChunk``, ``ReadRange`` and ``FetchFiles``."""
+
+    def __init__(self, context: Context, transfers: Transfers, reader: SourceReader) -> None:
+        self._context = context
+        self._submit = context.submit
+        self._transfers = transfers
+        self._reader = reader
+        transfer = context.config.transfer
+        self._fetcher = ChunkFetcher(
+            context.keyring,
+            context.address.node.encode(),
+            threads=threads_per_stream(len(os.sched_getaffinity(0)), transfer.uploads_max),
+            buffers_bytes_max=transfer.buffers_max_bytes,
+            download_rate_max_bytes_per_s=transfer.download_rate_max_bytes_per_s,
+        )
+        self._batch_threads = ThreadPool(BATCH_THREADS, "batch")
+
+    def close(self) -> None:
+        """Abort the fetches and wait for their threads."""
+        self._fetcher.close()
+        self._batch_threads.shutdown()
+
+    # --- chunks from peers ----------------------------------------------------------------------
+
+    def fetch_chunk(self, effect: events.FetchChunk) -> None:
+        """Copy the run from an older local copy if one has it, and else fetch it from a peer."""
+        transfer = self._transfers[effect.version_id]
+        partial, older = transfer.partial, transfer.predecessors
+        assert partial is not None, "fetching a chunk without reserved space"
+        if older is not None and (holder := older.holder(effect.chunk, effect.digest)):
+            self._context.spawn(self._reuse_chunk(older, holder, partial, effect))
+        else:
+            self._fetch_into(partial, effect)
+
+    async def _reuse_chunk(
+        self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
+    ) -> None:
+        try:
+            copy = bind(older.copy_run, holder, effect.chunk, effect.digest, partial)
+            if await self._context.on_all_disks(copy):
+                chunk = (effect.version_id, effect.chunk, effect.address.node)
+                self._submit(events.ChunkArrived(*chunk, reused=True))
+                return
+        except LocalError as error:
+            log.info("cannot take a chunk from an older copy: %s", error)
+        older.manifests.pop(holder, None)  # not tried again
+        self._fetch_into(partial, effect)
+
+    def _fetch_into(self, partial: Partial, effect: events.FetchChunk) -> None:
+        def write(data: memoryview) -> None:
+            if not partial.complete:  # a duplicate may arrive after publication
+                partial.write_run(effect.chunk, data, effect.digest)
+
+        self.fetch_from_peer(effect, write, bind(chunk_digests, partial.layout.chunk_size_bytes))
+
+    def fetch_from_peer(
+        self,
+        effect: events.FetchChunk,
+        write: Callable[[memoryview], None],
+        digest_of: Callable[[memoryview], bytes] | None = None,
+        *,
+        keeps: bool = False,
+    ) -> None:
+        """The other arguments are those of ``ChunkFetcher.fetch``."""
+        try:
+            future = self._fetcher.fetch(
+                (_host_of(effect.address.node), effect.address.data_port),
+                effect.stream,
+                ChunkRequest(effect.version_id, effect.chunk, effect.held_chunks, effect.count),
+                effect.length_bytes,
+                effect.digest,
+                write,
+                effect.deadline_s,
+                effect.stall_s,
+                digest_of=digest_of,
+                keeps=keeps,
+                on_progress=bind(
+                    self._context.submit_from_thread,
+                    events.RunProgressed(effect.version_id, effect.address.node),
+                ),
+            )
+        except BadMessage as error:
+            node = effect.address.node
+            log.info("no chunk from %s: %s", node, error)
+            self._submit(events.PeerUnreachable(effect.version_id, effect.chunk, node, str(error)))
+            return
+        loop = self._context.loop
+        future.add_done_callback(
+            lambda _: loop.call_soon_threadsafe(self._chunk_ended, effect, future)
+        )
+
+    def _chunk_ended(self, effect: events.FetchChunk, future: Future[Timing]) -> None:
+        if future.cancelled():
+            return
+        node = effect.address.node
+        chunk, error = (effect.version_id, effect.chunk, node), future.exception()
+        if isinstance(error, SwarmcacheError):
+            drop_tracebacks(error)
+        match error:
+            case None:
+                self._context.traffic.received_bytes[node] += effect.length_bytes
+                self._submit(events.ChunkArrived(*chunk, False, *future.result()))
+            case errors.ChunkCorrupt():
+                self._submit(events.ChunkCorrupt(*chunk))
+            case errors.ChunkAbsent():
+                self._submit(events.ChunkAbsent(*chunk))
+            case errors.PeerBusy():
+                self._submit(events.PeerBusy(*chunk))
+            case errors.RemoteError():
+                log.info("no chunk from %s: %s", node, error)
+                self._submit(events.PeerUnreachable(*chunk, str(error)))
+            case LocalError():
+                self._submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
+                self._submit(events.PeerUnreachable(*chunk, str(error)))
+            case _:
+                log.error("cannot fetch a chunk", exc_info=error)
+                self._submit(events.PeerUnreachable(*chunk, f"internal error: {error}"))
+
+    # --- ranges from the file server ------------------------------------------------------------
+
+    def read_range(self, effect: events.ReadRange) -> None:
+        """Read a leased range through a client's file descriptor."""
+        source = self._transfers[effect.version_id].borrow_file()
+        fetching = self._context.state.fetching(effect.version_id)
+        assert fetching is not None, "reading a file that is not wanted"
+        # The bulkhead is the file server, not the user: the first requester's reads may hang while
+        # others need the file. All private mounts of one user count as one file server.
+        bulkhead = fetching.version.home or fetching.file_server
+        read = bind(self._read, effect, source, fetching.version, fetching.file_server)
+        ended = bind(self._range_ended, effect, source)
+        try:
+            self._context.threads.read.submit(bulkhead, fetching.user, read, then=ended)
+        except NoThread as error:
+            source.release()
+            self._submit(events.RangeReadFailed(effect.version_id, effect.lease_id, str(error)))
+
+    def _read(
+        self, effect: events.ReadRange, source: ClientFile, version: FileVersion, file_server: str
+    ) -> tuple[int, float]:
+        """Runs in a thread and releases ``source``. Returns the bytes read and the time taken."""
+        time.sleep(version.settled_in_s(time.time_ns()))
+        began_s = time.monotonic()
+        context, lease_id = self._context, effect.lease_id
+        kept_bytes = 0
+        try:
+            partial = self._transfers.partial(effect.version_id)
+            if partial is None:
+                raise errors.LeaseExpired("the download was abandoned before its range was read")
+
+            def on_chunks(digests: Mapping[int, bytes]) -> None:
+                nonlocal kept_bytes
+                partial.commit_chunks(digests)
+                kept_bytes += sum(map(partial.layout.length_bytes, digests))
+                context.submit_from_thread(events.ChunksRead(effect.version_id, lease_id, digests))
+
+            sink = RangeSink(
+                lambda: context.state.may_read(lease_id, now_s()),
+                partial.write_piece,
+                on_chunks,
+                lambda: context.state.read_progressed(lease_id, now_s()),
+            )
+            extent = (partial.version, partial.layout, effect.first, effect.count)
+            read_bytes = self._reader.read_range(
+                file_server, source.fd, *extent, sink, source.client
+            )
+            return read_bytes, time.monotonic() - began_s
+        except SwarmcacheError:
+            context.traffic.read_bytes += kept_bytes  # ``_range_ended`` counts whole ranges
+            raise
+        finally:
+            source.release()
+
+    def _range_ended(
+        self, effect: events.ReadRange, source: ClientFile, future: Future[tuple[int, float]]
+    ) -> None:
+        """May run in any thread."""
+        if future.cancelled():
+            return
+        submit = self._context.submit_from_thread
+        lease = (effect.version_id, effect.lease_id)
+        error = future.exception()
+        if error is None:
+            read_bytes, elapsed_s = future.result()
+            self._context.traffic.read_bytes += read_bytes
+            submit(events.RangeReadDone(*lease, read_bytes, elapsed_s))
+            return
+        if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
+            submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
+        if isinstance(error, errors.SourceFailed):
+            failed = bind(self._transfers.read_failed, effect.version_id, source, str(error))
+            self._context.loop.call_soon_threadsafe(failed)
+        submit(read_failure(effect, error))
+
+    # --- batches of small files from peers ------------------------------------------------------
+
+    def fetch_files(self, effect: events.FetchFiles) -> None:
+        """One thread reserves, receives, verifies and publishes a batch, which saves hand-offs."""
+        users = self._context.pending.users(effect.request)
+        try:
+            future = self._batch_threads.submit(self._fetch_batch, effect, users)
+        except NoThread as error:
+            self._submit(events.FilesNotKept(effect.fetch, effect.address.node, str(error)))
+        else:
+            loop = self._context.loop
+            future.add_done_callback(
+                lambda _: loop.call_soon_threadsafe(self._batch_ended, effect, future)
+            )
+
+    def _fetch_batch(self, effect: events.FetchFiles, users: Sequence[User]) -> events.FilesArrived:
+        installed: list[bytes] = []
+        size_bytes = 0
+        address = (address_of(effect.address.node).host, effect.address.data_port)
+        chunk_size_bytes = self._context.config.transfer.chunk_size_bytes or CHUNK_SIZE_MIN_BYTES
+        with ExitStack() as stack:
+            user = users[0].name if users else ""
+            batches = self._context.cache.begin_batch(effect.versions, chunk_size_bytes, user)
+            for batch in batches:
+                stack.enter_context(closing(batch))
+
+            def install(files: list[SmallFile]) -> None:
+                nonlocal size_bytes
+                for batch in batches:
+                    installed.extend(batch.install(files, users))
+                size_bytes = sum(len(file.data) for file in files)
+
+            versions = [version for batch in batches for version in batch.versions]
+            if wanted := [(version.version_id, version.size_bytes) for version in versions]:
+                timeouts = (effect.deadline_s, effect.stall_s)
+                self._fetcher.fetch_files(address, wanted, install, *timeouts)
+        return events.FilesArrived(effect.fetch, effect.address.node, installed, size_bytes)
+
+    def _batch_ended(self, effect: events.FetchFiles, future: Future[events.FilesArrived]) -> None:
+        if future.cancelled():
+            return
+        node = effect.address.node
+        batch = (effect.fetch, node)
+        match error := future.exception():
+            case None:
+                arrived = future.result()
+                self._submit(arrived)
+                self._context.traffic.received_bytes[node] += arrived.size_bytes
+                self._transfers.files_arrived(arrived.version_ids)
+                self._transfers.sync_files(arrived.version_ids)
+            case FileCorrupt():
+                self._submit(events.FilesCorrupt(*batch, error.version_id))
+            case errors.PeerBusy():
+                self._submit(events.HolderBusy(*batch))
+            case errors.RemoteError():
+                log.info("small files from %s: %s", node, error)
+                self._submit(events.HolderFailed(*batch, str(error)))
+            case LocalError():
+                if not isinstance(error, errors.NoSpace):  # which the following ``get`` reports
+                    log.info("cannot store small files: %s", error)
+                self._submit(events.FilesNotKept(*batch, str(error)))
+            case _:  # the files are then fetched one by one
+                log.error("cannot fetch small files", exc_info=error)
+                self._submit(events.FilesNotKept(*batch, f"internal error: {error}"))

@@ -1,0 +1,404 @@
+"""Owns each download, from the first request to the fsync of the finished copy.
+
+The state machine decides; ``chunk_io.py`` moves the bytes. Disk work on one file version runs in
+the order of its effects, and every ``LocalError`` becomes an event or a log line.
+
+Invariant: a source's file descriptor is released when its download ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from swarmcache.chunks import FileVersion
+from swarmcache.core.node import events
+from swarmcache.core.node.batches import SMALL_MAX_BYTES
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.sources.examiner import SourceFile
+from swarmcache.daemon.transfers.predecessors import Predecessors
+from swarmcache.daemon.upkeep.scrub import Stopped
+from swarmcache.disk import Partial, User
+from swarmcache.errors import DiskFailed, LocalError
+from swarmcache.storage.directories.packs import is_pack
+from swarmcache.storage.replicas.replica_store import Damaged
+
+log = logging.getLogger(__name__)
+
+# How long the fsync of a new copy waits for the replies to its clients. They take milliseconds,
+# unless all threads of a user hang, which must not delay other users.
+REPLIES_MAX_S = 2.0
+# The pause between two syncs, so that one covers many copies when small files arrive one by one.
+SYNC_PAUSE_S = 0.1
+# How long a download waits for a cache directory that a cleaner has emptied. Reopening it takes two
+# rounds of the health check.
+REOPEN_MAX_S = 3.0
+# More downloads than can end between a cache miss in a thread and its handling in the event loop.
+RECENT_MAX = 4096
+
+Task = asyncio.Task[None]
+DiskEffect = events.ReserveSpace | events.PublishFile | events.DropPartial | events.LoadManifest
+
+
+@dataclass(slots=True)
+class Transfer:
+    """The resources of one download."""
+
+    size_bytes: int = 0
+    users: dict[int, User] = field(default_factory=dict)  # by uid; each gets a link to the copy
+    files: dict[int, ClientFile] = field(default_factory=dict)  # the source, opened by each uid
+    failures: Counter[int] = field(default_factory=Counter)  # failed reads, by uid
+    partial: Partial | None = None  # set once space is reserved
+    predecessors: Predecessors | None = None
+    from_peers_bytes: int = 0  # both are set when the download is complete
+    from_file_server_bytes: int = 0
+    replies: list[Task] = field(default_factory=list)  # hand the finished copy to clients
+
+    def borrow_file(self) -> ClientFile:
+        """The source, which the caller must release.
+
+        The descriptor with the fewest failures is chosen, since one may be unusable (O_DIRECT).
+        """
+        file = self.files[min(self.files, key=self.failures.__getitem__)]
+        retained = file.retain()
+        assert retained, "closed before the download ended"
+        return file
+
+
+class Transfers:
+    """The downloads of one daemon, by version id."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._cache = context.cache
+        self._submit = context.submit
+        self._transfers: dict[bytes, Transfer] = {}
+        self._recent: OrderedDict[bytes, None] = OrderedDict()
+        self._tail: dict[bytes, Task] = {}  # the last disk task queued for each file version
+        self._unsynced: set[bytes] = set()  # for the next fsync
+        self._sync_lock = asyncio.Lock()
+        self._next_sync_s = 0.0  # by the event loop's clock
+        self._sync_tasks: set[Task | None] = set()  # their copies are published, but not durable
+        self._stopping = threading.Event()
+
+    def __getitem__(self, version_id: bytes) -> Transfer:
+        return self._transfers[version_id]
+
+    def stop(self) -> None:
+        """Abort the hashing of partial files."""
+        self._stopping.set()
+
+    @property
+    def syncing(self) -> bool:
+        """Whether a published copy is not yet durable."""
+        return bool(self._sync_tasks)
+
+    def partial(self, version_id: bytes) -> Partial | None:
+        """The file that is being filled, once its space is reserved. Thread-safe."""
+        transfer = self._transfers.get(version_id)
+        return None if transfer is None else transfer.partial
+
+    def uids(self, version_id: bytes) -> Collection[int]:
+        """The users who have asked for a download."""
+        transfer = self._transfers.get(version_id)
+        return () if transfer is None else transfer.users
+
+    def ended_recently(self, version_id: bytes) -> bool:
+        return version_id in self._recent
+
+    # --- start and end --------------------------------------------------------------------------
+
+    def want(
+        self,
+        number: int,
+        source: SourceFile,
+        user_name: str,
+        chunk_size_bytes: int,
+        reader: tuple[User, ClientFile] | None,
+        *,
+        link: bool = True,
+    ) -> None:
+        """Start or join a download for pending request ``number``.
+
+        ``reader``: a local user and their open source; without one, only peers can supply the file.
+        ``link``: whether users get a link to the copy when it is published.
+        """
+        version = source.version
+        if reader is not None and link:
+            self._try_batch(version, reader[0])
+        transfer = self._transfers.setdefault(version.version_id, Transfer(version.size_bytes))
+        if reader is not None:
+            user, file = reader
+            transfer.users[user.uid] = user
+            if user.uid not in transfer.files:
+                file.retain()  # not dup(): the daemon may be out of file descriptors
+                transfer.files[user.uid] = file
+        if not link:
+            transfer.users.clear()
+        wanted = (number, version, source.file_server, user_name, chunk_size_bytes)
+        self._submit(events.FileWanted(*wanted, can_read=reader is not None))
+        self.release_if_unwanted(version.version_id)
+
+    def _try_batch(self, version: FileVersion, user: User) -> None:
+        """Request a small file as a batch of one, which needs no swarm and no partial file.
+
+        The state machine blocks its download until the batch ends, and starts it if that failed.
+        """
+        if 0 < version.size_bytes <= SMALL_MAX_BYTES and version.version_id not in self._transfers:
+            pending = self._context.pending
+            number = pending.add(lambda reply: pending.remove(reply.request), user)
+            self._submit(events.FilesWanted(number, [version]))
+
+    def repair(self, damaged: Damaged) -> None:
+        """Fetch the corrupt chunks of a copy from peers, and restore its users' links."""
+        version = damaged.version
+        file_server = self._context.examiner.file_server(version)
+        if file_server is None or is_pack(version):
+            return  # the next request for the file supplies it
+        transfer = self._transfers.setdefault(version.version_id, Transfer())
+        for user in damaged.users:
+            transfer.users.setdefault(user.uid, user)
+        name = damaged.users[0].name if damaged.users else ""
+        self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
+        self.release_if_unwanted(version.version_id)
+
+    def read_failed(self, version_id: bytes, file: ClientFile, reason: str) -> None:
+        """Count a failed read against a borrowed file descriptor."""
+        transfer = self._transfers.get(version_id)
+        fetching = self._context.state.fetching(version_id)
+        if transfer is None or fetching is None:
+            return
+        for uid, each in transfer.files.items():
+            if each is file:
+                transfer.failures[uid] += 1
+                path = os.fsdecode(fetching.version.path)
+                log.warning("reading %r for uid %d: %s", path, uid, reason)
+
+    def _end(self, version_id: bytes) -> list[Task]:
+        """End a download, unless it is wanted again. Returns the tasks that reply to clients."""
+        self._recent[version_id] = None
+        while len(self._recent) > RECENT_MAX:
+            self._recent.popitem(last=False)
+        transfer = self._transfers.get(version_id)
+        self.release_if_unwanted(version_id)
+        return [] if transfer is None else transfer.replies
+
+    def release_if_unwanted(self, version_id: bytes) -> None:
+        """Close the sources of a download that the state machine has ended."""
+        if version_id in self._transfers and self._context.state.fetching(version_id) is None:
+            for file in self._transfers.pop(version_id).files.values():
+                file.release()
+
+    # --- effects --------------------------------------------------------------------------------
+
+    def carry_out(self, effect: DiskEffect) -> None:
+        match effect:
+            case events.ReserveSpace():
+                self._enqueue(effect.version.version_id, self._reserve(effect), events.SpaceRefused)
+            case events.PublishFile(version_id=version_id):
+                transfer = self._transfers[version_id]
+                fetching = self._context.state.fetching(version_id)
+                if fetching is not None and fetching.download is not None:
+                    transfer.from_peers_bytes = fetching.download.from_peers_bytes
+                    transfer.from_file_server_bytes = fetching.download.from_file_server_bytes
+                publish = self._publish(transfer, list(transfer.users.values()))
+                self._enqueue(version_id, publish, events.PublishFailed)
+            case events.DropPartial(version_id=version_id):
+                partial = self.partial(version_id)
+                if partial is not None:
+                    self._transfers[version_id].partial = None
+                self._end(version_id)
+                self._enqueue(version_id, self._drop(version_id, partial, keep=effect.keep))
+            case events.LoadManifest(version_id=version_id):
+                load = self._load_manifest(version_id)
+                if self._tail.get(version_id) in self._sync_tasks:
+                    self._context.spawn(load)  # peers wait for it, and an fsync can take minutes
+                else:
+                    self._enqueue(version_id, load)
+
+    def add_replica(self, version_id: bytes, make: Coroutine[Any, Any, None]) -> None:
+        """Carry out ``AddReplica``. ``make`` creates the replica or raises LocalError."""
+        self._enqueue(version_id, self._add_replica(version_id, make), events.ReplicaNotAdded)
+
+    def files_arrived(self, version_ids: Sequence[bytes], *, read: bool = False) -> None:
+        """Files of a batch or a group are stored, and the state machine knows it.
+
+        ``read``: they came from the file server.
+        """
+        for version_id in version_ids:
+            self._recent[version_id] = None  # now, because a miss may be handled before the sync
+            if (transfer := self._transfers.get(version_id)) is not None:
+                transfer.from_peers_bytes = 0 if read else transfer.size_bytes
+                transfer.from_file_server_bytes = transfer.size_bytes if read else 0
+
+    def sync_files(self, version_ids: Sequence[bytes]) -> None:
+        """Make files that have arrived durable."""
+        task = self._context.spawn(self._reply_and_sync(version_ids))
+        self._tail |= dict.fromkeys(version_ids, task)
+
+        def ended(_: Task) -> None:
+            for version_id in version_ids:
+                if self._tail.get(version_id) is task:
+                    del self._tail[version_id]
+
+        task.add_done_callback(ended)
+
+    def _enqueue(
+        self,
+        version_id: bytes,
+        work: Coroutine[Any, Any, None],
+        failed: Callable[[bytes, str], events.NodeEvent] | None = None,
+    ) -> None:
+        """Run disk work after all earlier work on the same file version.
+
+        ``failed`` builds the event that reports an unexpected exception, so that no job hangs.
+        """
+        previous = self._tail.get(version_id)
+
+        async def in_order() -> None:
+            if previous is not None:
+                await asyncio.wait([previous])
+            try:
+                await work
+            except Exception as error:
+                if failed is not None:
+                    self._submit(failed(version_id, f"internal error: {error}"))
+                raise
+            finally:
+                if self._tail.get(version_id) is asyncio.current_task():
+                    del self._tail[version_id]
+
+        self._tail[version_id] = self._context.spawn(in_order())
+
+    async def _reserve(self, effect: events.ReserveSpace) -> None:
+        version_id = effect.version.version_id
+        try:
+            partial, predecessors = await self._begin(effect)
+        except LocalError as error:
+            self._submit(events.SpaceRefused(version_id, str(error), error.reason_code))
+            return
+        transfer = self._transfers.setdefault(version_id, Transfer())
+        transfer.partial, transfer.predecessors = partial, predecessors
+        older = tuple(it.digests for it in predecessors.manifests.values()) if predecessors else ()
+        self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes, older))
+        digests: dict[int, bytes] = {}
+        if partial.resumable:
+            pool = self._context.threads.digest
+            try:
+                digests = await self._context.loop.run_in_executor(pool, self._recover, partial)
+            except LocalError as error:
+                self._submit(events.WriteFailed(version_id, str(error), error.reason_code))
+            except Stopped:
+                return
+        self._submit(events.ChunksRecovered(version_id, digests))
+
+    async def _begin(self, effect: events.ReserveSpace) -> tuple[Partial, Predecessors | None]:
+        fetching = self._context.state.fetching(effect.version.version_id)
+        user = "" if fetching is None else fetching.user
+
+        def begin() -> tuple[Partial, Predecessors | None]:
+            partial = self._cache.begin(effect.version, effect.chunk_size_bytes, user)
+            with suppress(LocalError):  # then all chunks come from peers
+                return partial, Predecessors(self._cache, effect.version)
+            return partial, None
+
+        try:
+            return await self._context.on_all_disks(begin)
+        except DiskFailed:
+            if not self._cache.emptied:
+                raise
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._context.disk_restored.wait(), REOPEN_MAX_S)
+        return await self._context.on_all_disks(begin)
+
+    def _recover(self, partial: Partial) -> dict[int, bytes]:
+        """Hash the chunks that an earlier download left. Runs in a thread. Raises Stopped."""
+        digests: dict[int, bytes] = {}
+        for chunk, digest in partial.recover():
+            digests[chunk] = digest
+            if self._stopping.is_set():
+                raise Stopped
+        return digests
+
+    async def _publish(self, transfer: Transfer, users: Sequence[User]) -> None:
+        partial = transfer.partial
+        assert partial is not None, "publishing without a partial file"
+        version_id = partial.version.version_id
+        try:
+            # A user's link to another version stays, since that one may be newer. It is replaced
+            # when the user is handed this version, after a check of the source.
+            partial.users += users
+            await self._context.on_disk(partial.publish, ())
+        except LocalError as error:
+            self._submit(events.PublishFailed(version_id, str(error), error.reason_code))
+            return
+        transfer.partial = None
+        self._submit(events.FilePublished(version_id))
+        await self._reply_and_sync([version_id])
+
+    async def _add_replica(self, version_id: bytes, make: Coroutine[Any, Any, None]) -> None:
+        try:
+            await make
+        except LocalError as error:
+            self._submit(events.ReplicaNotAdded(version_id, str(error)))
+            return
+        self._submit(events.ReplicaAdded(version_id))
+        await self._reply_and_sync([version_id])
+
+    async def _reply_and_sync(self, version_ids: Sequence[bytes]) -> None:
+        task = asyncio.current_task()
+        self._sync_tasks.add(task)
+        try:
+            replies = [each for version_id in version_ids for each in self._end(version_id)]
+            if replies:  # so that they do not compete with the fsync for the disk
+                await asyncio.wait(replies, timeout=REPLIES_MAX_S)
+            await self._sync(version_ids)
+        finally:
+            self._sync_tasks.remove(task)
+
+    async def _sync(self, version_ids: Sequence[bytes]) -> None:
+        """Group commit: wait until these copies are durable or dropped.
+
+        One thread syncs for all waiters. An fsync per small file would occupy every disk thread.
+        """
+        self._unsynced.update(version_ids)
+        async with self._sync_lock:
+            if self._unsynced.isdisjoint(version_ids):
+                return  # an earlier group included them
+            await asyncio.sleep(self._next_sync_s - self._context.loop.time())
+            group, self._unsynced = self._unsynced, set()
+            try:
+                await self._context.on_all_disks(self._cache.make_durable, sorted(group))
+            except LocalError as error:
+                log.error("dropped copies that could not be synced to disk: %s", error)
+            self._next_sync_s = self._context.loop.time() + SYNC_PAUSE_S
+
+    async def _drop(self, version_id: bytes, partial: Partial | None, *, keep: bool) -> None:
+        try:
+            if partial is not None:
+                await self._context.on_disk(partial.close if keep else partial.discard)
+            elif not keep:
+                await self._context.on_all_disks(self._cache.drop, version_id)
+        except LocalError as error:
+            # The next periodic check reports a failed disk.
+            level = logging.INFO if isinstance(error, DiskFailed) else logging.ERROR
+            log.log(level, "cannot remove a partial download: %s", error)
+
+    async def _load_manifest(self, version_id: bytes) -> None:
+        loaded = events.ManifestLoaded(version_id, (), 0)
+        try:
+            manifest = await self._context.on_all_disks(self._cache.manifest, version_id)
+            if manifest is not None:
+                chunk_size_bytes = manifest.layout.chunk_size_bytes
+                loaded = events.ManifestLoaded(version_id, manifest.digests, chunk_size_bytes)
+        except LocalError as error:
+            log.error("cannot read a manifest: %s", error)
+        self._submit(loaded)

@@ -1,0 +1,335 @@
+"""Carries out the effects for groups (see ``core/groups.py``), which have no partial file.
+
+Invariants: every effect ends in an event, whatever fails; a client's descriptors stay open until
+its batch has been answered and its groups have ended.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial as bind
+
+from swarmcache.base.clock import now_s
+from swarmcache.chunks import FileVersion, SmallFile, chunk_digests
+from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
+from swarmcache.core.node import events
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
+from swarmcache.daemon.sources.reader import Source, SourceReader
+from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO, read_failure
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.upkeep.maintenance import Maintenance
+from swarmcache.disk import ChunkSource, User
+from swarmcache.errors import LocalError, NoThread, SourceFailed, SwarmcacheError
+from swarmcache.net.buffer_pool import BufferPool
+from swarmcache.storage.downloads.group_files import GroupFiles, GroupSource, GroupWriter
+
+log = logging.getLogger(__name__)
+
+# Never reached, so that a hung read keeps no other from starting. A reader bounds its own buffers.
+READ_BUFFERS_MAX_BYTES = 1 << 40
+
+
+@dataclass(slots=True)
+class LentFiles:
+    """The open sources of one lookup, by version id. ``owner`` counts the references to all.
+
+    ``arrived``: those that groups have brought so far, and whether each was read here.
+    """
+
+    user: User
+    owner: ClientFile
+    fds: Mapping[bytes, int]
+    arrived: dict[bytes, bool] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Download:
+    group: Group
+    lent: LentFiles
+    files: GroupFiles
+    writer: GroupWriter | None = None  # once space is reserved
+    stored: list[bytes] = field(default_factory=list)
+
+
+class GroupTransfers:
+    """The groups of one daemon."""
+
+    def __init__(
+        self,
+        context: Context,
+        transfers: Transfers,
+        io: ChunkIO,
+        reader: SourceReader,
+        maintenance: Maintenance,
+    ) -> None:
+        self._context = context
+        self._cache = context.cache
+        self._submit = context.submit
+        self._transfers = transfers
+        self._io = io
+        self._reader = reader
+        self._maintenance = maintenance
+        self._buffers = BufferPool(READ_BUFFERS_MAX_BYTES)
+        self._lent: dict[int, LentFiles] = {}  # by request
+        self._downloads: dict[bytes, _Download] = {}
+        self._fences: dict[int, StoreFence] = {}  # of the running reads, by lease
+        self._served: dict[bytes, GroupFiles] = {}  # complete or not
+        self._offered: dict[bytes, list[bytes]] = {}  # whose manifests have not been read yet
+
+    def want(
+        self,
+        versions: list[FileVersion],
+        file_server: str,
+        lent: LentFiles,
+        on_answer: Callable[[events.AnswerFiles], None],
+    ) -> None:
+        """Start a batch. It continues if its client leaves, as a download does."""
+        pending = self._context.pending
+
+        def answered(answer: events.AnswerFiles) -> None:
+            pending.remove(number)
+            self._lent.pop(number).owner.release()
+            on_answer(answer)
+
+        number = pending.add(answered, lent.user)
+        lent.owner.retain()
+        self._lent[number] = lent
+        self._submit(events.FilesWanted(number, versions, file_server, lent.user.name))
+
+    def open_source(self, version_id: bytes) -> ChunkSource | None:
+        """The chunks of a group, for an upload thread; None for any other file version."""
+        if (files := self._served.get(version_id)) is None:
+            return None
+        broken = bind(self._context.submit_from_thread, events.ReplicaDropped(version_id))
+        return GroupSource(files, self._cache.open_source, broken)
+
+    def member_ids(self, version_id: bytes) -> Sequence[bytes]:
+        """The replicas that a file version is served from."""
+        files = self._served.get(version_id)
+        return [version_id] if files is None else files.member_ids
+
+    def detach(self, effect: events.DetachReader) -> None:
+        if (fence := self._fences.get(effect.lease_id)) is not None:
+            fence.close(bind(self._submit_after_stores, events.ReaderDetached(effect.lease_id)))
+
+    def keep(self, effect: events.KeepGroup) -> None:
+        if effect.version_id not in self._served:
+            self._offered[effect.version_id] = effect.member_ids
+
+    def forget(self, effect: events.ForgetGroup) -> None:
+        self._served.pop(effect.version_id, None)
+        self._offered.pop(effect.version_id, None)
+
+    def carry_out(self, effect: events.NodeEffect) -> bool:
+        """Carry out an effect if its file version is a group, and return whether it does."""
+        match effect:
+            case events.FetchChunk() if download := self._downloads.get(effect.version_id):
+                self._fetch(download, effect)
+            case events.ReadRange() if download := self._downloads.get(effect.version_id):
+                self._read_range(download, effect)
+            case events.ReserveSpace(version=Group() as group):
+                self._begin(group, self._lent[group.request])
+            case events.PublishFile() if effect.version_id in self._downloads:
+                self._end(effect.version_id)
+                self._submit(events.FilePublished(effect.version_id))
+            case events.DropPartial() if effect.version_id in self._downloads:
+                self._end(effect.version_id)
+                self._served.pop(effect.version_id, None)
+            case events.LoadManifest(version_id=key) if key in self._served or key in self._offered:
+                self._context.spawn(self._load_manifest(key))
+            case events.CheckCopy() if effect.version_id in self._served:
+                self._context.spawn(self._check(self.member_ids(effect.version_id)))
+            case _:
+                return False
+        return True
+
+    # --- start and end ----------------------------------------------------------------------------
+
+    def _begin(self, group: Group, lent: LentFiles) -> None:
+        lent.owner.retain()
+        for member_id in group.member_ids:  # not evicted while peers need them
+            self._cache.hold(member_id)
+        download = _Download(group, lent, GroupFiles(group.member_ids, group.layout))
+        self._downloads[group.version_id], self._served[group.version_id] = download, download.files
+        self._offered.pop(group.version_id, None)
+        self._context.spawn(self._reserve(download))
+
+    async def _reserve(self, download: _Download) -> None:
+        group, user = download.group, download.lent.user
+        try:
+            batches = await self._context.on_all_disks(
+                self._cache.begin_batch, group.members, MEMBER_CHUNK_BYTES, user.name
+            )
+            download.writer = GroupWriter(download.files, batches, user)
+            if sum(len(batch.versions) for batch in batches) < len(group.members):
+                raise LocalError("a file of the group is on the disk already")
+        except Exception as error:  # the ``get`` of each file reports its own reason
+            if not isinstance(error, LocalError):
+                log.exception("cannot reserve space for a group")
+            self._submit(events.SpaceRefused(group.version_id, str(error)))
+            return
+        self._submit(events.SpaceReserved(group.version_id, group.layout.chunk_size_bytes))
+        self._submit(events.ChunksRecovered(group.version_id, {}))
+
+    def _end(self, version_id: bytes) -> None:
+        download = self._downloads.pop(version_id)
+        if download.writer is not None:
+            download.writer.close()
+        download.lent.owner.release()
+        for member_id in download.group.member_ids:
+            self._cache.release(member_id)
+            self._transfers.release_if_unwanted(member_id)
+        if download.stored:
+            self._transfers.sync_files(download.stored)
+
+    def _store(
+        self,
+        download: _Download,
+        digests: Mapping[int, bytes],
+        members: Mapping[int, SmallFile],
+        *,
+        read: bool,
+    ) -> None:
+        """Runs in a thread. The event loop learns of the files before the event that follows."""
+        assert download.writer is not None, "storing without reserved space"
+        if stored := download.writer.store(digests, members):
+            self._context.loop.call_soon_threadsafe(self._stored, download, stored, read)
+
+    def _stored(self, download: _Download, member_ids: list[bytes], read: bool) -> None:
+        download.stored += member_ids
+        download.lent.arrived |= dict.fromkeys(member_ids, read)
+        self._transfers.files_arrived(member_ids, read=read)
+
+    # --- from peers -------------------------------------------------------------------------------
+
+    def _fetch(self, download: _Download, effect: events.FetchChunk) -> None:
+        group, layout = download.group, download.group.layout
+        start = layout.offset_bytes(effect.chunk)
+        members: dict[int, SmallFile] = {}
+        digests: dict[int, bytes] = {}
+
+        def digest_of(data: memoryview) -> bytes:
+            for index in layout.members(effect.chunk, effect.count):
+                part = data[layout.offsets[index] - start : layout.offsets[index + 1] - start]
+                own = chunk_digests(MEMBER_CHUNK_BYTES, part)
+                members[index] = SmallFile(group.member_ids[index], own, part)
+            of_members = {index: file.digest for index, file in members.items()}
+            for chunk in range(effect.chunk, effect.chunk + effect.count):
+                digests[chunk] = layout.digest(chunk, of_members)
+            return b"".join(digests.values())
+
+        def write(_: memoryview) -> None:
+            self._store(download, digests, members, read=False)
+            members.clear()
+
+        self._io.fetch_from_peer(effect, write, digest_of)
+
+    # --- from the file server ---------------------------------------------------------------------
+
+    def _read_range(self, download: _Download, effect: events.ReadRange) -> None:
+        fetching = self._context.state.fetching(effect.version_id)
+        assert fetching is not None, "reading a group that is not wanted"
+        bulkhead = download.group.home or fetching.file_server  # as in ``ChunkIO.read_range``
+        read = bind(self._read, download, effect, fetching.file_server)
+        download.lent.owner.retain()
+        self._fences[effect.lease_id] = StoreFence()
+        try:
+            self._context.threads.read.submit(
+                bulkhead, fetching.user, read, then=bind(self._range_ended, effect)
+            )
+        except NoThread as error:
+            download.lent.owner.release()
+            del self._fences[effect.lease_id]
+            self._submit(events.RangeReadFailed(effect.version_id, effect.lease_id, str(error)))
+
+    def _read(
+        self, download: _Download, effect: events.ReadRange, file_server: str
+    ) -> tuple[int, float]:
+        """Runs in a thread and releases the files. Returns the bytes read and the time taken."""
+        group, layout, lent = download.group, download.group.layout, download.lent
+        state, lease_id = self._context.state, effect.lease_id
+        indexes: dict[ReadFile, int] = {}
+
+        def store(files: Sequence[ReadFile]) -> None:
+            members = {
+                indexes[file]: SmallFile(file.version.version_id, file.digests, file.data)
+                for file in files
+            }
+            of_members = {index: file.digest for index, file in members.items()}
+            chunks = [file.ends_chunk for file in files if file.ends_chunk is not None]
+            digests = {chunk: layout.digest(chunk, of_members) for chunk in chunks}
+            with self._fences[lease_id].storing():
+                self._store(download, digests, members, read=True)
+                self._submit_after_stores(events.ChunksRead(effect.version_id, lease_id, digests))
+
+        try:
+            direct = self._reader.is_remote(group.members[0].path)
+            client = lent.owner.client if direct else None
+            for chunk in range(effect.first, effect.first + effect.count):
+                for index in (members := layout.members(chunk)):
+                    version = group.members[index]
+                    source = Source(lent.fds[version.version_id], version, client)
+                    indexes[ReadFile(source, chunk if index == members[-1] else None)] = index
+            time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in indexes))
+            began_s = time.monotonic()
+            access = self._reader.access(
+                lambda: state.may_read(lease_id, now_s()),
+                lambda: state.read_progressed(lease_id, now_s()),
+            )
+            window = self._reader.window(file_server, group.version_id)
+            GroupReading(access, window, self._buffers, store).run(list(indexes), direct=direct)
+            return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
+        finally:
+            lent.owner.release()
+
+    def _submit_after_stores(self, event: events.NodeEvent) -> None:
+        """From a thread. ``submit_from_thread`` could overtake ``_stored``."""
+        self._context.loop.call_soon_threadsafe(self._submit, event)
+
+    def _range_ended(self, effect: events.ReadRange, future: Future[tuple[int, float]]) -> None:
+        """May run in any thread."""
+        del self._fences[effect.lease_id]
+        if future.cancelled():
+            return
+        submit, error = self._submit_after_stores, future.exception()
+        if error is None:
+            read_bytes, elapsed_s = future.result()
+            self._context.traffic.read_bytes += read_bytes
+            submit(events.RangeReadDone(effect.version_id, effect.lease_id, read_bytes, elapsed_s))
+            return
+        if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
+            submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
+        failed = read_failure(effect, error)
+        # One unreadable file must not fail the others. This ends the group on every node.
+        failed.source_changed |= isinstance(error, SourceFailed)
+        submit(failed)
+
+    # --- serving ----------------------------------------------------------------------------------
+
+    async def _load_manifest(self, version_id: bytes) -> None:
+        if (member_ids := self._offered.get(version_id)) is not None:
+            try:
+                found = await self._context.on_all_disks(
+                    GroupFiles.of_replicas, member_ids, self._cache.manifest
+                )
+            except LocalError as error:
+                log.error("cannot read a manifest: %s", error)
+            else:
+                if found is not None and version_id in self._offered:
+                    del self._offered[version_id]
+                    self._served[version_id] = found
+        loaded = events.ManifestLoaded(version_id, (), 0)
+        if (files := self._served.get(version_id)) and version_id not in self._downloads:
+            digests = tuple(digest for _, digest in sorted(files.digests.items()))
+            loaded = events.ManifestLoaded(version_id, digests, files.layout.chunk_size_bytes)
+        self._submit(loaded)
+
+    async def _check(self, member_ids: Sequence[bytes]) -> None:
+        for member_id in member_ids:
+            await self._maintenance.check_reported(member_id)

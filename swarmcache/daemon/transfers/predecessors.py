@@ -1,0 +1,64 @@
+"""Takes chunks from an older copy of the same path instead of from a peer.
+
+A chmod or a new hard link changes the ctime and thus makes a new file version. The cluster reads it
+once, under leases, and the readers announce its checksums. A node whose older copy has a chunk with
+the announced checksum copies that chunk on its own disk.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+
+from swarmcache.chunks import DIGEST_BYTES, FileVersion, Manifest, chunk_digests
+from swarmcache.disk import Cache, Partial
+from swarmcache.storage.fs.disk_calls import disk_errors
+
+# A file that changes often has many outdated copies. The newest are the most likely to match.
+PREDECESSORS_MAX = 2
+
+
+class Predecessors:
+    """The newest stored copies with the path and size of a file version."""
+
+    def __init__(self, cache: Cache, version: FileVersion) -> None:
+        """Reads their manifests. Raises LocalError."""
+        self._cache = cache
+        replicas = [
+            entry.replica
+            for page in cache.entries(version.path)
+            for entry in page
+            if entry.replica.path == version.path
+            and entry.replica.stamp.size_bytes == version.size_bytes
+        ]
+        replicas.sort(key=lambda replica: replica.created_s, reverse=True)
+        self.manifests: dict[bytes, Manifest] = {
+            replica.version_id: manifest
+            for replica in replicas[:PREDECESSORS_MAX]
+            if (manifest := cache.manifest(replica.version_id)) is not None
+        }
+
+    def holder(self, first: int, digests: bytes) -> bytes | None:
+        """The version id of a copy whose manifest lists a run with these checksums."""
+        end = first + len(digests) // DIGEST_BYTES
+        for version_id, manifest in self.manifests.items():
+            if b"".join(manifest.digests[first:end]) == digests:
+                return version_id
+        return None
+
+    def copy_run(self, holder: bytes, first: int, digests: bytes, partial: Partial) -> bool:
+        """Copy a run into ``partial``; False if the copy is gone or corrupt.
+
+        The copy is open only during the call, so it can still be evicted. Raises LocalError.
+        """
+        source = self._cache.open_source(holder)
+        if source is None:
+            return False
+        layout = partial.layout
+        length_bytes = layout.run_bytes(first, len(digests) // DIGEST_BYTES)
+        with closing(source), disk_errors("read an older copy"):
+            data = os.pread(source.fd, length_bytes, layout.offset_bytes(first))
+        if chunk_digests(layout.chunk_size_bytes, memoryview(data)) != digests:
+            return False
+        partial.write_run(first, data, digests)
+        return True

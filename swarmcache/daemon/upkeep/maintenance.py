@@ -1,0 +1,212 @@
+"""Background work on the cache's disks: health checks, limits, expiry, scrubbing and repair."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import TypeVar
+
+from swarmcache.core.node.events import DiskMeasured, ReplicasLost, WriteFailed
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.upkeep.disk_health import DiskWatch
+from swarmcache.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
+from swarmcache.daemon.upkeep.scrub import Scrubber, Stopped
+from swarmcache.daemon.upkeep.shortages import Shortages
+from swarmcache.disk import Partial, together
+from swarmcache.errors import LocalError
+from swarmcache.storage.eviction.retention import PASS_S
+
+log = logging.getLogger(__name__)
+
+DISK_STATUS_S = 5.0
+# A job that writes 1 GB/s to the same disk takes up to 5 GB of ``cache.min_free`` in between.
+KEEP_LIMITS_S = 5.0
+# Between two slices of an expiry pass, so that other work gets the disk.
+EXPIRY_PAUSE_S = 0.5
+# Entries of evicted directories that one call removes: about 20 ms in a disk thread.
+TRASH_ENTRIES = 1024
+TRASH_POLL_S = 0.5
+
+Result = TypeVar("Result")
+
+
+class Maintenance:
+    """One per daemon. Call ``start``, and ``stop`` before the cache is closed."""
+
+    def __init__(self, context: Context, transfers: Transfers) -> None:
+        self._context = context
+        self._cache = cache = context.cache
+        self._submit = context.submit
+        self._transfers = transfers
+        self._scrubber = Scrubber(
+            cache,
+            context.config.cache.scrub_rate_bytes_per_s,
+            context.submit_from_thread,
+            lambda: context.loop.call_soon_threadsafe(self._repair_damaged),
+        )
+        self._watch = DiskWatch(cache, self._disk_restored)
+        self._unreadable: set[bytes] = set()  # being verified after a read error
+        self.shortages = Shortages(context)
+        self.directories = cache.directories()  # as last measured
+        cache.ask_before_evicting(ReplicasElsewhere(context.pending, context.spawn).counts)
+
+    def start(self) -> None:
+        spawn, loop = self._context.spawn, self._context.loop
+
+        def on_lost(reason: str, partials: list[Partial]) -> None:
+            loop.call_soon_threadsafe(self._disk_lost, reason, partials)
+
+        self._cache.on_lost = on_lost
+        self._cache.tell_before_evicting(self._report_evictions)
+        for directory in self._cache.all_directories:
+            spawn(self._watch.watch(directory))
+        for path in self._cache.opening:
+            spawn(self._watch.watch_opening(path))
+        spawn(self._flush_and_measure())
+        spawn(self._keep_limits())
+        spawn(self._remove_trash())
+        spawn(self.shortages.watch())
+        if (max_age_s := self._context.config.cache.max_age_s) is not None:
+            spawn(self._expire(min(PASS_S, max_age_s / 4)))
+        self._scrubber.start()
+
+    def stop(self) -> None:
+        """Blocks until the scrub thread has ended."""
+        self._watch.close()
+        self._scrubber.stop()
+
+    def _report_evictions(self, version_ids: Sequence[bytes]) -> Future[None]:
+        """Runs in a thread. The future is done once the state machine knows of them."""
+        reported: Future[None] = Future()
+
+        def report() -> None:
+            for version_id in version_ids:
+                self._context.packs.dropped(version_id)
+            reported.set_result(None)
+
+        self._context.loop.call_soon_threadsafe(report)
+        return reported
+
+    def _disk_lost(self, reason: str, partials: Sequence[Partial]) -> None:
+        """Restart the downloads that were writing to that disk."""
+        for partial in partials:
+            version_id = partial.version.version_id
+            if self._transfers.partial(version_id) is partial:
+                self._submit(WriteFailed(version_id, reason))
+        self._submit(ReplicasLost())
+
+    def _disk_restored(self) -> None:
+        """A disk is in use again, so its replicas must be checked and announced."""
+        self._scrubber.restart()
+        self._submit(ReplicasLost())
+        self._context.disk_restored.set()
+        self._context.disk_restored.clear()
+
+    # --- periodic work --------------------------------------------------------------------------
+
+    async def _attempt(self, function: Callable[[], Result], failure: str) -> Result | None:
+        try:
+            return await self._context.on_all_disks(function)
+        except LocalError as error:
+            log.error("%s: %s", failure, error)
+            return None
+
+    async def _flush_and_measure(self) -> None:
+        """Write the copies' last-use times to the index, and measure the disks."""
+        while True:
+            self._repair_damaged()
+            await self._attempt(self._cache.look_after, "cannot update the cache on disk")
+            failure = "cannot measure the disk of the cache"
+            if (directories := await self._attempt(self._cache.directories, failure)) is not None:
+                self.directories = directories
+                lost = sum(bool(each.lost) for each in directories)
+                self._submit(DiskMeasured(together(directories), lost))
+            await asyncio.sleep(DISK_STATUS_S)
+
+    async def _keep_limits(self) -> None:
+        """Evict when other programs fill the disk."""
+        while True:
+            await self._attempt(
+                self._cache.keep_limits, "cannot evict to keep the cache within its limits"
+            )
+            await asyncio.sleep(KEEP_LIMITS_S)
+
+    async def _remove_trash(self) -> None:
+        """Remove the rest of the directories that requests have evicted."""
+        trees = self._cache.trees
+        remove = functools.partial(trees.remove_trash, TRASH_ENTRIES)
+        while True:
+            more = trees.has_trash() and await self._attempt(remove, "cannot remove evicted files")
+            if not more:
+                await asyncio.sleep(KEEP_LIMITS_S if more is None else TRASH_POLL_S)
+
+    async def _expire(self, interval_s: float) -> None:
+        """Remove the copies that were not used for ``cache.max_age``."""
+        while True:
+            more = await self._attempt(self._cache.drop_unused, "cannot remove expired copies")
+            await asyncio.sleep(EXPIRY_PAUSE_S if more else interval_s)
+
+    # --- corrupt copies -------------------------------------------------------------------------
+
+    async def verify(self, version_id: bytes) -> list[int] | None:
+        """``Cache.verify``, followed by a repair of the corrupt chunks. Raises LocalError.
+
+        Cancellation also stops the hashing thread.
+        """
+        cancelled = threading.Event()
+
+        def after_piece(size_bytes: int) -> None:
+            self._scrubber.raise_if_stopped(size_bytes)
+            if cancelled.is_set():
+                raise Stopped
+
+        loop, pool = self._context.loop, self._context.threads.digest
+        try:
+            corrupt = await loop.run_in_executor(pool, self._cache.verify, version_id, after_piece)
+        except Stopped as error:
+            raise LocalError("the daemon is being stopped") from error
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
+        self._repair_damaged()
+        return corrupt
+
+    async def check_reported(self, version_id: bytes) -> None:
+        """Verify a replica that a peer reports as corrupt."""
+        try:
+            corrupt = await self.verify(version_id)
+        except LocalError as error:
+            log.error("cannot verify a replica that a peer reports as corrupt: %s", error)
+            return
+        if corrupt is not None:
+            result = "and it is" if corrupt else "but it is intact"
+            log.warning("a peer reports replica %s as corrupt, %s", version_id.hex(), result)
+
+    def check_unreadable(self, version_id: bytes) -> None:
+        """Verify a replica after a read error in an upload.
+
+        Otherwise it would stay announced until it is scrubbed, and every peer would try it.
+        """
+        if version_id not in self._unreadable:
+            self._unreadable.add(version_id)
+            self._context.spawn(self._check_unreadable(version_id))
+
+    async def _check_unreadable(self, version_id: bytes) -> None:
+        try:
+            await self.verify(version_id)
+        except LocalError as error:
+            log.error("cannot verify a replica after a read error: %s", error)
+        finally:
+            self._unreadable.remove(version_id)
+
+    def _repair_damaged(self) -> None:
+        """Withdraw quarantined copies from the tracker, and download them again."""
+        for version_id, damaged in self._cache.take_damaged().items():
+            self._context.packs.dropped(version_id)
+            if damaged is not None:
+                self._transfers.repair(damaged)

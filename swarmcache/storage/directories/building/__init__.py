@@ -1,0 +1,1 @@
+"""Makes a copy equal to a snapshot."""

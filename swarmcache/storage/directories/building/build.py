@@ -1,0 +1,414 @@
+"""Makes a copy equal to a snapshot.
+
+The copy is updated in place, because jobs may be using it: unchanged files keep their inodes, and
+a changed file is replaced atomically. The steps are
+
+1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
+2. admit: reserve the room, or raise NoSpace;
+3. start: claim the names (``owners.py``), and mark the copy incomplete;
+4. unpack the packs, while the client gets the large files as replicas (``writer.py``);
+5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.
+
+Invariant: whatever a build has written is listed by the record on the disk, as an entry or as a
+leftover, until it is removed.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from enum import Enum
+
+from blake3 import blake3
+
+from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.overlaps import NOTHING, Size
+from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
+from swarmcache.errors import LocalError, SourceChanged
+from swarmcache.storage.directories.building.admission import Allowance
+from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
+from swarmcache.storage.directories.building.writer import Writer
+from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
+from swarmcache.storage.directories.dependents import redirect_links
+from swarmcache.storage.directories.disk import Disk
+from swarmcache.storage.directories.records.charges import Sharer
+from swarmcache.storage.directories.records.record import (
+    CachedDirectory,
+    LargeFile,
+    Listing,
+    Record,
+    Scope,
+)
+from swarmcache.storage.directories.registry import Registry, held_replicas
+from swarmcache.storage.directories.single_files import is_in_use, sees
+from swarmcache.storage.directories.surplus import Surveyor
+from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.fs.disk_calls import clone
+from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.space import INODES_PER_COPY
+
+
+@dataclass(frozen=True)
+class FinishedCopy:
+    """A complete copy. ``originals``: the entries that link to the source, with the reasons.
+
+    ``Cache.hold(unit_id)`` keeps it from being evicted.
+    """
+
+    path: bytes
+    files: int
+    size_bytes: int
+    originals: list[tuple[bytes, str]]
+    directory_id: bytes = b""
+
+    @classmethod
+    def of(cls, disk: Registry, record: Record) -> FinishedCopy:
+        path = disk.copy_path(record)
+        return cls(path, record.files, record.size_bytes, record.originals, record.directory_id)
+
+
+class Room(Enum):
+    """Where a build finds its room, in order of preference."""
+
+    FREE = "without eviction"
+    EVICTED = "by evicting copies that it shares no file with"
+    UNSHARED = "by evicting any other copies, so it needs room for the shared files too"
+    REUSED = "also from the former versions of its large files, unless the copy is in use"
+    ON_ALL_DISKS = "the large files find their own, on several disks"
+
+
+class Build:
+    """One attempt. ``segments``: the indexes of the segments whose pack is needed.
+
+    Methods raise LocalError; SourceChanged means that a new scan may succeed.
+    """
+
+    def __init__(
+        self,
+        directory: Disk,
+        disks: Callable[[], Sequence[Registry]],
+        cached: CachedDirectory,
+        source: DirectorySource,
+        snapshot: Snapshot,
+        scanned_s: float,
+        writable: Sequence[bytes],
+    ) -> None:
+        """Plan the build of a busy copy."""
+        self.directory = directory
+        self._disk = disk = directory.registry
+        self._disks = disks
+        self._cached = cached
+        self._snapshot = snapshot
+        self._old = cached.record
+        self._record = record = new_record(cached.record, source, snapshot, scanned_s, writable)
+        segments = snapshot.segments
+        self._listing = Listing(record.firsts, lambda index: segments[index].data)
+        self._view = disk.owners.view(record, self._listing, scanned_s, source.mtime_ns)
+        self._allowance: Allowance | None = None
+        self._lock = threading.Lock()
+        self.ended = False
+        self._doing = f"copy {os.fsdecode(source.root)!r}"
+        with disk.visiting(record.user, self._doing) as files:
+            self._plan = Plan(
+                disk, disks(), cached, record, snapshot, self._listing, self._view, files
+            )
+            self._old_is_lost = bool(self._old.digest) and disk.records.snapshot(self._old) is None
+            replicas = {*record.large_files, *self._plan.fetched}
+            self._sharer = Sharer(record, self._listing, replicas, reserved=True)
+            disk.charges.settle()
+            self._common = disk.charges.compare(self._sharer)
+        self._others_held = ExitStack()  # the copies whose files the admission counts on
+        self._own = NOTHING  # the reserved room, without that of the large files
+        self._downloads: dict[bytes, int] = {}  # the reserved bytes, by real path
+        self._reuses_room = False
+        self.segments = [i for i in range(len(segments)) if i not in record.checksums]
+        self._total = (record.stored_bytes, record.inodes)
+
+    def _writer(self, files: UserFiles) -> Writer:
+        return Writer(self._disk, self._record, self._listing, self._view, files)
+
+    # --- admit and start ----------------------------------------------------------------------
+
+    @property
+    def download_bytes(self) -> int:
+        """The room that the large files need, beyond that of their former versions."""
+        return sum(size_bytes - former for size_bytes, former in self._plan.downloads.values())
+
+    @property
+    def own_bytes(self) -> int:
+        """The room that the rest needs, if the copies that it shares files with stay."""
+        return self._needed(self._common.total).size_bytes
+
+    def _needed(self, shared: Size) -> Size:
+        """What is missing on the disk or what the charges grow by, whichever is more."""
+        plan, record = self._plan, self._record
+        whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
+        growth = whole - shared - self._disk.charges.exclusive(self._old)
+        missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
+        return missing + (growth - missing)
+
+    def _hold_others(self) -> Size:
+        """Keep the copies that have some of the entries until the start; returns those entries."""
+        disk, held = self._disk, set()
+        for key in {each.directory_id for some in self._common.sizes for each in some}:
+            disk.replicas.uses.hold(key)
+            self._others_held.callback(disk.replicas.uses.release, key)
+            with disk.lock:
+                if (other := disk.get(key)) is not None and not other.busy:
+                    held.add(key)
+        return self._common.with_any(held)
+
+    def admit(self, room: Room) -> bool:
+        """Reserve the room. False if this kind has no more than the last one. Raises NoSpace."""
+        plan = self._plan
+        self._others_held.close()
+        if room is Room.UNSHARED and not self._common.sizes:
+            return False
+        if room is Room.REUSED:
+            has_former = any(former for _, former in plan.downloads.values())
+            self._reuses_room = has_former and not is_in_use(self._disk, self._cached)
+            if not self._reuses_room:
+                return False
+        self._disk.holds.add(self._cached, plan.present)
+        self._downloads = {
+            path: 0 if room is Room.ON_ALL_DISKS else size_bytes - former * self._reuses_room
+            for path, (size_bytes, former) in plan.downloads.items()
+        }
+        if room is Room.UNSHARED:  # what it has already stays if the others go
+            shared = self._common.total.at_most(self._disk.charges.shared(self._old))
+        else:
+            shared = self._hold_others()
+        self._own = self._needed(shared)
+        self._allowance = Allowance(
+            self.directory,
+            self._record,
+            self._own.size_bytes + sum(self._downloads.values()),
+            self._own.inodes + INODES_PER_COPY * len(plan.downloads),
+            may_evict=room is not Room.FREE,
+        )
+        return True
+
+    def start(self) -> None:
+        """Make the new snapshot that of the copy. Until the commit it keeps its former replicas."""
+        disk, cached, record, old, plan = (
+            self._disk,
+            self._cached,
+            self._record,
+            self._old,
+            self._plan,
+        )
+        disk.records.save_snapshot(record, self._snapshot.data)
+        self._sharer.listing = disk.records.listing(record)
+        with disk.charges.joining(self._sharer, self._common) as join, disk.lock:
+            join()
+            record.stored_bytes -= plan.missing_bytes.total()
+            record.inodes -= plan.missing_inodes.total()
+            record.pinned_by, record.used_s = old.pinned_by, old.used_s
+            if not self._reuses_room:
+                record.guests = list(cached.kept - {old.snapshot_id, *held_replicas(record)})
+            cached.record, cached.listing = record, self._sharer.listing
+            self._view.publish(cached.listing)
+        assert self._allowance is not None, "started before it was admitted"
+        self._allowance.spend(
+            self._own.size_bytes - plan.missing_bytes.total(),
+            self._own.inodes - plan.missing_inodes.total(),
+        )
+        self._others_held.close()
+        disk.invalidate(cached)
+        if old.snapshot_name != record.snapshot_name:
+            disk.records.remove(old.snapshot_name)
+        disk.holds.keep_only(cached, [*held_replicas(record), *plan.present])
+        with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
+            writer = self._writer(files)
+            writer.make_root()
+            self.directory.links.make_directories(record.root + b"/x", record.user)
+            for entry, clearing in plan.cleared:
+                writer.clear(entry, clearing)
+
+    # --- fill ---------------------------------------------------------------------------------
+
+    def large_files(self) -> list[Entry]:
+        """The files that the client must get singly."""
+        return list(self._plan.fetched.values())
+
+    def expects(self, version: FileVersion) -> bool:
+        """If a download is for this build, hold it and hand its share of the room over."""
+        with self._lock:
+            if self.ended or self._allowance is None or version.path not in self._downloads:
+                return False
+            self._disk.holds.add(self._cached, [version.version_id])
+            self._allowance.spend(self._downloads[version.path], INODES_PER_COPY)
+            self._downloads[version.path] = 0
+            return True
+
+    def is_replica(self, entry: Entry) -> bool:
+        """Whether ``unpack`` skips a small file, because the user has it singly."""
+        return self._plan.is_replica(entry)
+
+    def unpack(
+        self, index: int, pack: bytes | memoryview, digest: bytes = b"", *, serve: bool = True
+    ) -> list[bytes]:
+        """Write the small files of a segment. ``digest``: that of the pack, to save a hash.
+
+        Returns the ids under which the pack can now be served from the copy. Several threads may
+        call this.
+        """
+        record, plan, segment = self._record, self._plan, self._snapshot.segments[index]
+        contents = segment.unpack(pack)
+        if record.large_files or plan.fetched:
+            contents = [each for each in contents if not plan.is_replica(each[0])]
+        with self._disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
+            plain, adopted = self._writer(files).put_pack(contents, fresh=plan.fresh)
+        written_ns, digest = time.time_ns(), digest or blake3(pack).digest()
+        checksum = digest if len(plain) == segment.pack_files else blake3(b"".join(plain)).digest()
+        with self._lock, self._disk.lock:
+            record.checksums[index], record.written_ns[index] = checksum, written_ns
+            record.pack_digests.pop(index, None)
+            if checksum != digest or not serve:
+                record.pack_digests[index] = digest if serve else b""
+            plan.fetched.update((entry.name, entry) for entry in adopted)
+            self._disk.packs.add(self._cached, [index])
+            used = plan.missing_bytes.pop(index, 0), plan.missing_inodes.pop(index, 0)
+            record.stored_bytes += used[0]
+            record.inodes += used[1]
+            if self._allowance is not None:
+                self._allowance.spend(*used)
+        return record.ids_of_pack(index) if serve and index in record.pack_sizes else []
+
+    # --- end ----------------------------------------------------------------------------------
+
+    def commit(self) -> FinishedCopy:
+        disk, record = self._disk, self._record
+        with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
+            writer = self._writer(files)
+            for entry in self._plan.fetched.values():
+                self._add_large_file(writer, entry)
+            # New names come first, because a link that changes may lead to one.
+            for replacing in (False, True):
+                for index, names in self._plan.links.items():
+                    for name in names:
+                        if replacing or files.status(record.path_of(name)) is None:
+                            writer.put_link(index, self._listing.segment(index)[name])
+            whole = self._remove_surplus(files, writer)
+            self.directory.root.check_mounted()
+            guests = [each for each in set(record.guests) if self._is_in_place(files, each)]
+        if not whole:
+            raise SourceChanged("a part of the copy was removed while it was written")
+        if missing_large_files(self._disks(), record.user, list(record.large_files.values())):
+            raise SourceChanged("the copy of a large file was removed or replaced")
+        record.guests, record.leftovers = guests, []
+        disk.holds.keep_only(self._cached, held_replicas(record))
+        large_bytes = self._large_bytes()
+        with disk.lock:
+            if len(record.checksums) < len(record.firsts):
+                raise SourceChanged("a part of the copy was changed while it was written")
+            record.stored_bytes, record.inodes = self._total
+            record.large_bytes, record.complete, record.used_s = large_bytes, True, time.time()
+        self._end()
+        return FinishedCopy.of(disk, record)
+
+    def _remove_surplus(self, files: UserFiles, writer: Writer) -> bool:
+        """Returns whether all names of the snapshot exist. The stamps are older than that count."""
+        disk, record, cached = self._disk, self._record, self._cached
+        check = CopyCheck(disk, record, self._listing, files)
+        surveyor = Surveyor(disk, cached, self._view, files)
+        first = not (self._old.created_s or disk.overlapping(cached))
+        stamps = check.stamps(self._view)
+        survey = surveyor.survey(first=first, lost=self._old_is_lost)
+        if survey.surplus:
+            if record.scope is Scope.DIRECTORY:
+                redirect_links(disk, files, record.user, survey.surplus, record.root)
+            for path in reversed(survey.surplus):
+                writer.remove(path)
+            stamps = check.stamps(self._view)
+            survey = surveyor.survey()
+        whole = len(stamps) == len(record.stamps) and survey.listed == self._snapshot.entry_count
+        record.stamps.update(stamps)
+        record.disposable |= survey.only_listed
+        return whole
+
+    def _is_in_place(self, files: UserFiles, version_id: bytes) -> bool:
+        """Whether a replica that is not a large file of the copy is linked in it."""
+        replica = self._disk.replicas.index.find(version_id)
+        if replica is None or not sees(self._cached, replica.path):
+            return False
+        if self._record.name_of(replica.path) in self._record.large_files:
+            return False
+        return self._disk.remover.replica_at(replica.path, files.status(replica.path)) == version_id
+
+    def _add_large_file(self, writer: Writer, entry: Entry) -> None:
+        """Find the replica that the client got. Its link proves that the user may read it."""
+        user, path = self._record.user, entry.real_path(self._record.root)
+        found: list[tuple[float, Replica, Registry]] = []
+        for disk in self._disks():
+            index = disk.replicas.index
+            with disk.gate.visit():
+                linked = index.find_ready(list(index.versions_of(path)), user)
+                for each in index.find_all(list(linked)).values():
+                    used_s = max(each.last_used_s, disk.replicas.uses.used_s(each.version_id))
+                    found.append((used_s, each, disk))
+        latest = max(found, key=lambda each: each[0], default=None)
+        if latest is None or not is_replica_of(latest[1], entry):
+            raise SourceChanged(f"{os.fsdecode(path)!r} changed while it was copied")
+        _, replica, disk = latest
+        if self._record.is_writable(entry.name):
+            with disk.visiting(user, self._doing) as theirs, theirs.opened(path) as source_fd:
+                writer.put_file(entry, lambda fd: _copy(fd, source_fd), writable=True, current=True)
+        else:
+            self._disk.holds.add(self._cached, [replica.version_id])
+            copy = disk.replicas.tree.path(user, path)
+            large = LargeFile(replica.version_id, copy, entry.size_bytes)
+            self._record.large_files[entry.name] = large
+
+    def _large_bytes(self) -> int:
+        found = map(self._disk.replicas.index.find, list(self._cached.kept))
+        return sum(replica.stored_bytes for replica in found if replica is not None)
+
+    def stage(self) -> None:
+        """End without the large files. The copy is not answered, but it ages like one that was."""
+        self._record.used_s, self._cached.saved = time.time(), False
+        self.abort()
+
+    def abort(self) -> None:
+        """Leave the copy incomplete. A later build reuses it; until then it is evicted first."""
+        if self.ended:
+            return
+        try:
+            if self._cached.record is self._record:
+                self._cached.aborted_s = time.time()
+                with suppress(LocalError), self.directory.gate.visit():
+                    self._record.large_bytes = self._large_bytes()
+            else:
+                self._disk.holds.keep_only(self._cached, held_replicas(self._old))
+        finally:
+            self._end()
+
+    def _end(self) -> None:
+        with self._lock:
+            self.ended = True
+        self._sharer.reserved = False
+        self._others_held.close()
+        if self._allowance is not None:
+            self._allowance.close()
+        self._disk.release(self._cached)
+
+
+def _copy(fd: int, source_fd: int) -> None:
+    if not clone(fd, source_fd):
+        while os.sendfile(fd, source_fd, None, 1 << 30):
+            pass
+
+
+class _RetryIfRemoved:
+    """A cleaner, or the eviction of a neighbour, may remove a directory while it is empty."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        if isinstance(error, FileNotFoundError):
+            raise SourceChanged("a part of the copy was removed while it was written") from error

@@ -1,0 +1,246 @@
+"""Fills a pack from the files that the user already has on this node, in other copies or singly.
+
+Invariants: a file is taken only if a request for it alone would be a hit. A pack is ``verified``,
+and may go to peers, only if every file taken has also matched a stored checksum.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from blake3 import blake3
+
+from swarmcache.chunks import Manifest
+from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.reuse import is_same_file, is_version, is_worth_verifying
+from swarmcache.core.directories.snapshot import (
+    PACKED_FILE_MAX_BYTES,
+    SYNTHETIC_PREFIX,
+    DirectorySource,
+    Entry,
+    Kind,
+    Segment,
+)
+from swarmcache.errors import LocalError
+from swarmcache.runtime.buffers import own_buffer
+from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.records.record import Listing, Record, Scope
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.fs.user_tree import User
+
+_DOING = "read cached files"
+
+
+@dataclass
+class Assembly:
+    """A pack in the making. ``missing``: the files whose places in ``data`` are not filled."""
+
+    data: memoryview
+    missing: dict[int, Entry]  # by offset, in order
+    verified: bool = True
+
+    def put(self, offset: int, content: bytes | memoryview | None) -> None:
+        if content is not None and len(content) == self.missing[offset].size_bytes:
+            self.data[offset : offset + len(content)] = content
+            del self.missing[offset]
+
+    def complete(self, rest: memoryview) -> None:
+        """``rest``: the missing files, concatenated."""
+        for offset, entry in list(self.missing.items()):
+            self.put(offset, rest[: entry.size_bytes])
+            rest = rest[entry.size_bytes :]
+
+
+@dataclass(frozen=True, eq=False)
+class _Copy:
+    """Another copy, as it was when the build began."""
+
+    disk: Registry
+    record: Record
+    listing: Listing
+
+    def listed(self, paths: list[bytes]) -> Iterator[tuple[bytes, Entry]]:
+        """Those of the sorted paths that have an entry; for a hard link, that of its file."""
+        prefix, listing = os.path.join(self.record.root, b""), self.listing
+        start, end = bisect_left(paths, prefix), bisect_left(paths, prefix[:-1] + b"0")
+        while start < end and listing.firsts:
+            index = max(0, listing.index_of(paths[start][len(prefix) :]))
+            following = listing.firsts[index + 1 : index + 2]
+            stop = bisect_left(paths, prefix + following[0], start, end) if following else end
+            entries = listing.segment(index)
+            for path in paths[start:stop]:
+                entry = entries.get(path[len(prefix) :])
+                if entry is not None and entry.kind is Kind.HARD_LINK:
+                    entry = listing.get(entry.target)
+                if entry is not None:
+                    yield path, entry
+            start = stop
+
+    def is_plain(self, entry: Entry) -> bool:
+        """Whether the checksum of its segment covers an entry."""
+        record, name = self.record, entry.name
+        return entry.packed and not (record.is_writable(name) or name in record.large_files)
+
+    def read_verified(
+        self, files: UserFiles, index: int, wanted: Collection[Entry]
+    ) -> Iterator[tuple[Entry, bytes]]:
+        """Files of a segment; none unless the whole segment has its checksum."""
+        hasher, found = blake3(), []
+        for entry in filter(self.is_plain, self.listing.segment(index).values()):
+            content = files.read(self.record.path_of(entry.name), entry.size_bytes + 1)
+            if content is None or len(content) != entry.size_bytes:
+                return
+            hasher.update(content)
+            if entry in wanted:
+                found.append((entry, content))
+        if hasher.digest() == self.record.checksums.get(index):
+            yield from found
+
+    def read_intact(
+        self, files: UserFiles, index: int, wanted: Collection[Entry]
+    ) -> Iterator[tuple[Entry, bytes]]:
+        """Files of a segment that, after the read, pass the check of a hit."""
+        check = CopyCheck(self.disk, self.record, self.listing, files)
+        for entry in wanted if index in self.record.checksums else ():
+            with suppress(OSError), files.opened(self.record.path_of(entry.name)) as fd:
+                content = os.pread(fd, entry.size_bytes, 0)
+                if check.is_intact(index, entry, os.fstat(fd)):
+                    yield entry, content
+
+
+_Offsets = dict[Entry, list[int]]  # by the entry of another copy
+
+
+@dataclass
+class _Places:
+    """Where the files of one pack are. Offsets are those in that pack."""
+
+    wanted: dict[int, Entry]
+    nowhere: dict[int, Entry]
+    segments: dict[tuple[_Copy, int], _Offsets] = field(default_factory=dict)
+    sizes: list[tuple[int, int]] = field(default_factory=list)  # see ``is_worth_verifying``
+    replicas: dict[int, tuple[Registry, Manifest]] = field(default_factory=dict)
+
+    def add(self, offset: int, copy: _Copy, entry: Entry) -> None:
+        index = copy.listing.index_of(entry.name)
+        if (copy, index) not in self.segments:
+            entries = len(copy.listing.segment(index))
+            self.sizes.append((entries, copy.record.pack_sizes.get(index, 0)))
+        self.segments.setdefault((copy, index), {}).setdefault(entry, []).append(offset)
+        del self.nowhere[offset]
+
+
+class LocalFiles:
+    """For one build. Thread-safe; all calls block. What a disk cannot read is missing."""
+
+    def __init__(self, disks: Sequence[Registry], source: DirectorySource, user: User) -> None:
+        self._source, self._user = source, user
+        self._copies: list[_Copy] = []
+        self._with_replicas: list[Registry] = []
+        for disk in disks:
+            with disk.lock:
+                ready = [
+                    _Copy(disk, each.record, each.listing) for each in disk.all() if each.ready
+                ]
+            self._copies += [each for each in ready if self._overlaps(each.record)]
+            with suppress(LocalError), disk.gate.visit():
+                index = disk.replicas.index
+                if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
+                    self._with_replicas.append(disk)
+        self._copies.sort(key=lambda each: each.record.files, reverse=True)
+
+    def _overlaps(self, record: Record) -> bool:
+        root = self._source.root
+        return (
+            (record.user, record.home) == (self._user, self._source.home)
+            and record.scope is not Scope.EXTRACTION
+            and (is_within(record.root, root) or is_within(root, record.root))
+        )
+
+    @property
+    def may_exist(self) -> bool:
+        """False if no pack can take anything. Does not block."""
+        return bool(self._copies or self._with_replicas)
+
+    def whole(self, segment: Segment, is_spared: Callable[[Entry], bool]) -> Assembly | None:
+        """A pack that lacks only files that the build does not need; their places are zeros."""
+        places = self._locate(segment)
+        if not all(map(is_spared, places.nowhere.values())):
+            return None
+        assembly = self._read(segment, places)
+        if not all(map(is_spared, assembly.missing.values())):
+            return None
+        for offset, entry in assembly.missing.items():
+            assembly.data[offset : offset + entry.size_bytes] = bytes(entry.size_bytes)
+            assembly.verified = False
+        return assembly
+
+    def part(self, segment: Segment) -> Assembly | None:
+        """As much of a pack as can be verified; None if that is nothing."""
+        places = self._locate(segment)
+        if not is_worth_verifying(places.sizes):
+            places.segments.clear()
+        return self._read(segment, places) if places.segments or places.replicas else None
+
+    # --- finding --------------------------------------------------------------------------------
+
+    def _locate(self, segment: Segment) -> _Places:
+        wanted, prefix = segment.files_by_offset(), os.path.join(self._source.root, b"")
+        places = _Places(wanted, dict(wanted))
+        offsets = {entry.source: offset for offset, entry in wanted.items() if entry.source}
+        offsets |= {prefix + entry.name: offset for offset, entry in wanted.items()}
+        paths = sorted(offsets)
+        for copy in self._copies:
+            if not places.nowhere:
+                break
+            with suppress(LocalError), copy.disk.gate.visit():
+                for path, entry in copy.listed(paths):
+                    ours = places.nowhere.get(offsets[path])
+                    if ours is not None and is_same_file(ours, entry) and copy.is_plain(entry):
+                        places.add(offsets[path], copy, entry)
+        for disk in self._with_replicas:
+            with suppress(LocalError), disk.gate.visit():
+                self._locate_replicas(disk, places)
+        return places
+
+    def _locate_replicas(self, disk: Registry, places: _Places) -> None:
+        """The user's link to a replica proves that the user may read it."""
+        index, source = disk.replicas.index, self._source
+        for offset, entry in list(places.nowhere.items()):
+            ids = list(index.versions_of(entry.real_path(source.root)))
+            linked = index.find_ready(ids, self._user) if ids else {}
+            for version, manifest in filter(None, map(disk.replicas.objects.manifest, linked)):
+                if version.home == source.home and is_version(entry, version):
+                    places.replicas[offset] = (disk, manifest)
+                    del places.nowhere[offset]
+                    break
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def _read(self, segment: Segment, places: _Places) -> Assembly:
+        assembly = Assembly(own_buffer(segment.pack_bytes), dict(places.wanted))
+        verify = is_worth_verifying(places.sizes)
+        for (copy, index), offsets in places.segments.items():
+            with suppress(LocalError), copy.disk.visiting(self._user, _DOING) as files:
+                read = copy.read_verified if verify else copy.read_intact
+                for entry, content in read(files, index, offsets):
+                    # The checksum of a pack that is not served may stem from unverified files.
+                    assembly.verified &= verify and bool(copy.record.pack_digest(index))
+                    for offset in offsets[entry]:
+                        assembly.put(offset, content)
+        for offset, (disk, manifest) in places.replicas.items():
+            with suppress(LocalError):
+                assembly.put(offset, self._read_replica(disk, manifest, places.wanted[offset]))
+        return assembly
+
+    def _read_replica(self, disk: Registry, manifest: Manifest, entry: Entry) -> bytes | None:
+        with disk.visiting(self._user, _DOING) as files:
+            content = files.read(entry.real_path(self._source.root), entry.size_bytes) or b""
+        step = manifest.layout.chunk_size_bytes
+        digests = (blake3(content[at : at + step]).digest() for at in range(0, len(content), step))
+        return content if tuple(digests) == manifest.digests else None

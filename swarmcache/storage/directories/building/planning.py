@@ -1,0 +1,310 @@
+"""Compares a new snapshot with the disk, changing nothing, and writes down what a build must do."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from blake3 import blake3
+from msgspec import structs
+
+from swarmcache.core.directories.plan import Clearing, Found, Route, clearing_for, route_of
+from swarmcache.core.directories.recency import Owner
+from swarmcache.core.directories.snapshot import MAGIC, DirectorySource, Entry, Kind, Snapshot
+from swarmcache.errors import LocalError
+from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
+from swarmcache.storage.directories.records.charges import entry_bytes
+from swarmcache.storage.directories.records.owners import ScanView, outdated
+from swarmcache.storage.directories.records.record import (
+    CachedDirectory,
+    Listing,
+    Record,
+    Scope,
+    is_lock_file,
+)
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.surplus import owner_of
+from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
+from swarmcache.storage.index.cache_index import Replica
+
+# The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
+MANIFEST_SHARE = 8192
+
+
+class Plan:
+    """Fills in a new record, too. Raises OSError, LocalError; SourceChanged if it is outdated.
+
+    ``fresh``: no job can have been given any name in it. ``fetched``: the entries that the client
+    gets singly. ``links``: those that the commit creates. ``downloads``: the room for each real
+    path, and what its former version takes. ``present``: replicas that the client will get. The
+    counters are by segment, and cover what is not on the disk yet.
+    """
+
+    def __init__(
+        self,
+        disk: Registry,
+        disks: Sequence[Registry],
+        cached: CachedDirectory,
+        record: Record,
+        snapshot: Snapshot,
+        listing: Listing,
+        view: ScanView,
+        files: UserFiles,
+    ) -> None:
+        self.fetched: dict[bytes, Entry] = {}
+        self.cleared: list[tuple[Entry, Clearing]] = []
+        self.links: dict[int, list[bytes]] = {}  # names by segment
+        self.downloads: dict[bytes, tuple[int, int]] = {}
+        self.present: list[bytes] = []
+        self.missing_bytes: Counter[int] = Counter()
+        self.missing_inodes: Counter[int] = Counter()
+        self._disk, self._disks, self._cached = disk, disks, cached
+        self._old, self._record, self._listing = cached.record, record, listing
+        self._view, self._files, self._sparse = view, files, snapshot.sparse
+        self._block_bytes = disk.charges.block_bytes
+        self._check = CopyCheck(disk, record, listing, files)
+        old = self._old
+        self._old_check = CopyCheck(disk, old, cached.listing, files)
+        if old.digest != record.digest and record.scanned_s < old.scanned_s <= time.time():
+            raise outdated(record.root)
+        self._exists = files.status(record.root) is not None
+        record.disposable |= record.scope is Scope.DIRECTORY and not self._exists
+        above = (each.record for each in disk.covering(record.user, record.root))
+        self.fresh = not self._exists and not any(
+            each.created_s and each.scope is Scope.DIRECTORY for each in above
+        )
+        if self.fresh:
+            view.ignore_earlier_marks()
+        self._lost = missing_large_files(disks, old.user, list(old.large_files.values()))
+        record.stored_bytes = self._blocks(len(snapshot.data)) + 2 * self._block_bytes
+        record.inodes = 2 + record.root.count(b"/")
+        written = {old.packs[index]: index for index in list(old.checksums)}
+        for index, segment in enumerate(snapshot.segments):
+            if segment.pack_bytes:
+                record.pack_sizes[index] = segment.pack_bytes
+            self._plan_segment(index, written.get(record.packs[index]))
+        record.leftovers = self._leftovers(snapshot)
+        record.planned = (record.stored_bytes, record.inodes)
+
+    def _plan_segment(self, index: int, former: int | None) -> None:
+        """``former``: the segment of the old record with the same pack, if that was written."""
+        record, old = self._record, self._old
+        checksum = None if former is None else old.checksums.get(former)
+        usual, examined = self._examine(index, former)
+        unpacked: list[Examined] = []
+        for entry, status in examined:
+            plain = entry.packed and (status is None or _is_plain(status))  # a shortcut
+            if plain or self._plan_entry(index, entry, status) is Route.PACK:
+                unpacked.append((entry, status))
+            if checksum is not None and entry.packed and not self._is_stored_as_before(entry):
+                checksum = None  # it covers other files
+            self._count(index, entry, status)
+        if former is not None and checksum is not None:
+            record.checksums[index] = checksum
+            record.written_ns[index] = old.written_ns.get(former, self._disk.owners.started_ns)
+            if former in old.pack_digests:
+                record.pack_digests[index] = old.pack_digests[former]
+            if not all(self._check.is_intact(index, *each) for each in unpacked):
+                del record.checksums[index]
+        elif not (unpacked or usual):
+            record.checksums[index] = b""
+        for entry, status in unpacked if index not in record.checksums else ():
+            shared = entry.source or self._view.contested
+            if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
+                self._require(entry, status)
+
+    def _examine(self, index: int, former: int | None) -> tuple[list[Entry], list[Examined]]:
+        """Split a segment into the small files that need no decision, and the other entries.
+
+        The first are all new, or all as the ``former`` segment left them. They are counted here.
+        """
+        record, old, entries = self._record, self._old, self._listing.segment(index).values()
+        missing = not (self._exists or old.checksums or self._view.contested)
+        locks = {entry.name for entry in entries if is_lock_file(entry)}
+        record.lock_files |= locks
+        rest: list[Examined]
+        if missing:
+            usual = [entry for entry in entries if entry.packed and not entry.source]
+            rest = [(entry, None) for entry in entries if entry.source or not entry.packed]
+        elif former is not None and old.writable == record.writable and locks <= old.lock_files:
+            usual, rest = self._old_check.sift(former, entries)
+        elif self._exists:
+            return [], list(zip(entries, self._files.statuses(record.root, entries), strict=True))
+        else:
+            return [], [(entry, None) for entry in entries]
+        size_bytes = sum(self._blocks(entry.size_bytes) for entry in usual)
+        record.stored_bytes += size_bytes
+        record.inodes += len(usual)
+        if missing:
+            self.missing_bytes[index] += size_bytes
+            self.missing_inodes[index] += len(usual)
+        return usual, rest
+
+    def _plan_entry(self, index: int, entry: Entry, status: os.stat_result | None) -> Route:
+        record = self._record
+        found = self._found(entry, status)
+        route = route_of(entry, found)
+        if entry.kind is Kind.DIRECTORY:
+            record.stamps[entry.name] = 0
+        if self._is_kept(entry, status):
+            return route
+        if route is Route.REPLICA:
+            self.links.setdefault(index, []).append(entry.name)
+            large = self._old.large_files.get(entry.name) if self._is_unchanged(entry) else None
+            if not (large is None or large in self._lost or record.is_writable(entry.name)):
+                record.large_files[entry.name] = large
+                if found is not Found.DIRECTORY:
+                    return route
+            else:
+                self.fetched[entry.name] = entry
+                self._plan_download(entry)
+        elif entry.kind is Kind.HARD_LINK:  # its target may be replaced
+            self.links.setdefault(index, []).append(entry.name)
+        elif route is Route.SNAPSHOT and not self._check.is_intact(index, entry, status):
+            self._require(entry, status)
+            self.links.setdefault(index, []).append(entry.name)
+        if (clearing := clearing_for(entry, found)) is not Clearing.NONE:
+            self._require(entry, status)
+            self.cleared.append((entry, clearing))
+        return route
+
+    def _found(self, entry: Entry, status: os.stat_result | None) -> Found:
+        if status is None:
+            return Found.NOTHING
+        if stat.S_ISDIR(status.st_mode):
+            return Found.DIRECTORY
+        if status.st_nlink > 1 and self._disk.remover.replica_at(
+            self._record.path_of(entry.name), status
+        ):
+            return Found.REPLICA
+        declared = is_writable(status) and self._record.is_writable(entry.name)
+        return Found.WRITABLE if declared or self._files.is_of_job(status) else Found.OTHER
+
+    def _require(self, entry: Entry, status: os.stat_result | None) -> None:
+        """Refuse early what the build would find out when it comes to the entry."""
+        path = self._record.path_of(entry.name)
+        if owner_of(self._disk, self._view, path, status) is not Owner.THIS:
+            raise outdated(path)
+
+    def _is_unchanged(self, entry: Entry) -> bool:
+        return self._old.key == self._record.key and self._cached.listing.get(entry.name) == entry
+
+    def _is_kept(self, entry: Entry, status: os.stat_result | None) -> bool:
+        """Whether it is a writable file whose source has not changed."""
+        return (
+            is_writable(status)
+            and entry.kind is Kind.FILE
+            and all(each.is_writable(entry.name) for each in (self._record, self._old))
+            and self._is_unchanged(entry)
+        )
+
+    def _is_stored_as_before(self, entry: Entry) -> bool:
+        old, record, name = self._old, self._record, entry.name
+        same_rules = old.writable == record.writable and name not in record.lock_files
+        same_mode = same_rules or old.is_writable(name) == record.is_writable(name)
+        return same_mode and self.is_replica(entry) == (name in old.large_files)
+
+    def is_replica(self, entry: Entry) -> bool:
+        return entry.name in self._record.large_files or entry.name in self.fetched
+
+    def _plan_download(self, entry: Entry) -> None:
+        path = entry.real_path(self._record.root)
+        former_bytes = 0
+        for disk in self._disks:
+            index = disk.replicas.index
+            with disk.gate.visit():
+                for replica in index.find_all(list(index.versions_of(path))).values():
+                    if is_replica_of(replica, entry):
+                        self.present.append(replica.version_id)
+                        return
+                    if disk is self._disk and replica.version_id in self._cached.kept:
+                        former_bytes = replica.stored_bytes
+        data_bytes = min(entry.size_bytes, self._sparse.get(entry.name, entry.size_bytes))
+        size_bytes = self._blocks(data_bytes) + self._blocks(entry.size_bytes // MANIFEST_SHARE)
+        self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
+
+    def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:
+        record = self._record
+        replica = self.is_replica(entry)
+        size_bytes = entry_bytes(entry, record, self._block_bytes, replica=replica)
+        record.stored_bytes += size_bytes
+        record.inodes += 1
+        if status is None:
+            self.missing_inodes[index] += 1
+        elif status.st_nlink == 1 or not replica:
+            size_bytes -= 512 * status.st_blocks
+        if size_bytes > 0:
+            self.missing_bytes[index] += size_bytes
+
+    def _blocks(self, size_bytes: int) -> int:
+        return -(-size_bytes // self._block_bytes) * self._block_bytes
+
+    def _leftovers(self, snapshot: Snapshot) -> list[bytes]:
+        """The names that the copy has had and the snapshot lacks; of a directory, only its own."""
+        old, listing = self._cached.listing, self._listing
+        names = list(self._old.leftovers)
+        same = (
+            {blake3(segment.data).digest() for segment in snapshot.segments} if old.firsts else ()
+        )
+        for index in range(len(old.firsts)):
+            if blake3(old.read(index)).digest() not in same:
+                names += old.segment(index)
+        gone = {name for name in sorted(names) if listing.get(name) is None}
+        whole = self._record.scope is Scope.DIRECTORY
+        return sorted(name for name in gone if not (whole and name.rpartition(b"/")[0] in gone))
+
+
+def _is_plain(status: os.stat_result) -> bool:
+    return stat.S_ISREG(mode := status.st_mode) and not mode & stat.S_IWUSR and status.st_nlink == 1
+
+
+def new_record(
+    old: Record,
+    source: DirectorySource,
+    snapshot: Snapshot,
+    scanned_s: float,
+    writable: Sequence[bytes],
+) -> Record:
+    """The record of a snapshot of which nothing is written yet."""
+    extents, offset = [], len(MAGIC)
+    for segment in snapshot.segments:
+        if not segment.first_name:
+            raise LocalError("the snapshot has an empty segment")
+        offset = snapshot.data.index(segment.data, offset)
+        extents.append((offset, len(segment.data)))
+        offset += len(segment.data)
+    aliases = enumerate(map(source.pack_alias, snapshot.segments))
+    return structs.replace(
+        old,
+        created_s=old.created_s or time.time(),
+        complete=False,
+        key=source.key,
+        home=source.home,
+        digest=snapshot.digest,
+        scanned_s=scanned_s,
+        files=snapshot.files,
+        size_bytes=snapshot.size_bytes,
+        originals=[(e.name, e.target.decode(errors="replace")) for e in snapshot.originals],
+        writable=sorted(set(writable)),
+        lock_files=set(),
+        snapshot_id=source.snapshot_version(snapshot.digest, len(snapshot.data)).version_id,
+        firsts=[segment.first_name for segment in snapshot.segments],
+        extents=extents,
+        packs=[source.pack_version(segment).version_id for segment in snapshot.segments],
+        aliases={index: alias.version_id for index, alias in aliases if alias is not None},
+        pack_sizes={},
+        checksums={},
+        written_ns={},
+        pack_digests={},
+        large_files={},
+        guests=[],
+        stamps={b"": 0},
+    )
+
+
+def is_replica_of(replica: Replica, entry: Entry) -> bool:
+    stamp = replica.stamp
+    return stamp.size_bytes == entry.size_bytes and is_stored_time(stamp.mtime_ns, entry.mtime_ns)

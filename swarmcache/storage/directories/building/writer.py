@@ -1,0 +1,232 @@
+"""Puts single entries into a copy that jobs may be using.
+
+Invariant: a name changes by one rename, and only while the build's scan owns it. Both happen under
+the lock of the replicas, which requests for single files take as well.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.core.directories.plan import Clearing
+from swarmcache.core.directories.recency import Owner
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.errors import LocalError
+from swarmcache.storage.directories.checks import TIMED_LINKS, CopyCheck
+from swarmcache.storage.directories.lifetime.open_paths import paths_in_use
+from swarmcache.storage.directories.records.owners import ScanView, outdated
+from swarmcache.storage.directories.records.record import Listing, Record, Scope
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.single_files import make_parents
+from swarmcache.storage.directories.surplus import owner_of
+from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
+from swarmcache.storage.fs.disk_calls import write_all
+
+# SQLite would apply such a file, which a job has left, to the database that replaces the job's.
+JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal")
+
+
+class Writer:
+    """For one thread. Methods raise OSError, LocalError; SourceChanged if the scan is outdated."""
+
+    def __init__(
+        self, disk: Registry, record: Record, listing: Listing, view: ScanView, files: UserFiles
+    ) -> None:
+        self._disk = disk
+        self._record = record
+        self._listing = listing
+        self._view = view
+        self._files = files
+        self._check = CopyCheck(disk, record, listing, files)
+
+    def make_root(self) -> None:
+        """A file of a job's in its place stays, and the copy fails."""
+        record, files = self._record, self._files
+        for name in sorted(record.stamps):
+            files.make_removable(record.path_of(name))
+        status = files.status(record.root)
+        if not is_directory(status):
+            self._require(record.root)
+        make_parents(self._disk, files, record.user, record.root)
+        if status is not None and not is_directory(status):
+            others = self._disk.covering(record.user, record.root)
+            if any(each.entry_at(record.root) for each in others):
+                self._make_skeleton(b"")
+
+    def clear(self, entry: Entry, clearing: Clearing) -> None:
+        record, path = self._record, self._record.path_of(entry.name)
+        self._require(path)
+        if clearing is Clearing.SKELETON:
+            self._make_skeleton(entry.name)
+            return
+        self._remove_journals(entry)
+        if entry.kind is not Kind.ORIGINAL:
+            for each, _ in self._files.walk(path, lambda _: True):
+                self._require(each)
+        if not (self._may_stay_a_directory(entry) and self._is_entered(path)):
+            source = entry.real_path(record.root)
+            self._disk.remover.link_to_original(self._files, record, path, source)
+
+    def _may_stay_a_directory(self, entry: Entry) -> bool:
+        """Whether ``_link_from_within`` can stand in for the link of an entry."""
+        return entry.kind is Kind.ORIGINAL or self._linked_directory(entry) is not None
+
+    def _linked_directory(self, entry: Entry) -> bytes | None:
+        """The name of the listed directory that a symbolic link leads to."""
+        if entry.kind is not Kind.SYMLINK:
+            return None
+        name = os.path.normpath(os.path.join(os.path.dirname(entry.name), entry.target))
+        target = self._listing.get(name)
+        return name if target is not None and target.kind is Kind.DIRECTORY else None
+
+    def _link_from_within(self, entry: Entry) -> None:
+        """Let a directory in which a job works stand for a link: each name in it becomes one.
+
+        The job has wider access than this scan, or has a part of the directory with a copy of the
+        link's target. The directory itself is replaced once no process is in it.
+        """
+        files, record = self._files, self._record
+        top, target = record.path_of(entry.name), self._linked_directory(entry)
+        present = dict(files.walk(top, lambda _: True))
+        links: dict[bytes, bytes] = {}
+        if target is None:
+            source = entry.real_path(record.root)
+            links = {path: source + path[len(top) :] for path in present if not present[path]}
+        else:
+            for listed in self._entries_below(target):
+                path = top + listed.name[len(target) :]
+                if (parent := os.path.dirname(path)) == top or present.get(parent):
+                    real = present.get(path) and listed.kind is Kind.DIRECTORY
+                    text = os.path.relpath(record.path_of(listed.name), parent)
+                    links[path] = b"" if real else text
+        for path in reversed(present):
+            lost = target is not None and path not in links
+            if lost and not files.is_of_job(files.status(path)):
+                self._disk.remover.remove_one(files, record.user, path)
+        for path, text in links.items():
+            status = files.status(path)
+            replaceable = not (is_directory(status) or files.is_of_job(status))
+            if text and replaceable and files.link_text(path) != text:
+                with files.new_symlink(text, LINK_MTIME_NS) as scratch:
+                    self._disk.remover.replace(files, record.user, path, scratch)
+
+    def _is_entered(self, path: bytes) -> bool:
+        replicas = self._disk.replicas
+        used = paths_in_use(replicas.root.path, replicas.use_check.file_system, named=False)
+        return replicas.tree.path(self._record.user, path) in used
+
+    def _entries_below(self, name: bytes) -> Iterator[Entry]:
+        prefix = name + b"/" if name else b""
+        segments = map(self._listing.segment, self._listing.indexes_below(name))
+        return (e for each in segments for e in each.values() if e.name.startswith(prefix))
+
+    def _make_skeleton(self, name: bytes) -> None:
+        record, path = self._record, self._record.path_of(name)
+        if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
+            make_parents(self._disk, self._files, record.user, path + b"/.")
+        if not is_directory(self._files.status(path)):
+            self._disk.remover.make_skeleton(self._files, record, path, self._entries_below(name))
+
+    def put_pack(
+        self, contents: list[tuple[Entry, memoryview]], *, fresh: bool
+    ) -> tuple[list[memoryview], list[Entry]]:
+        """Write small files. ``fresh``: see ``Plan``.
+
+        Returns the content of those that are read-only files now, and the entries of those that
+        requests for single files have cached meanwhile.
+        """
+        record, view = self._record, self._view
+        writable = record.writable_among([entry.name for entry, _ in contents])
+        created: set[bytes] = set()
+        if fresh:
+            ours = (  # lazily, so that each name is checked just before it is created
+                each
+                for each in contents
+                if each[0].name not in writable
+                and (not view.contested or view.owner(record.path_of(each[0].name)) is Owner.THIS)
+            )
+            created = self._files.create(record.root, ours)
+        adopted = [
+            entry
+            for entry, data in contents
+            if entry.name not in created
+            and self._put_small(entry, data, writable=entry.name in writable)
+        ]
+        others = writable.union(entry.name for entry in adopted)
+        return [data for entry, data in contents if entry.name not in others], adopted
+
+    def _put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
+        """Write a file from a pack, unless it is there; whether it is there as a replica."""
+        files, path = self._files, self._record.path_of(entry.name)
+        status = files.status(path)
+        if writable and is_writable(status):
+            return False
+        alike = not writable and files.is_copy(status, entry)
+        if alike and files.read(path, len(data)) == bytes(data):
+            return self._disk.remover.replica_at(path, status) is not None
+        self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
+        return False
+
+    def put_file(
+        self, entry: Entry, fill: Callable[[int], None], *, writable: bool, current: bool = False
+    ) -> None:
+        """``current``: the content was requested after the scan, so no state is later."""
+        with self._files.new_file(entry, fill, writable=writable) as scratch:
+            self._put(entry, scratch, current=current)
+
+    def put_link(self, index: int, entry: Entry) -> None:
+        """Create a directory, a link, or the symbolic link that stands for a large file."""
+        files, record = self._files, self._record
+        path = record.path_of(entry.name)
+        status = files.status(path)
+        if self._check.is_intact(index, entry, status):
+            return
+        if entry.kind is Kind.DIRECTORY:
+            self._require(path)
+            files.directory(path, make=True)
+        elif (text := self._check.link_text(entry)) is not None:
+            if self._may_stay_a_directory(entry) and is_directory(status):
+                self._link_from_within(entry)
+                return
+            mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
+            with files.new_symlink(text, mtime_ns) as scratch:
+                self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
+        elif entry.kind is Kind.HARD_LINK:
+            target = self._listing.get(entry.target)
+            if target is None or target.kind is not Kind.FILE:
+                raise LocalError(
+                    f"the hard link {os.fsdecode(path)!r} has no target in the snapshot"
+                )
+            with files.new_hard_link(record.path_of(entry.target)) as scratch:
+                self._put(entry, scratch)
+
+    def _put(self, entry: Entry, scratch: str, *, current: bool = False) -> None:
+        path = self._record.path_of(entry.name)
+        with self._disk.replicas.lock:
+            if not current:
+                self._require(path)
+            if is_directory(self._files.status(path)):  # it has appeared since the plan
+                raise outdated(path)
+            self._remove_journals(entry)
+            self._disk.remover.replace(self._files, self._record.user, path, scratch)
+
+    def _remove_journals(self, entry: Entry) -> None:
+        """Call it before an entry replaces what is there."""
+        if is_writable(self._files.status(self._record.path_of(entry.name))):
+            for name in (entry.name + suffix for suffix in JOURNAL_SUFFIXES):
+                path = self._record.path_of(name)
+                if self._listing.get(name) is None and is_writable(self._files.status(path)):
+                    self._files.unlink(path)
+
+    def remove(self, path: bytes) -> None:
+        """Remove a surplus file or empty directory, unless a later request has claimed it."""
+        with self._disk.replicas.lock:
+            if owner_of(self._disk, self._view, path, self._files.status(path)) is Owner.THIS:
+                self._disk.remover.remove_one(self._files, self._record.user, path)
+
+    def _require(self, path: bytes) -> None:
+        if owner_of(self._disk, self._view, path, self._files.status(path)) is not Owner.THIS:
+            raise outdated(path)

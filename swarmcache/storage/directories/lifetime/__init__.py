@@ -1,0 +1,1 @@
+"""What keeps a copy, and how its files are removed."""

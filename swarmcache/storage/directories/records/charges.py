@@ -1,0 +1,216 @@
+"""What the copies of one cache directory are charged, without their large files.
+
+A record counts all its entries, and what jobs have added (``additions.py``). An entry that several
+copies list at one path with one size is on the disk once, so all but one of them get a discount.
+The discounts follow from the snapshots. They are not stored; ``settle`` restores them.
+
+Invariant: whatever a copy has written is charged at least once.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from swarmcache.core.directories.overlaps import NOTHING, Overlaps, Size
+from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.storage.directories.records.record import Listing, Record, Scope
+
+INLINE_LINK_MAX_BYTES = 59  # ext4 stores a longer link text in a block
+
+
+def entry_bytes(entry: Entry, record: Record, block_bytes: int, *, replica: bool) -> int:
+    """What a record counts for an entry. ``replica``: the entry is stored as one."""
+    if entry.kind is Kind.FILE:
+        own = not replica or record.is_writable(entry.name)
+        return -(-entry.size_bytes // block_bytes) * block_bytes if own else 0
+    has_block = entry.kind is Kind.DIRECTORY or len(entry.target) > INLINE_LINK_MAX_BYTES
+    return block_bytes if has_block else 0
+
+
+@dataclass(eq=False)
+class Sharer:
+    """One snapshot of a copy. ``replicas``: the names that its record counts as such.
+
+    ``reserved``: a build has reserved the room for what is not written yet.
+    """
+
+    record: Record
+    listing: Listing
+    replicas: Set[bytes]
+    reserved: bool = False
+    directory_id: bytes = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.directory_id = self.record.directory_id
+
+
+@dataclass(frozen=True)
+class Common:
+    """The entries of a snapshot by the set of those among ``others`` that have them too."""
+
+    others: Sequence[Sharer]
+    sizes: dict[frozenset[Sharer], Size]
+
+    @property
+    def total(self) -> Size:
+        return sum(self.sizes.values(), NOTHING)
+
+    def with_any(self, directory_ids: Set[bytes]) -> Size:
+        """What it has in common with any of these copies."""
+        sizes = self.sizes.items()
+        found = (size for each, size in sizes if any(o.directory_id in directory_ids for o in each))
+        return sum(found, NOTHING)
+
+
+class Charges:
+    """Thread-safe. The methods that compare snapshots are slow and raise LocalError."""
+
+    def __init__(self, block_bytes: int) -> None:
+        self.block_bytes = block_bytes
+        self._joining = threading.Lock()  # held during I/O, and taken before ``_lock``
+        self._lock = threading.Lock()
+        self._sharers: dict[bytes, Sharer] = {}
+        self._waiting: dict[bytes, Sharer] = {}  # for ``settle``
+        self._overlaps: Overlaps[bytes] = Overlaps()
+        self._discounts: dict[bytes, Size] = {}
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def of(
+        self, records: Iterable[Record], rank: Callable[[bytes], float] | None = None
+    ) -> list[Size]:
+        """The charge of each. With ``rank``, the id that ranks highest pays for what is shared."""
+        with self._lock:
+            discounts = self._discounts if rank is None else self._overlaps.discounts(rank)
+            if not discounts:
+                return [_counted(record) for record in records]
+            keyed = ((record, record.directory_id) for record in records)
+            return [self._whole(each, key) - discounts.get(key, NOTHING) for each, key in keyed]
+
+    def exclusive(self, record: Record) -> Size:
+        """The part of a copy that no other has."""
+        key = record.directory_id
+        with self._lock:
+            return self._whole(record, key) - self._overlaps.shared(key)
+
+    def shared(self, record: Record) -> Size:
+        """The rest of it."""
+        return self._overlaps.shared(record.directory_id)
+
+    def _whole(self, record: Record, key: bytes) -> Size:
+        """An unfinished copy gets a discount for entries that it may not have counted yet."""
+        sharer = self._sharers.get(key)
+        if sharer is None or sharer.reserved or record.planned is None:
+            return _counted(record)
+        unwritten = Size(*record.planned) - Size(record.stored_bytes, record.inodes)
+        return _counted(record) + unwritten.at_most(self._overlaps.shared(key))
+
+    # --- changing -------------------------------------------------------------------------------
+
+    def expect(self, record: Record, listing: Listing) -> None:
+        """A copy from an earlier run. It is charged in full until ``settle``."""
+        if record.scope is not Scope.EXTRACTION and (record.complete or record.planned):
+            self._waiting[record.directory_id] = Sharer(record, listing, set(record.large_files))
+
+    def settle(self) -> None:
+        """Give the expected copies their discounts, outermost first."""
+        if not self._waiting:
+            return
+        with self._joining:
+            for sharer in sorted(self._waiting.copy().values(), key=lambda each: each.record.root):
+                common = self.compare(sharer)
+                with self._lock:
+                    if self._waiting.pop(sharer.directory_id, None) is sharer:
+                        self._add(sharer, common)
+
+    @contextmanager
+    def joining(self, sharer: Sharer, common: Common) -> Iterator[Callable[[], None]]:
+        """Yield a function that replaces the former snapshot of a busy copy, and does no I/O.
+
+        ``common`` is from ``compare``, which is repeated if another copy has joined since.
+        """
+
+        def join() -> None:
+            with self._lock:
+                self._waiting.pop(sharer.directory_id, None)
+                self._add(sharer, common)
+
+        with self._joining:
+            if not set(self._overlapping(sharer)) <= set(common.others):
+                common = self.compare(sharer)
+            yield join
+
+    def leave(self, directory_id: bytes) -> None:
+        """A copy is gone."""
+        with self._lock:
+            self._waiting.pop(directory_id, None)
+            self._sharers.pop(directory_id, None)
+            self._set(self._overlaps.without(directory_id))
+
+    def _add(self, sharer: Sharer, common: Common) -> None:
+        key, overlaps = sharer.directory_id, self._overlaps.without(sharer.directory_id)
+        present = {each for each in common.others if self._sharers.get(each.directory_id) is each}
+        sizes: defaultdict[frozenset[bytes], Size] = defaultdict(Size)
+        for others, size in common.sizes.items():
+            sizes[frozenset(each.directory_id for each in others & present)] += size
+        self._sharers[key] = sharer
+        self._set(overlaps.adding(key, sizes) if sizes else overlaps)
+
+    def _set(self, overlaps: Overlaps[bytes]) -> None:
+        if overlaps is not self._overlaps:
+            ages = {key: -number for number, key in enumerate(self._sharers)}
+            self._overlaps, self._discounts = overlaps, overlaps.discounts(ages.__getitem__)
+
+    # --- comparing snapshots --------------------------------------------------------------------
+
+    def compare(self, sharer: Sharer) -> Common:
+        """Reads only the segments below the roots of the copies that overlap this one."""
+        others, root, listing = self._overlapping(sharer), sharer.record.root, sharer.listing
+        by_segment: defaultdict[int, list[Sharer]] = defaultdict(list)
+        for other in others:
+            for index in listing.indexes_below(sharer.record.name_of(other.record.root) or b""):
+                by_segment[index].append(other)
+        sizes: defaultdict[frozenset[Sharer], Size] = defaultdict(Size)
+        for index in sorted(by_segment):
+            entries = listing.segment(index).items()
+            costs = {root + b"/" + name: self._cost(sharer, entry) for name, entry in entries}
+            listed_by: defaultdict[bytes, list[Sharer]] = defaultdict(list)
+            for other in by_segment[index]:
+                prefix = other.record.root + b"/"
+                for path, cost in costs.items():
+                    entry = path.startswith(prefix) and other.listing.get(path[len(prefix) :])
+                    if entry and self._cost(other, entry) == cost:
+                        listed_by[path].append(other)
+            counts = Counter((frozenset(some), costs[path]) for path, some in listed_by.items())
+            for (some, (size_bytes, small)), count in counts.items():
+                sizes[some] += Size(count * size_bytes, count, count * small)
+        return Common(others, dict(sizes))
+
+    def _cost(self, sharer: Sharer, entry: Entry) -> tuple[int, bool]:
+        """Its bytes, and whether it is a small file."""
+        replica = entry.name in sharer.replicas
+        size_bytes = entry_bytes(entry, sharer.record, self.block_bytes, replica=replica)
+        return size_bytes, entry.kind is Kind.FILE and not replica
+
+    def _overlapping(self, sharer: Sharer) -> list[Sharer]:
+        user, root = sharer.record.user, sharer.record.root
+        return [
+            other
+            for key, other in self._sharers.copy().items()
+            if key != sharer.directory_id
+            and other.record.user == user
+            and (is_within(other.record.root, root) or is_within(root, other.record.root))
+        ]
+
+
+def _counted(record: Record) -> Size:
+    return Size(
+        record.stored_bytes + record.added_bytes,
+        record.inodes + record.added_inodes,
+        record.files - len(record.large_files),
+    )

@@ -1,0 +1,121 @@
+"""Keeps the claims and marks of one cache directory; ``core/directories/recency.py`` has the rules.
+
+They are in memory, on the monotonic clock. Whatever was stored before the daemon started counts as
+current at that start, so a snapshot from before it changes nothing in those copies.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import defaultdict
+from dataclasses import replace
+
+from swarmcache.core.directories.recency import (
+    Claim,
+    Owner,
+    Recency,
+    latest_mtime_ns,
+    owner_among,
+)
+from swarmcache.errors import SourceChanged
+from swarmcache.storage.directories.records.record import Listing, Record, Scope
+from swarmcache.storage.fs.user_tree import User
+
+
+class Owners:
+    """Thread-safe."""
+
+    def __init__(self) -> None:
+        self.started_ns = time.time_ns()
+        self.lock = threading.Lock()
+        self._by_user: defaultdict[User, Recency] = defaultdict(Recency)
+
+    def mark(self, user: User, path: bytes) -> None:
+        """What is at or below a path is current now."""
+        with self.lock:
+            self._by_user[user].mark(path, time.monotonic())
+
+    def remove(self, record: Record) -> None:
+        """A copy is gone."""
+        with self.lock:
+            self._by_user[record.user].withdraw(record.directory_id)
+
+    def claims_after(self, user: User, seen_s: float) -> list[Claim]:
+        """The claims of scans that began after a time of ``time.monotonic``."""
+        with self.lock:
+            return [each for each in self._by_user[user].claims.values() if each.began_s > seen_s]
+
+    def view(
+        self, record: Record, listing: Listing, scanned_s: float, root_mtime_ns: int
+    ) -> ScanView:
+        """For a snapshot that has just arrived, from a scan that began at ``scanned_s``."""
+        now_s = time.monotonic()
+        began_s = now_s - max(0.0, time.time() - scanned_s)
+        whole = record.scope is Scope.DIRECTORY
+        claim = Claim(record.root, whole, record.digest, listing.get, began_s, now_s, root_mtime_ns)
+        with self.lock:
+            recency = self._by_user[record.user]
+        return ScanView(self.lock, recency, record.directory_id, claim, scanned_s)
+
+
+class ScanView:
+    """The owners of the names in a copy, as one scan of it must respect them. Thread-safe."""
+
+    def __init__(
+        self, lock: threading.Lock, recency: Recency, key: bytes, claim: Claim, scanned_s: float
+    ) -> None:
+        self.scanned_s = scanned_s
+        self.began_s = claim.began_s  # the same on the monotonic clock
+        self._lock = lock
+        self._recency = recency
+        self._key = key
+        self._claim = claim
+        self._marks_after_s = claim.began_s
+        self._rivals: tuple[int, list[Claim]] = (-1, [])
+
+    def ignore_earlier_marks(self) -> None:
+        """Nothing of the directory is on the disk, so no job has any of its names."""
+        self._marks_after_s = self._claim.ended_s
+
+    def publish(self, listing: Listing) -> None:
+        """Make other requests respect this scan. ``listing`` reads its snapshot from the disk."""
+        with self._lock:
+            self._recency.claim(self._key, replace(self._claim, entry=listing.get))
+
+    def _current_rivals(self) -> list[Claim]:
+        if self._rivals[0] != self._recency.generation:
+            with self._lock:
+                rivals = self._recency.rivals(self._key, self._claim)
+                self._rivals = (self._recency.generation, rivals)
+        return self._rivals[1]
+
+    @property
+    def contested(self) -> bool:
+        """False if this scan owns all names, which is cheap to tell."""
+        return self._recency.marked_s > self._marks_after_s or bool(self._current_rivals())
+
+    def owner(self, path: bytes) -> Owner:
+        if not self.contested:
+            return Owner.THIS
+        owner = owner_among(self._claim, self._current_rivals(), path)
+        with self._lock:
+            marked = self._recency.is_marked(path, self._marks_after_s, self._claim.digest)
+        return Owner.UNKNOWN if marked and owner is Owner.THIS else owner
+
+    def may_replace_link(self, path: bytes) -> bool:
+        """See ``Recency.may_copy_target``."""
+        entry = self._claim.state(path)
+        if entry is None or not entry.source:
+            return True
+        with self._lock:
+            return self._recency.may_copy_target(self._claim, entry)
+
+    def mtime_ns(self, path: bytes) -> int:
+        """The mtime that a directory should have; 0 if it is not known."""
+        return latest_mtime_ns(self._claim, self._current_rivals(), path)
+
+
+def outdated(path: bytes) -> SourceChanged:
+    return SourceChanged(f"another request has cached a later state of {os.fsdecode(path)!r}")

@@ -1,0 +1,249 @@
+"""What is stored about a copy, and random access to the entries of its snapshot."""
+
+from __future__ import annotations
+
+import os
+import threading
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from enum import IntEnum
+from fnmatch import fnmatchcase
+from functools import lru_cache
+
+from blake3 import blake3
+from msgspec import Struct, structs
+from msgspec import field as stored_as
+
+from swarmcache.core.directories.recency import PassedCheck, is_within
+from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
+from swarmcache.errors import BadMessage
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.space import INODES_PER_COPY
+
+# LMDB opens it for writing even in a reader.
+ALWAYS_WRITABLE = b"lock.mdb"
+DECODED_SEGMENTS_MAX = 16
+
+
+def is_lock_file(entry: Entry) -> bool:
+    """Libraries such as ``datasets`` open these for writing in order to read something else.
+
+    The lock files of package managers have content, and stay read-only.
+    """
+    return not entry.size_bytes and entry.name.endswith(b".lock") and entry.kind is Kind.FILE
+
+
+class Scope(IntEnum):
+    """What a copy owns below its root."""
+
+    DIRECTORY = 0  # everything
+    SELECTION = 1  # only its entries
+    EXTRACTION = 2  # everything; the user wrote it, and there is no snapshot
+
+
+class LargeFile(Struct, array_like=True, frozen=True, gc=False):
+    """A file that is stored as a replica. ``copy``: the path of the user's link, on any disk."""
+
+    version_id: bytes
+    copy: bytes
+    size_bytes: int
+
+
+class Record(Struct, omit_defaults=True):
+    """The persistent state of a copy. Times are seconds since the epoch."""
+
+    user: User
+    root: bytes
+    scope: Scope
+    selection: bytes = b""
+    source: bytes = b""  # of an extraction: the real path of the file that it was made from
+    archive: bytes = b""  # of an extraction: the client's name for that version of the file
+    superseded: bool = False  # of an extraction: a job has changed it
+    evicted: bool = False  # it is a bin, see ``trash``
+    # Its root holds nothing from before its creation that it does not list, so all of it may go.
+    disposable: bool = False
+    created_s: float = 0.0
+    used_s: float = 0.0  # 0 until the first commit
+    verified_s: float = 0.0  # by the scrubber
+    pinned_by: list[int] = []
+    complete: bool = False
+
+    key: bytes = b""  # ``DirectorySource.key``
+    home: str = ""
+    digest: bytes = b""
+    scanned_s: float = 0.0
+    files: int = 0
+    size_bytes: int = 0
+    originals: list[tuple[bytes, str]] = []
+    writable: list[bytes] = []
+    lock_files: set[bytes] = set()  # the names of those entries; see ``is_lock_file``
+    snapshot_id: bytes = b""  # the replica from which peers get the snapshot
+
+    # By segment: its first name, its place in the snapshot, and the version id of its pack.
+    firsts: list[bytes] = []
+    extents: list[tuple[int, int]] = []
+    packs: list[bytes] = []
+    aliases: dict[int, bytes] = {}  # see ``DirectorySource.pack_alias``
+    # The sizes of the packs that can be assembled from the copy, see ``packs``.
+    pack_sizes: dict[int, int] = {}
+    # The checksum of the read-only small files of each segment that is completely written.
+    checksums: dict[int, bytes] = {}
+    # When the files of each segment were last known to have that checksum, as a ctime.
+    written_ns: dict[int, int] = {}
+    # The digest of each written pack that has further files, so that it is not that checksum.
+    # It is empty for a pack that was assembled unverified, and is not served.
+    pack_digests: dict[int, bytes] = {}
+    large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
+    # The version ids of replicas that requests for single files have put into the copy.
+    guests: list[bytes] = []
+    leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
+    stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck._stamp``
+    # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
+    marks: dict[bytes, bytes] = {}
+    contents: dict[bytes, list[int]] = {}  # what 0.3.0 has instead: the CRC-32 of each name
+
+    stored_bytes: int = 0  # without the large files
+    inodes: int = 0
+    large_bytes: int = stored_as(default=0, name="member_bytes")
+    planned: tuple[int, int] | None = None  # ``stored_bytes`` and ``inodes`` once all is written
+    added_bytes: int = 0  # by jobs, as last counted
+    added_inodes: int = 0
+
+    @property
+    def directory_id(self) -> bytes:
+        return directory_id(self.user, self.root, self.selection)
+
+    @property
+    def snapshot_name(self) -> str:
+        return f"{self.directory_id.hex()}.{self.digest.hex()}"
+
+    @property
+    def pack_ids(self) -> list[bytes]:
+        """The version ids of all packs, with their aliases."""
+        return [*self.packs, *self.aliases.values()]
+
+    def ids_of_pack(self, index: int) -> list[bytes]:
+        alias = self.aliases.get(index)
+        return [self.packs[index], alias] if alias else [self.packs[index]]
+
+    def pack_digest(self, index: int) -> bytes | None:
+        """The digest of a pack that has been unpacked; empty if it is not served."""
+        checksum = self.checksums.get(index)
+        return self.pack_digests.get(index, checksum) if checksum else None
+
+    def without_claims(self) -> Record:
+        """The part that stays true whichever files of the copy reach the disk."""
+        record = structs.replace(self, complete=False, checksums={}, stamps={}, contents={})
+        record.stored_bytes, record.inodes = self.planned or (self.stored_bytes, self.inodes)
+        return record
+
+    def path_of(self, name: bytes) -> bytes:
+        """The path of an entry below the user's directory; ``b""`` names the root."""
+        return self.root + b"/" + name if name else self.root
+
+    def name_of(self, path: bytes) -> bytes | None:
+        """The inverse of ``path_of``; None for a path outside the root."""
+        return path[len(self.root) + 1 :] if is_within(path, self.root) else None
+
+    def is_writable(self, name: bytes) -> bool:
+        """Whether a file is a private copy. A glob matches the whole name or its last component."""
+        base = name.rpartition(b"/")[2]
+        if (always := base == ALWAYS_WRITABLE or name in self.lock_files) or not self.writable:
+            return always
+        return any(fnmatchcase(each, glob) for glob in self.writable for each in (name, base))
+
+    def writable_among(self, names: list[bytes]) -> set[bytes]:
+        """``is_writable`` for many names, which is quick if none is."""
+        if not self.writable and ALWAYS_WRITABLE not in b"/".join(names):
+            return self.lock_files.intersection(names)
+        return set(filter(self.is_writable, names))
+
+
+class Listing:
+    """The entries of a snapshot, decoded one segment at a time. Thread-safe.
+
+    ``lost`` becomes true when a segment cannot be read; such a segment has no entries.
+    """
+
+    def __init__(self, firsts: list[bytes], read: Callable[[int], bytes]) -> None:
+        """``read`` returns the compressed segment with an index, or nothing."""
+        self.firsts = firsts
+        self.read = read
+        self.lost = False
+
+    def segment(self, index: int) -> dict[bytes, Entry]:
+        """The entries by name, in order. The result is shared and must not be changed."""
+        return _decoded(self, index)
+
+    def index_of(self, name: bytes) -> int:
+        """The segment that would contain a name; -1 if it sorts before all."""
+        return bisect_right(self.firsts, name) - 1
+
+    def get(self, name: bytes) -> Entry | None:
+        index = self.index_of(name)
+        return self.segment(index).get(name) if index >= 0 else None
+
+    def indexes_below(self, directory: bytes) -> range:
+        """The segments that may contain a directory or anything below it."""
+        end = bisect_left(self.firsts, directory + b"0") if directory else len(self.firsts)
+        return range(max(0, self.index_of(directory)), end)  # "0" follows "/"
+
+    def __iter__(self) -> Iterator[Entry]:
+        for index in range(len(self.firsts)):
+            yield from self.segment(index).values()
+
+
+@lru_cache(maxsize=DECODED_SEGMENTS_MAX)
+def _decoded(listing: Listing, index: int) -> dict[bytes, Entry]:
+    try:
+        return {entry.name: entry for entry in decode_segment(listing.read(index))}
+    except BadMessage:
+        listing.lost = True
+        return {}
+
+
+@dataclass(eq=False)
+class CachedDirectory:
+    """A record and its state in memory. Changed under the lock of its ``Registry``."""
+
+    record: Record
+    listing: Listing
+    busy: bool = False  # it is being built or removed
+    synced: bool = True  # the files of the copy have reached the disk
+    saved: bool = True  # the record on the disk is current
+    generation: int = 0  # counts the changes to its files
+    aborted_s: float = 0.0
+    kept: set[bytes] = field(default_factory=set)  # the replicas that it holds
+    held_files: dict[bytes, bytes] = field(default_factory=dict)  # small files: path by version id
+    checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O
+    last_check: PassedCheck | None = None  # unless its files have changed since
+
+    @property
+    def ready(self) -> bool:
+        return self.record.complete and not self.busy
+
+    def entry_at(self, path: bytes) -> Entry | None:
+        name = self.record.name_of(path)
+        return self.listing.get(name) if name else None
+
+    def owns(self, path: bytes) -> bool:
+        """Whether swarmcache has put, or is about to put, something at a path for this copy."""
+        record = self.record
+        name = record.name_of(path)
+        if not name or record.scope is Scope.EXTRACTION:
+            return name is not None
+        leftovers = record.leftovers
+        index = bisect_left(leftovers, name)
+        return leftovers[index : index + 1] == [name] or self.listing.get(name) is not None
+
+
+def copies_for(inodes: int) -> int:
+    """The number of single copies that count as much as these inodes."""
+    return -(-inodes // INODES_PER_COPY)
+
+
+def directory_id(user: User, root: bytes, selection: bytes = b"") -> bytes:
+    """32 bytes that can take the place of a version id in holds and eviction."""
+    parts = (b"unit", b"%d" % user.uid, os.fsencode(user.name), root, selection)
+    return blake3(b"\0".join(parts)).digest()

@@ -1,0 +1,103 @@
+"""The files that hold the records and snapshots of one cache directory."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import msgspec
+from blake3 import blake3
+
+from swarmcache.storage.directories.records.record import Listing, Record
+from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there, write_all
+
+log = logging.getLogger(__name__)
+
+DIRECTORY = ".swarmcache/trees"
+_MAKE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+
+
+def read_records(cache_path: str) -> Iterator[Record]:
+    """The readable records of a cache directory, for programs other than its daemon."""
+    for path in Path(cache_path, DIRECTORY).glob("[0-9a-f]" * 64):
+        with suppress(OSError, msgspec.MsgspecError):
+            yield msgspec.msgpack.decode(path.read_bytes(), type=Record)
+
+
+class RecordFiles:
+    """Methods raise LocalError. The caller serialises the writes of one copy."""
+
+    def __init__(self, root_fd: int) -> None:
+        """``root_fd``: the cache directory."""
+        self._fd = root_fd
+
+    def load(self) -> list[Record]:
+        """Read all records, and remove the files that belong to none."""
+        records: list[Record] = []
+        with disk_errors("read the records of directories"):
+            names = set(self._names())
+            for name in [each for each in names if "." not in each]:
+                try:
+                    records.append(msgspec.msgpack.decode(self._read(name), type=Record))
+                except msgspec.MsgspecError as error:
+                    log.warning("ignoring the corrupt record %s/%s: %s", DIRECTORY, name, error)
+                else:
+                    names -= {name, records[-1].snapshot_name}
+            for name in names:
+                unlink_if_there(f"{DIRECTORY}/{name}", self._fd)
+        return records
+
+    def exists(self, record: Record) -> bool:
+        return os.access(f"{DIRECTORY}/{record.directory_id.hex()}", os.F_OK, dir_fd=self._fd)
+
+    def listing(self, record: Record) -> Listing:
+        name, extents = record.snapshot_name, record.extents
+        return Listing(record.firsts, lambda index: self._read(name, *extents[index]))
+
+    def snapshot(self, record: Record) -> bytes | None:
+        """None if the file is missing or corrupt."""
+        data = self._read(record.snapshot_name)
+        return data if blake3(data).digest() == record.digest else None
+
+    def save(self, record: Record) -> None:
+        self._write(record.directory_id.hex(), msgspec.msgpack.encode(record))
+
+    def save_snapshot(self, record: Record, data: bytes) -> None:
+        self._write(record.snapshot_name, data)
+
+    def remove(self, *names: str) -> None:
+        with disk_errors("remove the record of a directory"):
+            for name in names:
+                unlink_if_there(f"{DIRECTORY}/{name}", self._fd)
+
+    def _names(self) -> list[str]:
+        with suppress(FileNotFoundError), ExitStack() as stack:
+            return os.listdir(self._open(stack, DIRECTORY, os.O_RDONLY))
+        return []
+
+    def _read(self, name: str, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
+        with disk_errors(f"read {name}"), suppress(FileNotFoundError), ExitStack() as stack:
+            fd = self._open(stack, f"{DIRECTORY}/{name}", os.O_RDONLY)
+            return os.pread(fd, size_bytes or os.fstat(fd).st_size, offset_bytes)
+        return b""
+
+    def _write(self, name: str, data: bytes) -> None:
+        """Replace a file atomically and durably."""
+        with disk_errors("write the record of a directory"), ExitStack() as stack:
+            with suppress(FileExistsError):
+                os.mkdir(DIRECTORY, 0o700, dir_fd=self._fd)
+            path = f"{DIRECTORY}/{name}"
+            stack.callback(unlink_if_there, f"{path}.new", self._fd)
+            fd = self._open(stack, f"{path}.new", _MAKE)
+            write_all(fd, data, 0)
+            os.fsync(fd)
+            os.rename(f"{path}.new", path, src_dir_fd=self._fd, dst_dir_fd=self._fd)
+            os.fsync(self._open(stack, DIRECTORY, os.O_RDONLY))
+
+    def _open(self, stack: ExitStack, path: str, flags: int) -> int:
+        fd = os.open(path, flags, 0o600, dir_fd=self._fd)
+        stack.callback(os.close, fd)
+        return fd

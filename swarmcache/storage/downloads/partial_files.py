@@ -1,0 +1,273 @@
+"""The ``partial/`` directory: downloads in progress, their journals, and staged small files.
+
+This module creates and removes the files and keeps the space account in step with them. It never
+evicts; ``partial_store`` does.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
+from swarmcache.errors import DiskFailed, LocalError
+from swarmcache.storage.downloads.partial import (
+    JOURNAL_MAGIC,
+    Partial,
+    decode_journal,
+    encode_record,
+    journal_size_bytes,
+)
+from swarmcache.storage.fs.disk_calls import (
+    OPEN_CREATE,
+    OPEN_READ,
+    Stamp,
+    disk_errors,
+    unlink_if_there,
+    write_file,
+)
+from swarmcache.storage.fs.disk_gate import DiskGate
+from swarmcache.storage.fs.user_tree import User, UserTree
+from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.layout.manifest_files import (
+    SUFFIX,
+    decode_header,
+    encode_header,
+    is_packed,
+    manifest_size_bytes,
+)
+from swarmcache.storage.layout.object_files import VERSION_ID_NAME
+from swarmcache.storage.space import (
+    Reservation,
+    SpaceAccount,
+    allocated_bytes,
+)
+
+PARTIAL_AGE_MAX_S = 24 * 3600.0
+JOURNAL_SUFFIX = ".chunks"
+
+
+class PartialFiles:
+    """All partial files of a cache directory, open or left by an earlier run. Thread-safe."""
+
+    def __init__(self, fd: int, account: SpaceAccount, tree: UserTree, gate: DiskGate) -> None:
+        """Account for the files of earlier runs and remove those too old to resume.
+
+        The caller keeps ownership of ``fd``. Raises LocalError.
+        """
+        self.fd = fd
+        self.account = account
+        self.gate = gate
+        self._tree = tree
+        self._abandoned = False
+        self.half_removed: set[bytes] = set()  # the disk failed during the removal
+        with disk_errors("scan the partial files"):
+            self._scan()
+
+    def find(self, version_id: bytes) -> Partial | None:
+        """The partial file if it is open."""
+        return self.account.open.get(version_id)
+
+    def knows(self, version_id: bytes) -> bool:
+        """Whether there is a partial file, open or not, or a leftover of one."""
+        return version_id in self.account.partials or version_id in self.half_removed
+
+    def opened(self) -> list[Partial]:
+        """The open partial files. Takes no lock, since a thread stuck on the disk may hold it."""
+        return list(self.account.open.values())
+
+    def close(self) -> None:
+        """Close all partial files, keeping them for later, and cancel all batch reservations."""
+        self.account.batches.clear()
+        for partial in self.opened():
+            partial.close()
+
+    def abandon(self) -> list[Partial]:
+        """Refuse all further downloads and commits, because the disk is lost.
+
+        Returns the open partial files, which ``close`` ends.
+        """
+        with self.account.lock:
+            self._abandoned = True
+            return list(self.account.open.values())
+
+    def stored_bytes(
+        self, version: FileVersion, layout: ChunkLayout, *, packed: bool = False
+    ) -> int:
+        """The disk space of a replica in whole blocks, with its manifest unless ``packed``."""
+        return self._in_blocks(*_sizes_bytes(version, layout, packed=packed))
+
+    def batch_bytes(self, files: Sequence[tuple[FileVersion, ChunkLayout]]) -> dict[bytes, int]:
+        """``stored_bytes`` by version id for small files that arrive together."""
+        with disk_errors("query the block size"):
+            block = os.fstatvfs(self.fd).f_frsize
+        return {
+            version.version_id: _in_blocks(
+                block, *_sizes_bytes(version, layout, packed=is_packed(version, layout))
+            )
+            for version, layout in files
+        }
+
+    def wanted_bytes(self, version: FileVersion, layout: ChunkLayout) -> int:
+        """The space to reserve for a download. Its journal is no shorter than its manifest."""
+        return self._in_blocks(version.stored_bytes, journal_size_bytes(version, layout))
+
+    def _in_blocks(self, *sizes: int) -> int:
+        with disk_errors("query the block size"):
+            return _in_blocks(os.fstatvfs(self.fd).f_frsize, *sizes)
+
+    def resumable(
+        self, name: str, version: FileVersion, layout: ChunkLayout
+    ) -> tuple[dict[int, set[bytes]], int]:
+        """The claims and byte length of a resumable journal; length 0 if there is none."""
+        try:
+            size_bytes = self._stat(name).st_size
+            fd = os.open(name + JOURNAL_SUFFIX, OPEN_READ, dir_fd=self.fd)
+        except FileNotFoundError:
+            return {}, 0
+        with os.fdopen(fd, "rb") as file:
+            journal = decode_journal(file.read(), version, layout)
+        return journal if journal and size_bytes == version.size_bytes else ({}, 0)
+
+    def make_writable(self, name: str) -> bool:
+        """Make a former replica writable again; False if it is being executed."""
+        # Users may have links to it, so it stays readable and executable.
+        os.chmod(name, 0o644 | self._stat(name).st_mode & 0o111, dir_fd=self.fd)
+        try:
+            os.close(os.open(name, OPEN_CREATE, 0o600, dir_fd=self.fd))
+        except OSError as error:
+            if error.errno != errno.ETXTBSY:
+                raise
+            return False
+        return True
+
+    def adopt(self, version: FileVersion, manifest: Manifest, object_at: tuple[str, int]) -> bool:
+        """Move a complete but suspect object here, so that ``begin`` resumes it.
+
+        ``object_at``: its name and directory file descriptor. Its space counts as reserved from now
+        on. The manifest's digests become journal claims, verified like those of an interrupted
+        download. False if a download of this version is already open. Raises LocalError.
+        """
+        version_id = version.version_id
+        name = version_id.hex()
+        with self.account.lock, disk_errors(f"move {name} to the partial files"):
+            if version_id in self.account.open:
+                return False
+            self.remove(version_id)
+            records = [encode_record(*record) for record in enumerate(manifest.digests)]
+            journal = encode_header(JOURNAL_MAGIC, version, manifest.layout) + b"".join(records)
+            write_file(name + JOURNAL_SUFFIX, journal, self.fd)
+            os.rename(object_at[0], name, src_dir_fd=object_at[1], dst_dir_fd=self.fd)
+            self.account.partials[version_id] = self.wanted_bytes(version, manifest.layout)
+            self.account.unallocated[version_id] = 0
+            return True
+
+    @contextmanager
+    def hand_over(
+        self, replicas: Sequence[Replica], reservation: Reservation | None
+    ) -> Iterator[None]:
+        """End the reservations of these files atomically with the block, which inserts their rows.
+
+        A file that counted twice would cause a needless eviction. Raises LocalError.
+        """
+        batches = self.account.batches
+        with self.account.lock:
+            if reservation is not None:
+                self.require_disk()
+                if reservation not in batches:
+                    raise LocalError("the space reservation was cancelled because the disk hung")
+            yield
+            if reservation is None:
+                for replica in replicas:
+                    self.account.partials.pop(replica.version_id, None)
+                    self.account.requesters.pop(replica.version_id, None)
+            else:
+                left_bytes, count = batches[reservation]
+                left_bytes -= sum(replica.stored_bytes for replica in replicas)
+                batches[reservation] = (left_bytes, count - len(replicas))
+
+    def give_back(self, reservation: Reservation) -> None:
+        """Release what is left of a batch's reservation."""
+        self.account.batches.pop(reservation, None)
+
+    def remove_written(self, version_ids: Sequence[bytes]) -> None:
+        """Remove the staged files of a failed batch; ``tidy`` retries after a disk error."""
+        with self.account.lock:
+            self.half_removed.update(version_ids)
+            with suppress(LocalError):
+                self.tidy()
+
+    def tidy(self) -> None:
+        """Finish the removals that a disk error interrupted. Raises LocalError."""
+        with self.account.lock, disk_errors("remove a partial file"):
+            for version_id in self.half_removed - set(self.account.open):
+                self.remove(version_id)
+
+    def remove(self, version_id: bytes) -> None:
+        with self.account.lock:
+            self.half_removed.add(version_id)
+            self.hide(version_id.hex())
+            for suffix in ("", JOURNAL_SUFFIX, SUFFIX):
+                unlink_if_there(version_id.hex() + suffix, self.fd)
+            self.forget(version_id)
+            self.half_removed.discard(version_id)
+
+    def forget(self, version_id: bytes) -> None:
+        with self.account.lock:
+            self.account.open.pop(version_id, None)
+            self.account.partials.pop(version_id, None)
+            self.account.requesters.pop(version_id, None)
+            self.account.unallocated.pop(version_id, None)
+
+    def hide(self, name: str) -> list[User]:
+        try:
+            status = self._stat(name)
+            if status.st_nlink == 1:
+                return []  # the usual case: it has never been a replica
+            fd = os.open(name + JOURNAL_SUFFIX, OPEN_READ, dir_fd=self.fd)
+        except FileNotFoundError:
+            return []
+        with os.fdopen(fd, "rb") as file:
+            decoded = decode_header(JOURNAL_MAGIC, file.read())
+        return self._tree.unlink_all(decoded[0].path, Stamp.of(status).inode) if decoded else []
+
+    def written_s(self, version_id: bytes) -> float:
+        names = (version_id.hex(), version_id.hex() + JOURNAL_SUFFIX)
+        with suppress(FileNotFoundError):
+            return max(self._stat(name).st_mtime for name in names)
+        return 0.0  # deleted externally; only its reservation is left
+
+    def require_disk(self) -> None:
+        if self._abandoned:
+            raise DiskFailed("the disk of this cache directory is lost")
+
+    def _scan(self) -> None:
+        names = set(os.listdir(self.fd))
+        oldest_s = time.time() - PARTIAL_AGE_MAX_S
+        kept: set[str] = set()
+        for name in names:
+            if VERSION_ID_NAME.fullmatch(name) and name + JOURNAL_SUFFIX in names:
+                pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
+                if max(status.st_mtime for status in pair) >= oldest_s:
+                    version_id = bytes.fromhex(name)
+                    self.account.partials[version_id] = sum(map(allocated_bytes, pair))
+                    kept |= {name, name + JOURNAL_SUFFIX}
+        for name in names - kept:
+            if VERSION_ID_NAME.fullmatch(name):
+                self.hide(name)
+            unlink_if_there(name, self.fd)
+
+    def _stat(self, name: str) -> os.stat_result:
+        return os.stat(name, dir_fd=self.fd, follow_symlinks=False)
+
+
+def _sizes_bytes(version: FileVersion, layout: ChunkLayout, *, packed: bool) -> list[int]:
+    """The sizes of the files that a replica does not share with others."""
+    return [version.stored_bytes, 0 if packed else manifest_size_bytes(version, layout)]
+
+
+def _in_blocks(block: int, *sizes: int) -> int:
+    return sum(-(-size // block) * block for size in sizes)

@@ -1,0 +1,1 @@
+"""Removes copies, for space or for their age."""

@@ -1,0 +1,484 @@
+"""Eviction in one cache directory: removes the copies that ``victims.Search`` finds.
+
+All victims are chosen and checked for use first; nothing is removed unless they free enough. They
+are then removed a few at a time: opens are blocked by a kernel lease, the daemon stops serving
+them, the tracker is notified, and the files are deleted. The store's lock is held for one file at a
+time.
+
+The small files of a directory go to the trash. What is there counts as freed when victims are
+chosen, and just enough of it is removed afterwards.
+
+A victim that is opened between the choice and its turn is spared, and another is chosen. If there
+is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
+window of milliseconds.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import dataclass, field
+from itertools import islice
+
+from swarmcache.chunks import FileVersion
+from swarmcache.core.eviction import Candidate
+from swarmcache.errors import NoSpace
+from swarmcache.storage.directories.additions import Additions
+from swarmcache.storage.directories.eviction import DirectoryEviction
+from swarmcache.storage.directories.records.record import copies_for
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.eviction.victims import CountElsewhere, Kept, Search, in_slices
+from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.replicas.replica_store import ReplicaStore
+from swarmcache.storage.replicas.user_links import UserLinks
+from swarmcache.storage.space import ONE_FILE, Demand
+
+log = logging.getLogger(__name__)
+
+# Timeout for notifying the tracker, which takes milliseconds. If the daemon is stuck, freeing space
+# matters more than an up-to-date tracker.
+NOTIFY_MAX_S = 1.0
+STREAM_REQUEST_MAX_S = 60.0  # from a streaming request to its hold, with a wide margin
+
+
+@dataclass(slots=True)
+class EvictionHooks:
+    """The daemon's part in eviction; see ``Cache.tell_before_evicting`` and the method after it."""
+
+    notify: Callable[[Sequence[bytes]], Future[None]] | None = None
+    count_elsewhere: CountElsewhere | None = None
+    # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
+    # time of the last one. See ``Cache.stream``.
+    streamed: dict[bytes, float] = field(default_factory=dict)
+    # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
+    # until it ends, and what earlier jobs have left may go at once.
+    job_start_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Goal:
+    """What an eviction is for. ``limited``: the user whose charge must fall, if not the usage."""
+
+    overhead_bytes: int = 0
+    demand: Demand | None = None
+    limited: str = ""
+
+
+class Evictor:
+    """Evicts the replicas of one cache directory. Thread-safe; passes are serialised."""
+
+    def __init__(
+        self, store: ReplicaStore, links: UserLinks, registry: Registry, min_age_s: float
+    ) -> None:
+        """``min_age_s``: a replica used within this time is evicted only for fair shares."""
+        self._store = store
+        self._links = links
+        self._account = store.partials.account
+        self._registry = registry
+        self.directories = DirectoryEviction(registry)
+        self._additions = Additions(registry)
+        self._index = store.index
+        self._uses = store.uses
+        self._min_age_s = min_age_s
+        self.hooks = EvictionHooks()
+        self._pass_lock = threading.Lock()
+        links.newest_evictable_s = self._newest_s
+
+    def _newest_s(self) -> float:
+        """Copies that were used after this time are young."""
+        job_start_s = self.hooks.job_start_s
+        return time.time() - self._min_age_s if job_start_s is None else job_start_s
+
+    def recount(self, *, even_quiet: bool = True) -> None:
+        """Update the charges of the directories, before they decide on an eviction.
+
+        ``even_quiet``: see ``Additions.count``. Raises LocalError.
+        """
+        self._registry.charges.settle()
+        self._additions.count(even_quiet=even_quiet)
+
+    def why_young(self) -> str:
+        """What protects the young copies, for messages."""
+        if self.hooks.job_start_s is not None:
+            return "were given to this job"
+        return f"were used within cache.min_age ({self._min_age_s:g} s)"
+
+    def admit_unrequested(self, version: FileVersion) -> None:
+        """Before caching a file that a job has written. Raises NoSpace, LocalError.
+
+        A job's cache may fill the disk. Such files leave half of that to the job's own output, and
+        may be evicted until the job asks for them.
+        """
+        if self.hooks.job_start_s is None:
+            return
+        if self._account.room_bytes() - version.size_bytes < self._account.usage_max_bytes() // 2:
+            raise NoSpace("the rest of the disk is left to the job")
+        self.hooks.streamed[version.version_id] = time.monotonic()
+
+    def _search(self, newest_s: float | None = None, overhead_bytes: int = 0) -> Search:
+        """A search among the copies last used by ``newest_s``; by default those not young."""
+        now_s = time.time()
+        if newest_s is None:
+            newest_s = self._newest_s()
+        idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
+        count = self.hooks.count_elsewhere
+        return Search(self._store, self.directories, newest_s, idle_s, overhead_bytes, count)
+
+    def yielded_bytes(self, demand: Demand) -> int:
+        """What other users would give up for ``demand``, beyond ``spare_bytes``: an upper bound.
+
+        Slow. Raises LocalError.
+        """
+        return self._search().young_excess_bytes(self._account.shares(demand, 0, 0))
+
+    def spare_bytes(self, version_id: bytes | None = None) -> int:
+        """The evictable bytes of all replicas, or of one. Slow. Raises LocalError.
+
+        An upper bound, because open files are not checked for.
+        """
+        newest_s = self._newest_s()
+        if version_id is None:
+            held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
+            packs = self._registry.packs.evictable()
+            pack_bytes = sum(size - self._old_bytes(each, newest_s) for each, size in packs)
+            return self._unprotected()[0] - held_bytes + pack_bytes
+        return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
+
+    def _old_bytes(self, version_id: bytes, newest_s: float) -> int:
+        """The size of a replica that is neither pinned nor recently used; otherwise 0."""
+        replica = self._index.find(version_id)
+        if replica is None or self._index.wanted([version_id], newest_s):
+            return 0
+        return replica.stored_bytes
+
+    def _unprotected(self) -> tuple[int, int]:
+        """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
+        newest_s = self._newest_s()
+        _, _, size_bytes, count = self._index.kept(newest_s)
+        for left in (each.left for each in self._registry.trash.bins()):
+            size_bytes, count = size_bytes + left.size_bytes, count + copies_for(left.inodes)
+        for each in self.directories.summaries():
+            if not (each.pinned or each.held or each.used_s > newest_s):
+                size_bytes, count = size_bytes + each.stored_bytes, count + each.copies
+        return size_bytes, count
+
+    def kept(self) -> Kept:
+        """What protects the copies. Slow. Raises LocalError."""
+        return self._search().kept()
+
+    def pinned_bytes(self) -> int:
+        """The size of all that is pinned. Slow. Raises LocalError."""
+        directories_bytes = sum(
+            each.stored_bytes for each in self.directories.summaries() if each.pinned
+        )
+        _, replicas_bytes, _, _ = self._index.kept(self._newest_s())
+        return replicas_bytes + directories_bytes
+
+    def make_room(
+        self,
+        wanted_bytes: int,
+        overhead_bytes: int = 0,
+        outdated: Sequence[bytes] = (),
+        demand: Demand | None = None,
+    ) -> None:
+        """Evict replicas to free ``wanted_bytes``; each frees its size plus ``overhead_bytes``.
+
+        ``outdated`` replicas may go even within ``min_age_s``, but only as a last resort, since a
+        job may be about to open one. So may streamed ones that are no longer held. Packs that were
+        unpacked go first, whatever their age. For a user's ``demand``, the copies of users above
+        the share go next. Slow. Raises NoSpace, which says what protects the rest, or LocalError
+        if the disk fails.
+        """
+        goal = _Goal(overhead_bytes, demand)
+        with self._pass_lock:
+            packs, pack_bytes = [], 0
+            for version_id, stored_bytes in self._registry.packs.evictable():
+                if pack_bytes >= wanted_bytes:
+                    break
+                packs.append(version_id)
+                pack_bytes += stored_bytes + overhead_bytes
+            try:
+                wanted_bytes -= self._evict_outdated(packs, wanted_bytes, goal)
+                self._make_room(wanted_bytes, goal)
+            except NoSpace:
+                if not self._last_resort([*outdated, *packs], wanted_bytes, goal):
+                    raise
+
+    def lower_charge(
+        self, user: str, wanted_bytes: int, overhead_bytes: int, outdated: Sequence[bytes]
+    ) -> None:
+        """``make_room`` among the idle copies of one user, who is at the limit.
+
+        Of a replica that others have too, only the user's link goes.
+        """
+        goal = _Goal(overhead_bytes, limited=user)
+        with self._pass_lock:
+            try:
+                self._make_room(wanted_bytes, goal)
+            except NoSpace:
+                if not self._last_resort(outdated, wanted_bytes, goal):
+                    raise
+
+    def _last_resort(self, outdated: Sequence[bytes], wanted_bytes: int, goal: _Goal) -> bool:
+        """Make room with outdated and streamed replicas too; False if there are none."""
+        outdated = [*outdated, *self._consumed(wanted_bytes, goal)]
+        freed_bytes = self._evict_outdated(outdated, wanted_bytes, goal)
+        if freed_bytes:
+            self._make_room(wanted_bytes - freed_bytes, goal)
+        return bool(freed_bytes)
+
+    def _consumed(self, wanted_bytes: int, goal: _Goal) -> Iterator[bytes]:
+        """Streamed replicas that are not in use, oldest first, until they free ``wanted_bytes``."""
+        for some in in_slices(list(self.hooks.streamed)):
+            self._forget_streamed(set(some) - self._index.find_all(some).keys())
+            replicas = self._not_kept(some, goal.limited)
+            with self._store.unused(list(replicas)) as unused:
+                idle = [each for each in some if each in unused]
+            for version_id in idle:
+                yield version_id
+                wanted_bytes -= replicas[version_id].stored_bytes + goal.overhead_bytes
+                if wanted_bytes <= 0:
+                    return
+
+    def _forget_streamed(self, absent: Iterable[bytes]) -> None:
+        """Drop the marks of evicted replicas, unless a request may be fetching them again."""
+        before_s = time.monotonic() - STREAM_REQUEST_MAX_S
+        for version_id in absent:
+            requested_s = self.hooks.streamed.get(version_id, math.inf)
+            if requested_s < before_s and not self._uses.held(version_id):
+                self.hooks.streamed.pop(version_id, None)
+
+    def is_protected(self, version_id: bytes) -> bool:
+        """Whether a replica is pinned or was used within ``min_age_s``. Raises LocalError."""
+        newest_s = self._newest_s()
+        used = self._uses.used_s(version_id) > newest_s
+        return used or bool(self._index.wanted([version_id], newest_s))
+
+    def evict_files(self, count: int) -> None:
+        """Evict up to ``count`` replicas. Slow. Raises NoSpace, LocalError."""
+        self.make_room(min(count, self._unprotected()[1]) * ONE_FILE, ONE_FILE)
+
+    def outdated_bytes(self, outdated: Sequence[bytes]) -> int:
+        """What ``outdated`` replicas could free beyond ``spare_bytes``. Raises LocalError."""
+        replicas = self._not_kept(outdated).values()
+        return sum(each.stored_bytes - self.spare_bytes(each.version_id) for each in replicas)
+
+    def _not_kept(self, version_ids: Sequence[bytes], user: str = "") -> dict[bytes, Replica]:
+        """The replicas among these that are neither pinned nor held; with ``user``, only those
+        that this user is charged for."""
+        if user:
+            charged = self._index.charged(version_ids)
+            version_ids = [each for each in version_ids if user in charged.get(each, ())]
+        return {
+            version_id: replica
+            for some in in_slices(version_ids)
+            for version_id, replica in self._index.find_all(some).items()
+            if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
+        }
+
+    def _evict_outdated(self, outdated: Sequence[bytes], wanted_bytes: int, goal: _Goal) -> int:
+        """Evict those that are not in use; returns the bytes freed. Raises NoSpace, and evicts
+        none, if they and the ordinary candidates together are not enough."""
+        replicas = self._not_kept(outdated, goal.limited)
+        going: set[bytes] = set()
+        for some in in_slices(replicas):
+            with self._store.unused(some) as unused:
+                going |= unused
+        rest_bytes = wanted_bytes - _size_bytes((replicas[each] for each in going), goal)
+        rest_bytes -= self._registry.trash.size_bytes(goal.overhead_bytes, goal.limited)
+        if going and rest_bytes > 0:
+            self._choose(self._search(None, goal.overhead_bytes), rest_bytes, goal, going)
+        return _size_bytes(self._take_from(goal.limited, list(going), math.inf), goal)
+
+    def drop_unused(self, since_s: float, now_s: float, files_max: int) -> tuple[int, int]:
+        """Remove replicas last used by ``since_s``, regardless of free space.
+
+        Examines at most ``files_max``; returns the numbers removed and examined. Those in use are
+        marked as used at ``now_s``. Slow. Raises LocalError.
+        """
+        if self.hooks.job_start_s is not None:
+            since_s = min(since_s, self.hooks.job_start_s)
+        search = self._search(since_s)
+        dropped = examined = 0
+        old = [each.version_id for each in search.directories()]
+        dropped += len(self.take_directories_away(old, since_s))
+        candidates = (each.version_id for each in search.replicas())
+        for some in in_slices(islice(candidates, files_max)):
+            examined += len(some)
+            dropped += len(self.take_away(some, since_s, now_s))
+        return dropped, examined
+
+    def take_away(
+        self,
+        version_ids: Iterable[bytes],
+        newest_s: float,
+        now_s: float,
+        *,
+        even_pinned: bool = False,
+    ) -> list[Replica]:
+        """Remove and return those replicas that are not in use, pinned or used after ``newest_s``.
+
+        Those in use are marked as used at ``now_s``. Slow. Raises LocalError.
+        """
+        removed: list[Replica] = []
+        for some in in_slices(version_ids):
+            with self._pass_lock:  # per slice, so that a download that needs space can get in
+                with self._store.unused(some) as unused:
+                    in_use = set(some) - unused
+                self._search().note_use(dict.fromkeys(in_use, now_s))
+                going = [version_id for version_id in some if version_id not in in_use]
+                removed += self._evict(going, newest_s, even_pinned=even_pinned)
+        return removed
+
+    def remove_abandoned(self) -> None:
+        """Remove the extractions that no request will get again. Raises LocalError."""
+        self.directories.remove_abandoned(self._newest_s())
+
+    def take_directories_away(
+        self, directory_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False
+    ) -> list[bytes]:
+        """``take_away`` for cached directories; returns the ids of those that went."""
+        idle = self.directories.without_used(directory_ids)
+        with self._pass_lock:
+            gone = [
+                each
+                for each in idle
+                if self._evict_directory(each, newest_s, _Goal(), even_pinned=even_pinned)
+            ]
+        self._registry.trash.empty()
+        return gone
+
+    def _evict_directory(
+        self,
+        directory_id: bytes,
+        newest_s: float,
+        goal: _Goal,
+        *,
+        own_only: bool = False,
+        even_pinned: bool = False,
+    ) -> int:
+        """Evict a cached directory with the large files that nothing else keeps; the bytes freed.
+
+        ``own_only``: large files that other users have too only lose their link.
+        """
+        taken: list[Replica] = []
+
+        def take_large(user: str, version_ids: list[bytes], used_s: float) -> None:
+            from_user = user if own_only else ""
+            taken.extend(self._take_from(from_user, version_ids, max(newest_s, used_s)))
+
+        freed = self.directories.evict(directory_id, newest_s, take_large, even_pinned=even_pinned)
+        if freed is None:
+            return 0
+        if not goal.limited:  # a link frees no space
+            taken = [each for each in taken if self._index.find(each.version_id) is None]
+        overhead_bytes = copies_for(freed.inodes) * goal.overhead_bytes
+        return freed.size_bytes + overhead_bytes + _size_bytes(taken, goal)
+
+    def _make_room(self, wanted_bytes: int, goal: _Goal) -> None:
+        spared: set[bytes] = set()  # not chosen twice, so that the loop ends
+        trash = self._registry.trash
+        wanted_bytes -= trash.size_bytes(goal.overhead_bytes, goal.limited)
+        while wanted_bytes > 0:
+            began_s = time.monotonic()
+            search = self._search(None, goal.overhead_bytes)
+            victims = self._choose(search, wanted_bytes, goal, spared)
+            spared.update(each.version_id for each in victims)
+            freed_bytes = 0
+            for young, newest_s in ((False, search.newest_s), (True, search.idle_s)):
+                ids = [each.version_id for each in victims if each.young == young]
+                cached_dirs = {each for each in ids if self._registry.get(each) is not None}
+                own_only = young or bool(goal.limited)
+                for directory_id in cached_dirs:
+                    freed_bytes += self._evict_directory(
+                        directory_id, newest_s, goal, own_only=own_only
+                    )
+                replicas = [each for each in ids if each not in cached_dirs]
+                freed_bytes += _size_bytes(self._take_from(goal.limited, replicas, newest_s), goal)
+            wanted_bytes -= freed_bytes
+            log.debug(  # a full cache does it for every new file
+                "evicted up to %d copies, %d bytes, in %.3f s",
+                len(victims),
+                freed_bytes % ONE_FILE,
+                time.monotonic() - began_s,
+            )
+        trash.shrink_to(-wanted_bytes, goal.overhead_bytes, goal.limited)
+
+    def _choose(
+        self, search: Search, wanted_bytes: int, goal: _Goal, skip: Collection[bytes]
+    ) -> list[Candidate]:
+        """Choose victims that are not in use. Raises NoSpace if there are not enough."""
+        if goal.limited:
+            return search.for_limit(wanted_bytes, goal.limited, skip)
+        shares = self._account.shares(goal.demand, wanted_bytes, goal.overhead_bytes)
+        return search.for_space(wanted_bytes, shares, self.why_young(), skip)
+
+    def _take_from(self, user: str, version_ids: Sequence[bytes], newest_s: float) -> list[Replica]:
+        """Evict replicas, and return those that ``user`` is no longer charged for.
+
+        One that others are charged for stays, and only loses the link of ``user``. Without a user,
+        replicas go regardless of their users.
+        """
+        taken: list[Replica] = []
+        for some in in_slices(version_ids):
+            charged = self._index.charged(some) if user else {}
+            shared = [each for each in some if set(charged.get(each, ())) - {user}]
+            taken += self._evict([each for each in some if each not in shared], newest_s)
+            taken += filter(None, (self._unlink(user, each, newest_s) for each in shared))
+        return taken
+
+    def _unlink(self, name: str, version_id: bytes, newest_s: float) -> Replica | None:
+        """Remove a user's link to an idle replica; None if the link stays."""
+        with self._store.lock:
+            users = [user for user in self._index.links(version_id) if user.name == name]
+            replica = self._store.checked(version_id)
+            if replica is None or not users or self._index.wanted([version_id], newest_s):
+                return None
+            used_s = self._uses.used_s(version_id)
+            if used_s > newest_s or self._registry.is_held_for(name, version_id):
+                return None
+            for user in users:
+                self._links.unlink(replica, user)
+            if self._uses.used_s(version_id) > used_s:  # a hit takes no lock
+                self._links.link(replica, users)
+                return None
+        return replica
+
+    def _evict(
+        self, version_ids: Sequence[bytes], newest_s: float, *, even_pinned: bool = False
+    ) -> list[Replica]:
+        """Remove and return those of a few replicas that are still not in use."""
+        leaving: list[bytes] = []
+        removed: list[Replica] = []
+        try:
+            with self._store.unused(version_ids) as unused:
+                leaving += [
+                    version_id
+                    for version_id in version_ids
+                    if version_id in unused and self._uses.leave(version_id, newest_s)
+                ]
+                wanted = self._index.wanted(leaving, newest_s, pins=not even_pinned)
+                going = [version_id for version_id in leaving if version_id not in wanted]
+                lost = [each for each in going if self._registry.packs.find(each) is None]
+                if lost and self.hooks.notify:
+                    wait([self.hooks.notify(lost)], NOTIFY_MAX_S)
+                for version_id in going:
+                    replica = self._store.remove_files(version_id)
+                    if replica is not None:
+                        removed.append(replica)
+        finally:
+            # Only now are the files closed and their space free, which the index's log may need.
+            try:
+                self._store.remove_rows(removed)
+            finally:
+                for version_id in leaving:
+                    self._uses.left(version_id)
+        return removed
+
+
+def _size_bytes(replicas: Iterable[Replica], goal: _Goal) -> int:
+    return sum(each.stored_bytes + goal.overhead_bytes for each in replicas)

@@ -1,0 +1,82 @@
+"""Expiry: removes the replicas of one cache directory that are unused for ``cache.max_age``.
+
+Use means the same as for eviction: served by the daemon, or open or read by a process. Replicas
+that are pinned, held or being uploaded stay, and the tracker is notified before a removal.
+
+Ages are measured by the wall clock, which is checked for steps every few seconds
+(``steady_clock``). After a step, all replicas count as used at that moment, and last-use times in
+the future, which would block eviction, are clamped.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+
+from swarmcache.errors import NoSpace
+from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.steady_clock import ClockReading, read_clock, unused_since_s
+from swarmcache.storage.replicas.uses import Uses
+
+log = logging.getLogger(__name__)
+
+# Files per pass: 0.1 s on a fast disk, so that a disk thread's other work is not delayed long.
+FILES_MAX = 256
+# The interval between passes, and between clock readings saved in the index.
+PASS_S = 3600.0
+
+
+class Retention:
+    """Call ``check_clock`` every few seconds and ``drop_unused`` periodically. Thread-safe.
+
+    ``max_age_s`` is infinite if nothing expires.
+    """
+
+    def __init__(
+        self, index: CacheIndex, uses: Uses, evictor: Evictor, boot_id: bytes, max_age_s: float
+    ) -> None:
+        self._index = index
+        self._uses = uses
+        self._evictor = evictor
+        self._boot_id = boot_id
+        self._max_age_s = max_age_s
+        self._lock = threading.Lock()
+        self._reading: ClockReading | None = None
+        self._noted: ClockReading | None = None  # the reading saved in the index
+
+    def check_clock(self, wall_s: float, up_s: float) -> ClockReading:
+        """``wall_s``: since the epoch; ``up_s``: since the boot. Raises LocalError."""
+        with self._lock:
+            former = self._reading or self._index.clock()
+            reading = read_clock(former, wall_s, up_s, self._boot_id, self._max_age_s)
+            was_set = former is not None and reading.steady_since_s != former.steady_since_s
+            if was_set:
+                log.warning(
+                    "the clock was set, or the machine was off for a long time; cache.max_age"
+                    " restarts now for all cached files"
+                )
+                self._uses.flush(self._index.touch)
+                self._index.limit_uses(wall_s)
+            if was_set or self._noted is None or wall_s >= self._noted.wall_s + PASS_S:
+                self._note(reading)
+            self._reading = reading
+            return reading
+
+    def _note(self, reading: ClockReading) -> None:
+        try:
+            self._index.note_clock(reading)
+        except NoSpace as error:  # the next check retries
+            log.info("%s", error)
+        else:
+            self._noted = reading
+
+    def drop_unused(self, wall_s: float, up_s: float) -> bool:
+        """Remove some expired replicas; returns whether there are more. Slow. Raises LocalError."""
+        since_s = unused_since_s(self.check_clock(wall_s, up_s), self._max_age_s)
+        if since_s is None:
+            return False
+        dropped, examined = self._evictor.drop_unused(since_s, wall_s, FILES_MAX)
+        if dropped:
+            log.info("dropped %d copies that were not used for %g s", dropped, self._max_age_s)
+        return examined == FILES_MAX

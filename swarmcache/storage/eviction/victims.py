@@ -1,0 +1,327 @@
+"""Finds the copies of one cache directory that may be evicted, and has ``core`` choose among them.
+
+Candidates are read lazily in the order of their last use: from all copies, and from those of each
+user who is above the share. Only a few more are read than are needed, and only the chosen ones are
+checked for use.
+
+Invariant: no victim is pinned or held, or was open when it was chosen.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from itertools import islice
+from typing import TypeVar
+
+from swarmcache.base.units import rounded_size
+from swarmcache.core.eviction import Candidate, choose_victims
+from swarmcache.core.shares import Shares, choose_fairly
+from swarmcache.errors import NoSpace
+from swarmcache.storage.directories.eviction import DirectoryEviction
+from swarmcache.storage.directories.lifetime.protection import Look
+from swarmcache.storage.fs.in_use import FILES_MAX
+from swarmcache.storage.replicas.replica_store import ReplicaStore
+
+log = logging.getLogger(__name__)
+
+# The policy gets at least this many candidates, if they exist; fewer of each single user.
+CHOICE_MIN = 256
+CHOICE_PER_USER_MIN = 32
+
+Item = TypeVar("Item")
+Page = list[tuple[float, bytes, int]]
+CountElsewhere = Callable[[Sequence[bytes]], Mapping[bytes, int]]
+
+
+class _Reason(IntEnum):
+    """What protects a copy. Of several, the highest is told."""
+
+    NONE = 0
+    YOUTH = 1
+    USE = 2
+    PIN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """Cached bytes by the reason that protects them. Each byte counts once."""
+
+    young_bytes: int
+    pinned_bytes: int
+    in_use_bytes: int
+
+    def why(self, why_young: str) -> str:
+        """Why not enough can be evicted."""
+        reasons = (
+            (self.young_bytes, why_young),
+            (self.pinned_bytes, "are pinned"),
+            (self.in_use_bytes, "are in use"),
+        )
+        told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size]
+        return f"of what is cached {', '.join(told)}" if told else "eviction cannot free enough"
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Candidates, oldest first, of which ``wanted_bytes`` and ``count_min`` are to be offered."""
+
+    rest: Iterator[Candidate]
+    wanted_bytes: int
+    count_min: int
+    offered: dict[bytes, Candidate] = field(default_factory=dict)
+
+    def fill(self, skip: Collection[bytes]) -> None:
+        missing_bytes = self.wanted_bytes - sum(each.freed_bytes for each in self.offered.values())
+        for each in self.rest:
+            if each.version_id not in skip and each.version_id not in self.offered:
+                self.offered[each.version_id] = each
+                missing_bytes -= each.freed_bytes
+                if missing_bytes <= 0 and len(self.offered) >= self.count_min:
+                    break
+
+
+class Search:
+    """One search for victims. Methods are slow and raise LocalError.
+
+    Copies used after ``newest_s`` are young, and those used after ``idle_s`` are never candidates.
+    Each frees its size plus ``overhead_bytes``.
+    """
+
+    def __init__(
+        self,
+        store: ReplicaStore,
+        directories: DirectoryEviction,
+        newest_s: float,
+        idle_s: float,
+        overhead_bytes: int = 0,
+        count_elsewhere: CountElsewhere | None = None,
+    ) -> None:
+        self._store = store
+        self._index = store.index
+        self._directories = directories
+        self.newest_s = newest_s
+        self.idle_s = idle_s
+        self._overhead_bytes = overhead_bytes
+        self._count_elsewhere = count_elsewhere
+        self._in_use: set[bytes] = set()  # the copies that this search has found in use
+
+    def for_space(
+        self, wanted_bytes: int, shares: Shares, why_young: str, skip: Collection[bytes] = ()
+    ) -> list[Candidate]:
+        """Victims that free ``wanted_bytes``. Raises NoSpace, which says what protects the rest."""
+        cached_dirs = self.directories()
+        _, _, old_bytes, old_count = self._index.kept(self.newest_s)
+        old_bytes += old_count * self._overhead_bytes + sum(e.freed_bytes for e in cached_dirs)
+        victims: list[Candidate] = []
+        # If all of them together are not enough, skip the scan.
+        if self._may_yield(wanted_bytes - old_bytes, shares):
+            oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), cached_dirs)
+            queues = [_Queue(oldest_first, wanted_bytes, CHOICE_MIN)]
+            for user in shares.above:
+                most_bytes = min(wanted_bytes, shares.excess_bytes(user))
+                copies = self._of_user(user, lambda users: shares.above.keys() >= set(users))
+                queues.append(_Queue(copies, most_bytes, CHOICE_PER_USER_MIN))
+
+            def choose(candidates: list[Candidate]) -> list[Candidate]:
+                return choose_fairly(candidates, wanted_bytes, time.time(), shares)
+
+            victims = self._unused(queues, choose, skip)
+        if not victims:
+            why = self.kept().why(why_young)
+            fair = "; the users above their share have too little that is idle"
+            raise NoSpace(why + fair if shares.above else why)
+        return victims
+
+    def for_limit(
+        self, wanted_bytes: int, user: str, skip: Collection[bytes] = ()
+    ) -> list[Candidate]:
+        """Copies that lower a user's charge by ``wanted_bytes``. Raises NoSpace."""
+        queue = _Queue(self._of_user(user, lambda _: True), wanted_bytes, CHOICE_PER_USER_MIN)
+
+        def choose(candidates: list[Candidate]) -> list[Candidate]:
+            return choose_victims(candidates, wanted_bytes, time.time())
+
+        victims = self._unused([queue], choose, skip)
+        if not victims:
+            raise NoSpace("too many of these copies are pinned, in use or just used")
+        return victims
+
+    def kept(self) -> Kept:
+        """What protects the copies. A large file has the reason of its directories, or its own."""
+        young_bytes, pinned_bytes, _, _ = self._index.kept(self.newest_s)
+        sizes = Counter({_Reason.YOUTH: young_bytes, _Reason.PIN: pinned_bytes})
+        reasons: dict[bytes, _Reason] = {}
+        for cached in self._directories.summaries():
+            reason = _Reason.YOUTH if cached.used_s > self.newest_s else _Reason.NONE
+            if cached.pinned:
+                reason = _Reason.PIN
+            elif cached.held or cached.directory_id in self._in_use:
+                reason = _Reason.USE
+            sizes[reason] += cached.own_bytes
+            for version_id in self._directories.replicas_of(cached.directory_id):
+                reasons[version_id] = max(reason, reasons.get(version_id, reason))
+        reasons = dict.fromkeys(self._in_use, _Reason.USE) | reasons
+        for some in in_slices(set(self._store.uses.all_held()) - reasons.keys()):
+            old = set(some) - self._index.wanted(some, self.newest_s)
+            reasons |= dict.fromkeys(old, _Reason.USE)
+        for some in in_slices(key for key, reason in reasons.items() if reason):
+            pinned = self._index.wanted(some, math.inf)
+            for version_id, replica in self._index.find_all(some).items():
+                if version_id not in pinned:
+                    sizes[reasons[version_id]] += replica.stored_bytes
+                    if replica.last_used_s > self.newest_s:
+                        sizes[_Reason.YOUTH] -= replica.stored_bytes
+        return Kept(max(0, sizes[_Reason.YOUTH]), sizes[_Reason.PIN], sizes[_Reason.USE])
+
+    def young_excess_bytes(self, shares: Shares) -> int:
+        """An upper bound of what users above the share lose besides their old copies."""
+        total_bytes = 0
+        for user in shares.above:
+            idle_bytes, largest_bytes = self._young(user)
+            total_bytes += min(idle_bytes, shares.excess_bytes(user) + largest_bytes)
+        return total_bytes
+
+    def _young(self, user: str) -> tuple[int, int]:
+        """What a user's young idle copies would free together, and the largest of them."""
+        count, total_bytes, largest_bytes = self._index.used_between(
+            user, self.newest_s, self.idle_s
+        )
+        cached_dirs = [each.freed_bytes for each in self.directories(user) if each.young]
+        total_bytes += count * self._overhead_bytes + sum(cached_dirs)
+        return total_bytes, max([largest_bytes + self._overhead_bytes, *cached_dirs])
+
+    def _may_yield(self, wanted_bytes: int, shares: Shares) -> bool:
+        """Whether young copies may free this much. Sums their sizes only if it is in doubt."""
+        if wanted_bytes <= sum(map(shares.excess_bytes, shares.above)):
+            return True
+        return wanted_bytes <= self.young_excess_bytes(shares)
+
+    def _unused(
+        self,
+        queues: list[_Queue],
+        choose: Callable[[list[Candidate]], list[Candidate]],
+        skip: Collection[bytes],
+    ) -> list[Candidate]:
+        """Choose again until no victim is in use. Empty if there are not enough."""
+        unused: set[bytes] = set()
+        skip = set(skip)
+        look: Look = {}
+        while True:
+            candidates: dict[bytes, Candidate] = {}
+            for queue in queues:
+                queue.fill(skip)
+                candidates |= queue.offered
+            count = self._count_elsewhere
+            elsewhere = count(list(candidates)) if count else {}
+            victims = choose(
+                [
+                    replace(each, replicas_elsewhere=elsewhere.get(version_id, 0))
+                    for version_id, each in candidates.items()
+                ]
+            )
+            asked = [each.version_id for each in victims if each.version_id not in unused]
+            for some in in_slices(asked):
+                with self._store.unused(some) as found:
+                    unused |= found
+            unused -= set(asked).difference(self._directories.without_used(asked, look))
+            in_use = [version_id for version_id in asked if version_id not in unused]
+            if not in_use:
+                return victims
+            skip.update(in_use)
+            self._in_use.update(in_use)
+            for version_id in in_use:
+                for queue in queues:
+                    queue.offered.pop(version_id, None)
+            # Marking them as used keeps them out of the next searches.
+            self.note_use(dict.fromkeys(in_use, time.time()))
+
+    # --- candidates, least recently used first ------------------------------------------------
+
+    def directories(self, user: str | None = None) -> list[Candidate]:
+        """The old cached directories, or a user's idle ones."""
+        found, newest_s = [], self.newest_s if user is None else self.idle_s
+        for cached in sorted(self._directories.summaries(), key=lambda each: each.used_s):
+            protected = cached.pinned or cached.held or cached.used_s > newest_s
+            if user in (None, cached.user) and not protected:
+                size_bytes = cached.stored_bytes + (cached.copies - 1) * self._overhead_bytes
+                found.append(
+                    self._candidate(cached.directory_id, size_bytes, cached.used_s, (cached.user,))
+                )
+        return found
+
+    def replicas(self, *, with_users: bool = False) -> Iterator[Candidate]:
+        """The old replicas."""
+        for page in self._index.eviction_pages(self.newest_s):
+            users = self._index.charged([row[1] for row in page]) if with_users else {}
+            yield from self._examine(page, page[-1][0], users, self.newest_s)
+
+    def _of_user(self, user: str, wanted: Callable[[Sequence[str]], bool]) -> Iterator[Candidate]:
+        """A user's idle copies, except replicas whose users are not ``wanted``."""
+
+        def replicas() -> Iterator[Candidate]:
+            for page in self._index.eviction_pages(self.idle_s, user):
+                users = self._index.charged([row[1] for row in page])
+                rows = [row for row in page if wanted(users.get(row[1], ()))]
+                yield from self._examine(rows, page[-1][0], users, self.idle_s)
+
+        return _by_use(replicas(), self.directories(user))
+
+    def _examine(
+        self,
+        rows: Page,
+        page_end_s: float,
+        users: Mapping[bytes, tuple[str, ...]],
+        newest_s: float,
+    ) -> list[Candidate]:
+        """The rows of a page that are not held and were last used by ``newest_s``.
+
+        If a file's atime is later than its recorded use, the index is updated. If that moves the
+        file beyond the page, it comes with a later one.
+        """
+        uses, read_s, here = self._store.uses, {}, []
+        for last_used_s, version_id, stored_bytes in rows:
+            if uses.held(version_id):
+                continue
+            now_s = time.time()  # a wrong clock may have left an atime in the future
+            read = min(self._store.objects.read_s(version_id), now_s)
+            used_s = max(uses.used_s(version_id), read, last_used_s)
+            if used_s > last_used_s:
+                read_s[version_id] = used_s
+            if used_s <= min(newest_s, page_end_s):
+                charged = users.get(version_id, ())
+                here.append(self._candidate(version_id, stored_bytes, used_s, charged))
+        self.note_use(read_s)
+        return sorted(here, key=lambda each: each.last_used_s)
+
+    def _candidate(
+        self, version_id: bytes, size_bytes: int, used_s: float, users: tuple[str, ...]
+    ) -> Candidate:
+        freed_bytes = size_bytes + self._overhead_bytes
+        return Candidate(version_id, freed_bytes, used_s, 0, users, used_s > self.newest_s)
+
+    def note_use(self, used_s: Mapping[bytes, float]) -> None:
+        """Record the last uses of replicas, if the index has room."""
+        if not used_s:
+            return
+        try:
+            self._index.touch(used_s)
+        except NoSpace as error:  # the index cannot grow until something is evicted
+            log.info("%s", error)
+
+
+def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
+    return iter(heapq.merge(*sources, key=lambda each: each.last_used_s))
+
+
+def in_slices(items: Iterable[Item]) -> Iterator[list[Item]]:
+    """Slices that ``ReplicaStore.unused`` can check at once."""
+    rest = iter(items)
+    while some := list(islice(rest, FILES_MAX)):
+        yield some

@@ -1,0 +1,1 @@
+"""Careful use of the local file system, without knowledge of replicas."""

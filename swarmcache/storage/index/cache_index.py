@@ -1,0 +1,958 @@
+"""The SQLite index of a cache directory: its replicas, their users and their pins.
+
+Opening takes the same time for ten replicas or a million, because triggers maintain the totals.
+Everything but the pins can be rebuilt from the objects and their manifests (``index_rebuild``), so
+an unreadable index is replaced by an empty one that is not ``complete``.
+
+A replica has one of three trust levels:
+
+* DOUBTFUL: unverified. The daemon was changing its links or name and may have crashed midway.
+* WRITTEN: complete and verified, but possibly only in the page cache.
+* DURABLE: fsync has succeeded.
+
+After a restart WRITTEN counts as DOUBTFUL, because a reboot or a remount may have lost the page
+cache.
+
+Invariant: a row is DOUBTFUL from before the first change to its object until after the last, so a
+crash never leaves a row that claims too much.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import lru_cache
+from typing import Any
+from urllib.parse import quote
+
+from blake3 import blake3
+
+from swarmcache.errors import DiskFailed, LocalError, NoSpace
+from swarmcache.storage.fs.disk_calls import Stamp, disk_errors
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.index.charge_tables import CHARGE_TABLES
+from swarmcache.storage.index.steady_clock import ClockReading
+
+SCHEMA_VERSION = 2
+_DAMAGE_MARK = ".damaged"
+PAGE_ROWS = 1000  # per query of a full listing, so that no reader blocks a checkpoint
+# Rows per page of a listing with links and pins, at 6 us each: a lookup waits at most 2 ms.
+LISTED_ROWS = 256
+USER_PAGE_ROWS = 64  # of one user's copies: an eviction may read a page for each user
+USERS_MAX = 16  # users listed per file; each of their paths has up to 4 kB
+# SQLite's own default for its automatic checkpoint: 1000 pages of 4 KiB.
+LOG_SIZE_MAX_BYTES = 4 << 20
+# The log of a large index may grow to 1/LOG_SHARE of it, so that hot pages are checkpointed less
+# often. space.OVERHEAD_BYTES covers that.
+LOG_SHARE = 8
+_DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+_DISK_FAILED = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN)
+_NO_INDEX = (*_DAMAGED, sqlite3.SQLITE_ERROR)  # SQLITE_ERROR: it has foreign tables
+
+_SCHEMA = """
+BEGIN;
+CREATE TABLE replica (
+    version_id BLOB PRIMARY KEY,
+    path BLOB NOT NULL,
+    directory INTEGER NOT NULL, -- a digest of the directory of path, see _directory_key
+    chunk_size_bytes INTEGER NOT NULL,
+    stored_bytes INTEGER NOT NULL,
+    trust INTEGER NOT NULL,
+    boot_id BLOB NOT NULL, -- in which run of the daemon it was WRITTEN; once in which boot
+    size_bytes INTEGER NOT NULL,
+    mtime_ns INTEGER NOT NULL,
+    ctime_ns INTEGER NOT NULL,
+    inode INTEGER NOT NULL,
+    created_s REAL NOT NULL,
+    last_used_s REAL NOT NULL,
+    verified_s REAL NOT NULL
+);
+CREATE INDEX replica_by_path ON replica (path);
+CREATE INDEX replica_by_directory ON replica (directory);
+CREATE INDEX replica_by_use ON replica (last_used_s, version_id, stored_bytes);
+CREATE INDEX replica_by_check ON replica (verified_s, version_id);
+CREATE TABLE link (
+    version_id BLOB NOT NULL,
+    uid INTEGER NOT NULL,
+    name TEXT NOT NULL,
+    PRIMARY KEY (version_id, uid, name)
+) WITHOUT ROWID;
+CREATE TABLE pin (
+    version_id BLOB NOT NULL,
+    uid INTEGER NOT NULL,
+    PRIMARY KEY (version_id, uid)
+) WITHOUT ROWID;
+CREATE TABLE total (
+    file_count INTEGER NOT NULL,
+    stored_bytes INTEGER NOT NULL,
+    complete INTEGER NOT NULL -- whether every object on the disk is listed
+);
+INSERT INTO total VALUES (0, 0, 0);
+CREATE TRIGGER replica_added AFTER INSERT ON replica BEGIN
+    UPDATE total SET file_count = file_count + 1, stored_bytes = stored_bytes + NEW.stored_bytes;
+END;
+CREATE TRIGGER replica_removed AFTER DELETE ON replica BEGIN
+    UPDATE total SET file_count = file_count - 1, stored_bytes = stored_bytes - OLD.stored_bytes;
+    DELETE FROM link WHERE version_id = OLD.version_id;
+END;
+PRAGMA user_version = 2;
+COMMIT;
+"""
+
+
+# Added without a new schema version, since older releases ignore it.
+_CLOCK_TABLE = """
+CREATE TABLE IF NOT EXISTS clock (
+    wall_s REAL NOT NULL,
+    up_s REAL NOT NULL,
+    boot_id BLOB NOT NULL,
+    steady_since_s REAL NOT NULL
+)
+"""
+
+# For copies whose version id lacks the identity of the source; see ``daemon/sources/adoption.py``.
+# ``upgrade`` has the time at which a daemon that records identities first opened this index.
+_ADOPTION_TABLES = """
+CREATE TABLE IF NOT EXISTS upgrade (at_s REAL NOT NULL);
+CREATE TABLE IF NOT EXISTS adoption (
+    version_id BLOB PRIMARY KEY,
+    adopted_as BLOB NOT NULL
+) WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS adopted_removed AFTER DELETE ON replica BEGIN
+    DELETE FROM adoption WHERE version_id = OLD.version_id;
+END;
+"""
+
+
+class Trust(IntEnum):
+    """How far a replica can be trusted; see the module docstring."""
+
+    DOUBTFUL = 0
+    WRITTEN = 1
+    DURABLE = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """One row: a complete copy of a file version.
+
+    ``path``: the real path of the source. ``stored_bytes``: the disk space of the copy. ``stamp``:
+    the object's stat data, unless the row is DOUBTFUL. Times are seconds since the epoch.
+    ``verified_s``: when all chunks last matched their digests; 0 for never.
+    """
+
+    version_id: bytes
+    path: bytes
+    chunk_size_bytes: int
+    stored_bytes: int
+    trust: Trust
+    stamp: Stamp
+    created_s: float
+    last_used_s: float
+    verified_s: float
+
+    @property
+    def trusted(self) -> bool:
+        """Whether the copy may be served without being hashed again."""
+        return self.trust > Trust.DOUBTFUL
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One replica in a listing, with the users who have links and the uids that pinned it.
+
+    At most ``USERS_MAX`` of each are listed. ``CacheListing`` sets ``root``, the cache directory.
+    """
+
+    replica: Replica
+    links: tuple[User, ...]
+    pinned_by: tuple[int, ...]
+    root: bytes = b""
+
+    @property
+    def copies(self) -> list[bytes]:
+        """The paths of the copies, one per user."""
+        users = (os.fsencode(user.name) for user in self.links)
+        return [b"/".join((self.root, user)) + self.replica.path for user in users]
+
+
+@dataclass(frozen=True, slots=True)
+class Surveyed:
+    """One replica in a survey of all. ``path``: real path of the source."""
+
+    version_id: bytes
+    path: bytes
+    size_bytes: int
+    last_used_s: float
+    pinned: bool
+
+
+_COLUMNS = (
+    "r.version_id, r.path, r.chunk_size_bytes, r.stored_bytes, r.trust, r.boot_id,"
+    " r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode, r.created_s, r.last_used_s,"
+    " r.verified_s"
+)
+
+# User names contain no "/", being directory names, and uids no ":".
+_ENTRIES = (
+    f"SELECT r.rowid, {_COLUMNS},"  # noqa: S608 (constants)
+    " (SELECT group_concat(uid || ':' || name, '/') FROM (SELECT uid, name FROM link l"
+    " WHERE l.version_id = r.version_id AND (? IS NULL OR l.uid = ?)"
+    f" AND (? IS NULL OR l.name = ?) LIMIT {USERS_MAX})),"
+    " (SELECT group_concat(uid) FROM (SELECT uid FROM pin p"
+    f" WHERE p.version_id = r.version_id LIMIT {USERS_MAX}))"
+    " FROM replica r WHERE (r.path, r.rowid) > (?, ?) AND r.path < ?"
+    " ORDER BY r.path, r.rowid LIMIT ?"
+)
+
+# Selects the rows of the other versions of the same source.
+_OF_OTHERS = (
+    "version_id IN (SELECT o.version_id FROM replica o JOIN replica r USING (path)"
+    " WHERE r.version_id = ? AND o.version_id != r.version_id)"
+)
+
+_INSERT = "INSERT INTO replica VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_INSERT_IF_NEW = _INSERT.replace("INSERT", "INSERT OR IGNORE", 1)
+
+
+class CacheIndex:
+    """The index file. Thread-safe. Every method raises LocalError if the file fails.
+
+    Reads and writes use separate connections, so a lookup never waits for a write or its fsync.
+    """
+
+    def __init__(self, path: str) -> None:
+        """Open the index. ``lost`` is why it had to be recreated; empty if it was not."""
+        self._path = path
+        self._run_id = os.urandom(16)
+        self._read_lock = threading.Lock()
+        self._write_lock = threading.Lock()
+        self.lost = ""
+        try:
+            self._writer = self._open()
+        except _Unusable as reason:
+            self.lost = str(reason)
+            _remove(path)
+            self._writer = self._open()
+        with ExitStack() as stack, _sqlite_errors(path):
+            stack.callback(self._writer.close)
+            self._reader = stack.enter_context(closing(_connect(path)))
+            self._reader.execute("PRAGMA query_only = ON")
+            # Whether every object on the disk has a row.
+            self.complete = bool(self._rows("SELECT complete FROM total")[0][0])
+            stack.pop_all()
+
+    def close(self) -> None:
+        with self._write_lock, self._read_lock:
+            self._reader.close()
+            self._writer.close()
+
+    def find(self, version_id: bytes) -> Replica | None:
+        query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id = ?"  # noqa: S608 (constants)
+        rows = self._rows(query, version_id)
+        return self._replica(rows[0]) if rows else None
+
+    def find_all(self, version_ids: Sequence[bytes]) -> dict[bytes, Replica]:
+        """The rows of a few version ids, where they exist."""
+        marks = ", ".join("?" * len(version_ids))
+        query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id IN ({marks})"  # noqa: S608
+        return {row[0]: self._replica(row) for row in self._rows(query, *version_ids)}
+
+    def listed_among(self, version_ids: Sequence[bytes]) -> set[bytes]:
+        """Those of a few version ids that have a row, trusted or not."""
+        marks = ", ".join("?" * len(version_ids))
+        query = f"SELECT version_id FROM replica WHERE version_id IN ({marks})"  # noqa: S608
+        return {version_id for (version_id,) in self._rows(query, *version_ids)}
+
+    def known_paths(self, paths: Sequence[bytes]) -> set[bytes]:
+        """Those of a few source paths that have a replica of any version."""
+        marks = ", ".join("?" * len(paths))
+        query = f"SELECT path FROM replica WHERE path IN ({marks})"  # noqa: S608 (marks)
+        return {path for (path,) in self._rows(query, *paths)}
+
+    def find_for(self, version_id: bytes, user: User) -> tuple[Replica, bool] | None:
+        """The replica, and whether the user has a link to it."""
+        query = (
+            f"SELECT {_COLUMNS}, EXISTS (SELECT 1 FROM link l"  # noqa: S608 (constants)
+            " WHERE l.version_id = r.version_id AND l.uid = ? AND l.name = ?)"
+            " FROM replica r WHERE version_id = ?"
+        )
+        rows = self._rows(query, user.uid, user.name, version_id)
+        return (self._replica(rows[0][:-1]), bool(rows[0][-1])) if rows else None
+
+    def find_ready(self, version_ids: Sequence[bytes], user: User) -> dict[bytes, Stamp]:
+        """The stamps of the trusted replicas that the user has a link to.
+
+        Batched, because each query costs 8 us whatever it finds.
+        """
+        query = (
+            "SELECT r.version_id, r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode"  # noqa: S608
+            " FROM replica r JOIN link l ON l.version_id = r.version_id"
+            f" WHERE r.version_id IN ({','.join('?' * len(version_ids))})"
+            " AND l.uid = ? AND l.name = ? AND (r.trust = 2 OR r.trust = 1 AND r.boot_id = ?)"
+        )
+        rows = self._rows(query, *version_ids, user.uid, user.name, self._run_id)
+        return {version_id: Stamp(*stamp) for version_id, *stamp in rows}
+
+    def links(self, version_id: bytes) -> list[User]:
+        """The users who have a link to the replica."""
+        rows = self._rows("SELECT uid, name FROM link WHERE version_id = ?", version_id)
+        return [User(uid, name) for uid, name in rows]
+
+    def linked_to_others(self, version_id: bytes, path: bytes) -> set[User]:
+        """The users who have a link to another version of the same source."""
+        rows = self._rows(
+            "SELECT DISTINCT uid, name FROM replica r JOIN link USING (version_id)"
+            " WHERE r.path = ? AND r.version_id != ?",
+            path,
+            version_id,
+        )
+        return {User(uid, name) for uid, name in rows}
+
+    def versions_of(self, path: bytes) -> dict[bytes, int]:
+        """The versions of one source: inode by version id.
+
+        A user's link may lead to any of them, even one not listed as linked: a power cut can lose
+        the link's row and keep the link.
+        """
+        return dict(self._rows("SELECT version_id, inode FROM replica WHERE path = ?", path))
+
+    def adoption(self, version_id: bytes) -> tuple[float, bytes | None] | None:
+        """When a replica was stored, and the version id that it was adopted as; None if absent.
+
+        The time is 0 for one stored after the upgrade: a repaired copy has older bytes than that.
+        """
+        rows = self._rows(
+            "SELECT CASE WHEN created_s < (SELECT at_s FROM upgrade) THEN created_s ELSE 0 END,"
+            " adopted_as FROM replica LEFT JOIN adoption USING (version_id) WHERE version_id = ?",
+            version_id,
+        )
+        return rows[0] if rows else None
+
+    def adopt(self, version_id: bytes, adopted_as: bytes) -> bool:
+        """Bind a replica to another version id; False if it is absent or bound to a third."""
+        with self._transaction() as connection:
+            connection.execute(
+                "INSERT OR IGNORE INTO adoption"
+                " SELECT version_id, ? FROM replica WHERE version_id = ?",
+                (adopted_as, version_id),
+            )
+        found = self.adoption(version_id)
+        return found is not None and found[1] == adopted_as
+
+    def count_beside(self, path: bytes) -> int:
+        """The number of replicas whose source is in the directory of ``path``, up to 1000."""
+        query = "SELECT count(*) FROM (SELECT 1 FROM replica WHERE directory = ? LIMIT ?)"
+        [(count,)] = self._rows(query, _directory_key(os.path.dirname(path)), PAGE_ROWS)
+        return int(count)
+
+    def entries(
+        self, below: bytes = b"/", *, name: str | None = None, uid: int | None = None
+    ) -> Iterator[list[Entry]]:
+        """The replicas whose source is ``below`` or under it, in pages.
+
+        With ``name`` (and ``uid``), only those charged to that user, and no other users are listed.
+        Each page scans a bounded number of rows, so lookups are not delayed by the listing of a
+        user who has few files.
+        """
+        directory = below.rstrip(b"/") + b"/"
+        ranges = [(directory, directory[:-1] + b"0")]  # "0" comes after "/"
+        if below != directory:
+            ranges.insert(0, (below, below + b"\0"))
+        for first, end in ranges:
+            after: tuple[bytes, int] = (first, -1)
+            while True:
+                rows = self._rows(_ENTRIES, uid, uid, name, name, *after, end, LISTED_ROWS)
+                found = [self._entry(row) for row in rows]
+                yield found if name is None else self._charged_to(name, found)
+                if len(rows) < LISTED_ROWS:
+                    break
+                after = (found[-1].replica.path, rows[-1][0])
+
+    def _charged_to(self, name: str, entries: list[Entry]) -> list[Entry]:
+        """Those of a page that have a link, or for which a user is charged without one."""
+        ids = [each.replica.version_id for each in entries if not each.links]
+        query = (
+            "SELECT version_id FROM requester"  # noqa: S608 (marks)
+            f" WHERE name = ? AND version_id IN ({', '.join('?' * len(ids))})"
+        )
+        unlinked = {version_id for (version_id,) in self._rows(query, name, *ids)} if ids else ()
+        return [each for each in entries if each.links or each.replica.version_id in unlinked]
+
+    def survey(self) -> Iterator[list[Surveyed]]:
+        """All replicas, a page at a time, in the order of their version ids."""
+        query = (
+            "SELECT version_id, path, size_bytes, last_used_s,"
+            " EXISTS (SELECT 1 FROM pin p WHERE p.version_id = r.version_id)"
+            " FROM replica r WHERE version_id > ? ORDER BY version_id LIMIT ?"
+        )
+        after = b""
+        while rows := self._rows(query, after, LISTED_ROWS):
+            yield [
+                Surveyed(version_id, path, size_bytes, last_used_s, bool(pinned))
+                for version_id, path, size_bytes, last_used_s, pinned in rows
+            ]
+            after = rows[-1][0]
+
+    def unlink(self, version_id: bytes, user: User) -> None:
+        """Delete the record of a user's link."""
+        with self._transaction() as connection:
+            connection.execute(
+                "DELETE FROM link WHERE version_id = ? AND uid = ? AND name = ?",
+                (version_id, user.uid, user.name),
+            )
+
+    def count_below(self, directory: bytes) -> int:
+        """The number of replicas whose source is anywhere below a directory, up to 1000."""
+        query = "SELECT count(*) FROM (SELECT 1 FROM replica WHERE path > ? AND path < ? LIMIT ?)"
+        # "0" is the character after "/".
+        [(count,)] = self._rows(query, directory + b"/", directory + b"0", PAGE_ROWS)
+        return int(count)
+
+    def has_small_below(self, directory: bytes, size_max_bytes: int, without: bytes) -> bool:
+        """Whether a replica of up to this size, whose path lacks ``without``, is below it."""
+        query = (
+            "SELECT 1 FROM replica WHERE path > ? AND path < ? AND size_bytes <= ?"
+            " AND instr(path, ?) = 0 LIMIT 1"
+        )
+        top = directory.rstrip(b"/")
+        return bool(self._rows(query, top + b"/", top + b"0", size_max_bytes, without))
+
+    def totals(self) -> tuple[int, int]:
+        """The number of replicas and their disk space in bytes."""
+        [(file_count, stored_bytes)] = self._rows("SELECT file_count, stored_bytes FROM total")
+        return file_count, stored_bytes
+
+    def kept(self, newest_s: float) -> tuple[int, int, int, int]:
+        """Bytes used after ``newest_s``, bytes pinned, and the bytes and number of the rest.
+
+        Slow (0.1 s with a million replicas), so it has its own connection and does not block
+        lookups.
+        """
+        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
+            [sums] = connection.execute(
+                "SELECT (SELECT total(stored_bytes) FROM replica"
+                " WHERE last_used_s > ? AND version_id NOT IN (SELECT version_id FROM pin)),"
+                " (SELECT total(stored_bytes) FROM replica"
+                " WHERE version_id IN (SELECT version_id FROM pin)),"
+                " total(stored_bytes), count(*) FROM replica"
+                " WHERE last_used_s <= ? AND version_id NOT IN (SELECT version_id FROM pin)",
+                (newest_s, newest_s),
+            ).fetchall()
+        young_bytes, pinned_bytes, others_bytes, others_count = map(int, sums)
+        return young_bytes, pinned_bytes, others_bytes, others_count
+
+    def eviction_pages(
+        self, newest_s: float, user: str | None = None
+    ) -> Iterator[list[tuple[float, bytes, int]]]:
+        """The unpinned replicas last used by ``newest_s``, oldest first, in non-empty pages.
+
+        Each is (time of last use, version id, disk space in bytes). With ``user``, only those that
+        this user is charged for.
+        """
+        rows = "replica WHERE" if user is None else "charge WHERE name = ? AND"
+        query = (
+            f"SELECT last_used_s, version_id, stored_bytes FROM {rows}"  # noqa: S608 (constants)
+            " (last_used_s, version_id) > (?, ?) AND last_used_s <= ?"
+            " AND version_id NOT IN (SELECT version_id FROM pin)"
+            " ORDER BY last_used_s, version_id LIMIT ?"
+        )
+        name, count = ((), PAGE_ROWS) if user is None else ((user,), USER_PAGE_ROWS)
+        after: tuple[float, bytes] = (-1.0, b"")
+        while page := self._rows(query, *name, *after, newest_s, count):
+            yield [(last_used_s, version_id, size) for last_used_s, version_id, size in page]
+            after = page[-1][:2]
+
+    def usage(self) -> list[tuple[str, int, int]]:
+        """Each user who is charged for replicas, with their number and disk space in bytes."""
+        return self._rows("SELECT name, file_count, stored_bytes FROM usage WHERE file_count")
+
+    def charged(self, version_ids: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
+        """The users who are charged for each of these replicas, where there are any."""
+        found: dict[bytes, tuple[str, ...]] = {}
+        for start in range(0, len(version_ids), LISTED_ROWS):
+            some = version_ids[start : start + LISTED_ROWS]
+            query = (
+                "SELECT DISTINCT version_id, name FROM charged"  # noqa: S608 (marks)
+                f" WHERE version_id IN ({', '.join('?' * len(some))})"
+            )
+            for version_id, name in self._rows(query, *some):
+                found[version_id] = (*found.get(version_id, ()), name)
+        return found
+
+    def used_between(self, user: str, after_s: float, newest_s: float) -> tuple[int, int, int]:
+        """Number, total size and largest size of a user's unpinned replicas last used then.
+
+        As slow as ``kept``.
+        """
+        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
+            [(count, total_bytes, largest_bytes)] = connection.execute(
+                "SELECT count(*), sum(stored_bytes), max(stored_bytes) FROM charge"
+                " WHERE name = ? AND last_used_s > ? AND last_used_s <= ?"
+                " AND version_id NOT IN (SELECT version_id FROM pin)",
+                (user, after_s, newest_s),
+            ).fetchall()
+        return count, total_bytes or 0, largest_bytes or 0
+
+    def wanted(
+        self, version_ids: Sequence[bytes], newest_s: float, *, pins: bool = True
+    ) -> set[bytes]:
+        """Those of a few replicas that were used after ``newest_s`` or, with ``pins``, are
+        pinned."""
+        marks = ", ".join("?" * len(version_ids))
+        rows = self._rows(
+            f"SELECT version_id FROM replica WHERE version_id IN ({marks})"  # noqa: S608 (marks)
+            " AND (last_used_s > ? OR ? AND version_id IN (SELECT version_id FROM pin))",
+            *version_ids,
+            newest_s,
+            pins,
+        )
+        return {version_id for (version_id,) in rows}
+
+    def trusted_ids(self) -> Iterator[bytes]:
+        """Version ids of all replicas that may be served, read a page at a time."""
+        return self._ids(trusted=True)
+
+    def untrusted_ids(self) -> Iterator[bytes]:
+        """Version ids of all replicas that must be hashed before they are served."""
+        return self._ids(trusted=False)
+
+    def with_in_path(self, part: bytes) -> Iterator[bytes]:
+        """Version ids of the replicas whose path contains ``part``, read a page at a time."""
+        query = "SELECT rowid, version_id, instr(path, ?) FROM replica WHERE rowid > ?"
+        after = 0
+        while rows := self._rows(f"{query} ORDER BY rowid LIMIT ?", part, after, PAGE_ROWS):
+            yield from (version_id for _, version_id, found in rows if found)
+            after = rows[-1][0]
+
+    def listed(self, first_byte: int) -> set[bytes]:
+        """The version ids of all rows, trusted or not, that begin with this byte."""
+        begin, end = bytes([first_byte]), bytes([first_byte]) + bytes([255]) * 32
+        query = "SELECT version_id FROM replica WHERE version_id BETWEEN ? AND ?"
+        return {version_id for (version_id,) in self._rows(query, begin, end)}
+
+    def stalest(self, before_s: float) -> tuple[float, bytes] | None:
+        """The time and version id of the least recently verified trusted replica.
+
+        None if all have been verified since ``before_s``.
+        """
+        rows = self._rows(
+            "SELECT verified_s, version_id FROM replica WHERE verified_s < ?"
+            " AND (trust = 2 OR trust = 1 AND boot_id = ?) ORDER BY verified_s LIMIT 1",
+            before_s,
+            self._run_id,
+        )
+        return rows[0] if rows else None
+
+    def insert(
+        self, replicas: Sequence[Replica], users: Sequence[User] = (), requester: str = ""
+    ) -> None:
+        """Add new rows, and the links that are about to be created.
+
+        ``requester`` is charged for the replicas until they have a link.
+        """
+        with self._transaction() as connection:
+            connection.executemany(_INSERT, map(_new_row, replicas))
+            if requester:
+                connection.executemany(
+                    "INSERT INTO requester VALUES (?, ?)",
+                    [(each.version_id, requester) for each in replicas],
+                )
+            connection.executemany(
+                "INSERT OR IGNORE INTO link VALUES (?, ?, ?)",
+                [(each.version_id, user.uid, user.name) for each in replicas for user in users],
+            )
+
+    def insert_found(self, found: Iterable[tuple[Replica, Iterable[User]]]) -> None:
+        """Add rows and links for objects found on the disk. Existing rows stay unchanged."""
+        with self._transaction() as connection:
+            for replica, users in found:
+                added = connection.execute(_INSERT_IF_NEW, _new_row(replica)).rowcount
+                if added:
+                    connection.executemany(
+                        "INSERT OR IGNORE INTO link VALUES (?, ?, ?)",
+                        [(replica.version_id, user.uid, user.name) for user in users],
+                    )
+
+    def mark_complete(self) -> None:
+        """Record that every object on the disk has a row."""
+        with self._transaction() as connection:
+            connection.execute("UPDATE total SET complete = 1")
+        self.complete = True
+
+    def doubt(self, version_id: bytes, users: Iterable[User] = ()) -> None:
+        """Mark a row DOUBTFUL before its object changes, and record the links ``users`` will get.
+
+        Links are recorded first, so that no unknown link can exist.
+        """
+        with self._transaction() as connection:
+            connection.execute("UPDATE replica SET trust = 0 WHERE version_id = ?", (version_id,))
+            connection.executemany(
+                "INSERT OR IGNORE INTO link VALUES (?, ?, ?)",
+                [(version_id, user.uid, user.name) for user in users],
+            )
+
+    def settle(
+        self,
+        version_id: bytes,
+        stamp: Stamp,
+        trust: Trust,
+        linked: Iterable[User] = (),
+        *,
+        verified_s: float | None = None,
+    ) -> None:
+        """Finish a change: record the new stamp and trust level, and the users who were linked.
+
+        ``verified_s``: when the file was verified, if that was part of the change.
+
+        These users' links to other versions of the source are deleted. Pins on other versions move
+        to this one, unless the user still has the pinned copy. A recorded link that could not be
+        created stays recorded; the next lookup retries it.
+        """
+        with self._transaction() as connection:
+            connection.execute(
+                "UPDATE replica SET trust = ?, boot_id = ?, size_bytes = ?, mtime_ns = ?,"
+                " ctime_ns = ?, inode = ?, verified_s = coalesce(?, verified_s)"
+                " WHERE version_id = ?",
+                (
+                    trust,
+                    self._run_id,
+                    stamp.size_bytes,
+                    stamp.mtime_ns,
+                    stamp.ctime_ns,
+                    stamp.inode,
+                    verified_s,
+                    version_id,
+                ),
+            )
+            for user in linked:
+                connection.execute(
+                    f"DELETE FROM link WHERE uid = ? AND name = ? AND {_OF_OTHERS}",  # noqa: S608
+                    (user.uid, user.name, version_id),
+                )
+                connection.execute(
+                    f"UPDATE OR REPLACE pin SET version_id = ? WHERE {_OF_OTHERS}"  # noqa: S608
+                    " AND (version_id, uid) NOT IN (SELECT version_id, uid FROM link)",
+                    (version_id, version_id),
+                )
+
+    def settle_all(self, stamps: Iterable[tuple[bytes, Stamp]]) -> None:
+        """Mark new objects WRITTEN, given their stamps by version id.
+
+        Their sources must have no other versions here.
+        """
+        with self._transaction() as connection:
+            connection.executemany(
+                "UPDATE replica SET trust = 1, boot_id = ?, size_bytes = ?, mtime_ns = ?,"
+                " ctime_ns = ?, inode = ? WHERE version_id = ?",
+                [
+                    (
+                        self._run_id,
+                        each.size_bytes,
+                        each.mtime_ns,
+                        each.ctime_ns,
+                        each.inode,
+                        version_id,
+                    )
+                    for version_id, each in stamps
+                ],
+            )
+
+    def mark_durable(self, inodes: Mapping[bytes, int]) -> None:
+        """Mark synced objects DURABLE, given their inodes by version id. Skips DOUBTFUL rows."""
+        with self._transaction() as connection:
+            connection.executemany(
+                "UPDATE replica SET trust = 2"
+                " WHERE version_id = ? AND inode = ? AND trust = 1 AND boot_id = ?",
+                [(version_id, inode, self._run_id) for version_id, inode in inodes.items()],
+            )
+
+    def touch(self, last_used_s: Mapping[bytes, float]) -> None:
+        """Record when replicas were last used, in seconds since the epoch."""
+        with self._transaction() as connection:
+            connection.executemany(
+                "UPDATE replica SET last_used_s = ? WHERE version_id = ?",
+                [(at_s, version_id) for version_id, at_s in last_used_s.items()],
+            )
+
+    def retire(self, version_id: bytes, user: User, last_used_s: float) -> None:
+        """Charge a replica without links to its last user, and set its time of use."""
+        with self._transaction() as connection:
+            connection.execute(
+                "UPDATE replica SET last_used_s = ? WHERE version_id = ?", (last_used_s, version_id)
+            )
+            connection.execute(
+                "INSERT OR IGNORE INTO requester SELECT version_id, ? FROM replica"
+                " WHERE version_id = ?",
+                (user.name, version_id),
+            )
+
+    def limit_uses(self, now_s: float) -> None:
+        """Clamp last-use times that a wrong clock put in the future."""
+        with self._transaction() as connection:
+            connection.execute(
+                "UPDATE replica SET last_used_s = ? WHERE last_used_s > ?", (now_s, now_s)
+            )
+
+    def clock(self) -> ClockReading | None:
+        """The last recorded clock reading, if any."""
+        rows = self._rows("SELECT wall_s, up_s, boot_id, steady_since_s FROM clock")
+        return ClockReading(*rows[0]) if rows else None
+
+    def note_clock(self, reading: ClockReading) -> None:
+        """Record a clock reading for the daemon's next run."""
+        with self._transaction() as connection:
+            connection.execute("DELETE FROM clock")
+            connection.execute(
+                "INSERT INTO clock VALUES (?, ?, ?, ?)",
+                (reading.wall_s, reading.up_s, reading.boot_id, reading.steady_since_s),
+            )
+
+    def mark_verified(self, version_id: bytes, at_s: float) -> None:
+        """Record that all chunks of the replica matched their digests."""
+        with self._transaction() as connection:
+            connection.execute(
+                "UPDATE replica SET verified_s = ? WHERE version_id = ?", (at_s, version_id)
+            )
+
+    def pin(self, version_id: bytes, uid: int) -> None:
+        """Pin a file version for a user, whether or not it is cached."""
+        with self._transaction() as connection:
+            connection.execute("INSERT OR IGNORE INTO pin VALUES (?, ?)", (version_id, uid))
+
+    def unpin(self, version_id: bytes, uid: int | None) -> None:
+        """Remove one user's pin, or (None) all pins."""
+        with self._transaction() as connection:
+            connection.execute(
+                "DELETE FROM pin WHERE version_id = ? AND (? IS NULL OR uid = ?)",
+                (version_id, uid, uid),
+            )
+
+    def pinned_by(self, version_id: bytes) -> list[int]:
+        """The uids that have pinned the file version."""
+        rows = self._rows("SELECT uid FROM pin WHERE version_id = ? ORDER BY uid", version_id)
+        return [uid for (uid,) in rows]
+
+    def delete(self, version_id: bytes) -> None:
+        with self._transaction() as connection:
+            connection.execute("DELETE FROM replica WHERE version_id = ?", (version_id,))
+
+    def delete_all(self, replicas: Iterable[Replica]) -> None:
+        """Delete the rows of a few replicas, unless they were replaced meanwhile."""
+        with self._transaction() as connection:
+            connection.executemany(
+                "DELETE FROM replica WHERE version_id = ? AND inode = ? AND created_s = ?",
+                [(each.version_id, each.stamp.inode, each.created_s) for each in replicas],
+            )
+
+    def sync(self) -> None:
+        """Sync all rows to disk. Slow."""
+        log_path = self._path + "-wal"
+        with disk_errors(f"sync {log_path}"), _vanished(self._path):
+            # SQLite has no POSIX lock on this file, so closing the descriptor releases none.
+            fd = os.open(log_path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+        self.shorten_log()
+
+    def shorten_log(self) -> None:
+        """Checkpoint and truncate the write-ahead log if it is long. Slow then: it fsyncs.
+
+        Code that makes many changes must call this regularly. The log can restart only if no writer
+        appends during the end of the checkpoint, so writers are blocked for that part. A passive
+        checkpoint does most of the work first.
+        """
+        with disk_errors("stat the log of the cache index"), _vanished(self._path):
+            log_bytes = os.stat(self._path + "-wal").st_size
+            index_bytes = os.stat(self._path).st_size
+        if log_bytes <= max(LOG_SIZE_MAX_BYTES, index_bytes // LOG_SHARE):
+            return
+        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+            with self._write_lock:
+                connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
+    def _rows(self, query: str, *parameters: Any) -> list[tuple[Any, ...]]:
+        with self._read_lock, _sqlite_errors(self._path):
+            # fetchall, because an unfinished statement keeps its snapshot open.
+            return self._reader.execute(query, parameters).fetchall()
+
+    def _ids(self, *, trusted: bool) -> Iterator[bytes]:
+        """Scans all rows, so that each page takes the same time. An index on ``trust`` would change
+        three times for every new file."""
+        query = (
+            "SELECT rowid, version_id, trust = 2 OR trust = 1 AND boot_id = ?"
+            " FROM replica WHERE rowid > ? ORDER BY rowid LIMIT ?"
+        )
+        after = 0
+        while rows := self._rows(query, self._run_id, after, PAGE_ROWS):
+            yield from (version_id for _, version_id, found in rows if found == trusted)
+            after = rows[-1][0]
+
+    def _replica(self, row: tuple[Any, ...]) -> Replica:
+        version_id, path, chunk_size_bytes, stored_bytes, trust, run_id, *rest = row
+        if trust == Trust.WRITTEN and run_id != self._run_id:
+            trust = Trust.DOUBTFUL
+        stamp = Stamp(*rest[:4])
+        return Replica(
+            version_id, path, chunk_size_bytes, stored_bytes, Trust(trust), stamp, *rest[4:]
+        )
+
+    def _entry(self, row: tuple[Any, ...]) -> Entry:
+        links = [link.partition(":") for link in (row[-2] or "").split("/") if link]
+        return Entry(
+            self._replica(row[1:-2]),
+            tuple(User(int(uid), name) for uid, _, name in links),
+            tuple(int(uid) for uid in (row[-1] or "").split(",") if uid),
+        )
+
+    @contextmanager
+    def _transaction(self) -> Iterator[sqlite3.Connection]:
+        with self._write_lock, _sqlite_errors(self._path):
+            self._writer.execute("BEGIN IMMEDIATE")
+            try:
+                yield self._writer
+                self._writer.execute("COMMIT")
+            except BaseException:
+                # After some failures (a full disk) SQLite has rolled back by itself.
+                with suppress(sqlite3.OperationalError):
+                    self._writer.execute("ROLLBACK")
+                raise
+
+    def _open(self) -> sqlite3.Connection:
+        """Open the write connection and check the schema. Raises _Unusable."""
+        if os.path.lexists(self._path + _DAMAGE_MARK):
+            raise _Unusable("damaged")
+        with ExitStack() as stack:
+            try:
+                connection = stack.enter_context(closing(_connect(self._path)))
+                self._prepare(connection)
+            except sqlite3.DatabaseError as error:
+                if _code(error) in _NO_INDEX:
+                    raise _Unusable(f"not readable ({error})") from error
+                raise _local_error(error, self._path) from error
+            stack.pop_all()
+        return connection
+
+    def _prepare(self, connection: sqlite3.Connection) -> None:
+        connection.execute("PRAGMA journal_mode = WAL").fetchall()
+        [(version,)] = connection.execute("PRAGMA user_version").fetchall()
+        if version == 0:
+            self.lost = self.lost or "missing"
+            connection.executescript(_SCHEMA)
+        elif version != SCHEMA_VERSION:
+            raise _Unusable(f"of schema {version}, but this release needs {SCHEMA_VERSION}")
+        connection.execute("SELECT file_count FROM total").fetchall()
+        connection.execute(_CLOCK_TABLE)
+        connection.executescript(_ADOPTION_TABLES)
+        if not connection.execute("SELECT 1 FROM upgrade").fetchall():
+            connection.execute("INSERT INTO upgrade VALUES (?)", (time.time(),))
+        if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'charge'").fetchall():
+            connection.executescript(CHARGE_TABLES)
+        # Created by older releases, and no longer used.
+        connection.execute("DROP INDEX IF EXISTS replica_by_trust")
+        # A commit must survive a crash of the process, not a power cut. NORMAL syncs only at
+        # checkpoints, which still keeps the file consistent after a power cut. ``sync`` makes rows
+        # durable.
+        connection.execute("PRAGMA synchronous = NORMAL")
+        connection.execute("PRAGMA wal_autocheckpoint = 0")  # ``shorten_log`` does checkpoints
+
+
+@contextmanager
+def _vanished(path: str) -> Iterator[None]:
+    """Report a missing log as a lost disk: it exists while the index is open."""
+    try:
+        yield
+    except FileNotFoundError as error:
+        raise DiskFailed(f"the cache index {path} is no longer there") from error
+
+
+class _Unusable(Exception):
+    """The index file cannot be used; the text completes "the index is ..."."""
+
+
+def _connect(path: str) -> sqlite3.Connection:
+    # Only one process uses the file (the daemon holds a lock), so the timeout is for checkpoints.
+    # With unix-excl, connections share the WAL index on the heap instead of in a mapped file, which
+    # would kill the daemon with SIGBUS after XFS has lost its disk.
+    return sqlite3.connect(
+        f"file:{quote(path)}?vfs=unix-excl",
+        uri=True,
+        timeout=10.0,
+        isolation_level=None,
+        check_same_thread=False,
+    )
+
+
+@lru_cache(maxsize=64)  # files come from few directories at a time
+def _directory_key(directory: bytes) -> int:
+    """A 63-bit hash of a source directory, which keeps the rows small.
+
+    A collision only keeps two directories on the same disk.
+    """
+    return int.from_bytes(blake3(directory).digest(8), "little") >> 1
+
+
+def _new_row(replica: Replica) -> tuple[Any, ...]:
+    assert replica.trust == Trust.DOUBTFUL, "a new row is doubtful until it is settled"
+    stamp = replica.stamp
+    return (
+        replica.version_id,
+        replica.path,
+        _directory_key(os.path.dirname(replica.path)),
+        replica.chunk_size_bytes,
+        replica.stored_bytes,
+        replica.trust,
+        b"",
+        stamp.size_bytes,
+        stamp.mtime_ns,
+        stamp.ctime_ns,
+        stamp.inode,
+        replica.created_s,
+        replica.last_used_s,
+        replica.verified_s,
+    )
+
+
+@contextmanager
+def _sqlite_errors(path: str) -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.DatabaseError as error:
+        raise _local_error(error, path) from error
+
+
+def _local_error(error: sqlite3.DatabaseError, path: str) -> LocalError:
+    code = _code(error)
+    if code == sqlite3.SQLITE_FULL:
+        return NoSpace(f"no space for the cache index {path}")
+    if code in _DAMAGED:
+        # Leave a mark for the next start, which could otherwise find the corruption only by reading
+        # the whole file.
+        with disk_errors(f"mark {path} as damaged"):
+            os.close(os.open(path + _DAMAGE_MARK, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        return LocalError(f"the cache index {path} is corrupt; restart the daemon to rebuild it")
+    kind = DiskFailed if code in _DISK_FAILED else LocalError
+    return kind(f"the cache index {path} failed: {error}")
+
+
+def _code(error: sqlite3.DatabaseError) -> int:
+    """SQLite's primary result code; 0 for an error that the Python module raised by itself."""
+    code: int = getattr(error, "sqlite_errorcode", 0)
+    return code & 0xFF
+
+
+def _remove(path: str) -> None:
+    """Remove an unusable index. All but the pins can be rebuilt from the files."""
+    with disk_errors(f"remove {path}"):
+        for suffix in ("-wal", "-shm", "", _DAMAGE_MARK):
+            with suppress(FileNotFoundError):
+                os.unlink(path + suffix)

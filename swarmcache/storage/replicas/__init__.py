@@ -1,0 +1,1 @@
+"""Complete files: their links, uses and checks."""

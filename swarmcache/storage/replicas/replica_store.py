@@ -1,0 +1,276 @@
+"""The replicas of one cache directory: their lock, validation, removal and quarantine.
+
+Removal deletes the links, the files and the row in that order, so it can be repeated after a crash.
+After a disk error ``retry_drops`` repeats it.
+
+A copy that may be corrupt is quarantined: it is no longer served, but its good chunks need not be
+fetched again. It becomes a partial file, and ``take_damaged`` reports it.
+
+Invariant: a replica that has lost a link or a file during removal is DOUBTFUL or has no row.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from swarmcache.chunks import FileVersion, sparse_data_bytes
+from swarmcache.errors import LocalError, NoSpace
+from swarmcache.storage.downloads.partial_files import PartialFiles
+from swarmcache.storage.fs.disk_calls import LastUsesLock, Stamp, disk_errors
+from swarmcache.storage.fs.in_use import UseCheck, may_be_written
+from swarmcache.storage.fs.user_tree import User, UserTree
+from swarmcache.storage.index.cache_index import CacheIndex, Replica
+from swarmcache.storage.layout.cache_root import CacheRoot
+from swarmcache.storage.layout.chunk_sources import OpenReplicas
+from swarmcache.storage.layout.object_files import ObjectFiles, object_name
+from swarmcache.storage.replicas.own_reads import OwnReads
+from swarmcache.storage.replicas.uses import Uses
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Damaged:
+    """A quarantined copy, now a partial file whose corrupt chunks must be fetched again.
+
+    ``users``: the users who had links to it.
+    """
+
+    version: FileVersion
+    chunk_size_bytes: int
+    users: tuple[User, ...] = ()
+
+
+class ReplicaStore:
+    """Objects, links and index rows, kept consistent under ``lock``. Thread-safe."""
+
+    def __init__(
+        self, root: CacheRoot, index: CacheIndex, tree: UserTree, partials: PartialFiles
+    ) -> None:
+        self.root = root
+        self.index = index
+        self.tree = tree
+        self.partials = partials
+        self.objects = ObjectFiles(root.objects_fd)
+        self.sources = OpenReplicas(self.objects)
+        self.uses = Uses()
+        self.use_check = UseCheck(root.partial_fd)
+        self.own_reads = OwnReads()
+        # Guards objects, links and their rows. Usually held for well under 1 ms.
+        self.lock = LastUsesLock()
+        self._half_dropped: dict[bytes, Replica] = {}
+        self._damaged: dict[bytes, Damaged | None] = {}
+        self._damaged_lock = threading.Lock()
+
+    def checked(self, version_id: bytes) -> Replica | None:
+        """The replica if it may be served; quarantines a modified one. Needs the lock."""
+        replica = self.index.find(version_id)
+        if replica is None or not replica.trusted:
+            return None
+        if self.uses.leaving(version_id):
+            return None  # eviction may have deleted its files, which is no damage
+        stamp = self.objects.stamp(version_id)
+        if stamp == replica.stamp:
+            return replica
+        since_ns = self.objects.editable_since_ns
+        changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
+        if stamp and changed and since_ns is not None and stamp.ctime_ns >= since_ns:
+            self._leave_to_job(version_id)
+            return None
+        log.warning(
+            "the copy of %s was modified (%s, expected %s); quarantined",
+            os.fsdecode(replica.path),
+            stamp,
+            replica.stamp,
+        )
+        self.quarantine(replica)
+        return None
+
+    def _leave_to_job(self, version_id: bytes) -> None:
+        """Forget a replica that the cache's job has changed. Its link stays, as the job's file."""
+        self.sources.withhold(version_id)
+        self.lock.close_later(fd := self.objects.keep(version_id))
+        self.objects.remove(version_id)
+        with suppress(OSError):
+            os.utime(f"/proc/self/fd/{fd}")  # see ``copies.was_written``
+        self.sources.uncache(version_id)
+        self.index.delete(version_id)
+        with self._damaged_lock:
+            self._damaged[version_id] = None
+
+    def other_versions(self, version: FileVersion) -> list[bytes]:
+        """The other cached versions of this source. A file at the same path on another file system,
+        such as a user's own mount, is not one of them."""
+        others = self.index.versions_of(version.path).keys() - {version.version_id}
+        found = filter(None, map(self.objects.manifest, others))
+        return [other.version_id for other, _ in found if other.home == version.home]
+
+    # --- removal ----------------------------------------------------------------------------------
+
+    def drop(self, replica: Replica) -> None:
+        """Remove a replica's links, files and row. Needs the lock. Raises LocalError."""
+        self._half_dropped[replica.version_id] = replica
+        with suppress(NoSpace):  # deleting the files needs no space, and frees some
+            self.index.doubt(replica.version_id)
+        self._remove_files(replica)
+        self.sources.uncache(replica.version_id)
+        self.index.delete(replica.version_id)
+        del self._half_dropped[replica.version_id]
+
+    def drop_if_there(self, version_id: bytes) -> None:
+        """Remove a replica and all links to it. Raises LocalError."""
+        with self.lock:
+            replica = self.index.find(version_id)
+            if replica is not None:
+                self.drop(replica)
+
+    def retry_drops(self) -> None:
+        """Finish the removals that a disk error interrupted.
+
+        Tries all of them, then raises the first LocalError.
+        """
+        failed: LocalError | None = None
+        with self.lock:
+            for replica in list(self._half_dropped.values()):
+                try:
+                    self.drop(replica)
+                except LocalError as error:
+                    failed = failed or error
+        if failed is not None:
+            raise failed
+
+    def unlink_all(self, replica: Replica) -> list[User]:
+        """Remove all users' links to a replica; returns those users."""
+        users = self.index.links(replica.version_id)
+        for user in users:
+            self.tree.unlink(user, replica.path, replica.stamp.inode)
+        status = self.objects.status(replica.version_id)
+        if status is not None and status.st_nlink > 1:
+            # A rebuilt index may not know all links.
+            users += self.tree.unlink_all(replica.path, Stamp.of(status).inode)
+        return users
+
+    def _remove_files(self, replica: Replica) -> None:
+        self.unlink_all(replica)
+        # Freeing a large file is slow, so it happens after the lock is released.
+        self.lock.close_later(self.objects.keep(replica.version_id))
+        self.objects.remove(replica.version_id)
+
+    # --- quarantine -------------------------------------------------------------------------------
+
+    def quarantine(self, replica: Replica) -> None:
+        """Stop serving a copy that may be corrupt. Needs the lock. Raises LocalError."""
+        version_id = replica.version_id
+        self.sources.withhold(version_id)
+        stamp = self.objects.stamp(version_id)
+        users = self.unlink_all(replica)
+        # Nothing can be salvaged from a replaced or resized file.
+        same_file = stamp is not None and (stamp.inode, stamp.size_bytes) == (
+            replica.stamp.inode,
+            replica.stamp.size_bytes,
+        )
+        taken_back = self.take_back(version_id) if same_file else None
+        if taken_back is None:
+            self.drop(replica)
+        else:
+            taken_back = dataclasses.replace(taken_back, users=tuple(users))
+        with self._damaged_lock:
+            self._damaged[version_id] = taken_back
+
+    def take_back(self, version_id: bytes) -> Damaged | None:
+        """Turn an object into a resumable partial file; None if that is not possible.
+
+        A crash leaves either a DOUBTFUL row with its object, or a partial file. Raises LocalError.
+        """
+        if self.objects.stamp(version_id) is None:
+            return None  # the usual case for a new download, which must not wait for the lock
+        name = object_name(version_id)
+        with self.lock, disk_errors(f"move {name} to the partial files"):
+            half_dropped = self._half_dropped.get(version_id)
+            if half_dropped is not None:  # else ``retry_drops`` would drop its successor
+                self.drop(half_dropped)
+                return None
+            status = self.objects.status(version_id)
+            decoded = self.objects.manifest(version_id)
+            if status is None or decoded is None or status.st_size != decoded[0].size_bytes:
+                return None
+            if may_be_written(name, self.objects.fd):
+                return None  # a writer could change chunks after they are verified
+            version, manifest = decoded
+            version = dataclasses.replace(version, data_bytes=sparse_data_bytes(status))
+            self.index.doubt(version_id)
+            if not self.partials.adopt(version, manifest, (name, self.objects.fd)):
+                return None
+            self.objects.remove_manifest(version_id)
+            self.index.delete(version_id)
+            self.sources.uncache(version_id)
+            return Damaged(version, manifest.layout.chunk_size_bytes)
+
+    def lose(self, version_id: bytes) -> None:
+        """Drop an already announced copy, and report it in ``take_damaged``. Raises LocalError."""
+        with self._damaged_lock:
+            self._damaged[version_id] = None
+        self.drop_if_there(version_id)
+
+    def take_damaged(self) -> dict[bytes, Damaged | None]:
+        """The copies quarantined or lost since the last call and not yet repaired, by version id.
+        The value is None if nothing could be salvaged."""
+        with self._damaged_lock:
+            damaged, self._damaged = self._damaged, {}
+        return damaged
+
+    def is_damaged(self, version_id: bytes) -> bool:
+        """Whether ``take_damaged`` will report it."""
+        return version_id in self._damaged
+
+    def users_of_damaged(self, version_id: bytes) -> Sequence[User]:
+        """The users who had links to a quarantined copy."""
+        with self._damaged_lock:
+            damaged = self._damaged.get(version_id)
+        return () if damaged is None else damaged.users
+
+    def repaired(self, version_id: bytes) -> None:
+        """Forget the damage to a copy that has been published again."""
+        with self._damaged_lock:
+            self._damaged.pop(version_id, None)
+
+    # --- for the evictor --------------------------------------------------------------------------
+
+    @contextmanager
+    def unused(self, version_ids: Sequence[bytes]) -> Iterator[set[bytes]]:
+        """Yield those of at most ``FILES_MAX`` replicas that are not open; see ``UseCheck``."""
+        names = {object_name(version_id): version_id for version_id in version_ids}
+        for version_id in version_ids:
+            self.sources.uncache(version_id)  # stays open if a peer is being served
+        with (
+            self.own_reads.suspended(version_ids),
+            disk_errors("find out which files are in use"),
+            self.use_check.unused(list(names), self.objects.fd) as unused,
+        ):
+            yield {names[name] for name in unused}
+
+    def remove_files(self, version_id: bytes) -> Replica | None:
+        """Remove a replica's links and files, and return its row; None if it has none."""
+        with self.lock:
+            replica = self.index.find(version_id)
+            if replica is not None:
+                self._half_dropped[version_id] = replica
+                self._remove_files(replica)
+            return replica
+
+    def remove_rows(self, replicas: Sequence[Replica]) -> None:
+        """Remove the rows that ``remove_files`` returned."""
+        with self.lock:
+            self.index.delete_all(replicas)
+            for replica in replicas:
+                self._half_dropped.pop(replica.version_id, None)
+        try:
+            self.index.shorten_log()
+        except NoSpace as error:  # the next call will have more space
+            log.info("%s", error)

@@ -1,0 +1,516 @@
+"""``cp -r`` publishes no marker that points to an incomplete checkpoint."""
+
+import errno
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import fsspec
+import pytest
+
+import swarmcache
+from swarmcache.base.locations import COPY_PREFIX
+from swarmcache.client.cp import publication, staging, temp_files
+from swarmcache.client.cp.copy import copy_files
+from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES
+from swarmcache.client.daemon_client import Client
+from swarmcache.commands.cp.main import run_cp
+from swarmcache.commands.doctor.clean import clean
+from tests.support.disk_helpers import as_stranger, needs_root
+from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
+
+SHARD_BYTES = MARKER_MAX_BYTES + 1
+SECOND_NS = 10**9
+
+
+def save(run, step):
+    """Write a checkpoint as DeepSpeed and PyTorch do: the markers come last."""
+    directory = run / f"step{step}"
+    (directory / "shards").mkdir(parents=True)
+    written = [directory / "shards" / "0", directory / "shards" / "1"]
+    for shard in written:
+        shard.write_bytes(bytes([step]) * SHARD_BYTES)
+    written += [directory / ".metadata", directory / "shards", directory, run / "latest"]
+    (directory / ".metadata").write_text("2 shards")
+    (run / "latest").write_text(directory.name)
+    (run / "best").unlink(missing_ok=True)
+    (run / "best").symlink_to(directory.name)
+    for index, path in enumerate(written):
+        os.utime(path, ns=(0, (100 * step + 4 * index) * SECOND_NS))
+
+
+def visible(top):
+    return {
+        str(path.relative_to(top)): (
+            os.readlink(path) if path.is_symlink() else path.is_file() and path.read_bytes()
+        )
+        for path in top.rglob("*")
+        if COPY_PREFIX not in str(path)
+    }
+
+
+def hidden(top):
+    return [path for path in top.rglob(f"{COPY_PREFIX}*") if COPY_PREFIX not in str(path.parent)]
+
+
+def assert_resumable(run):
+    named = {(run / "latest").read_text(), os.readlink(run / "best")}
+    for step in named | {path.name for path in run.glob("step*")}:
+        assert (run / step / ".metadata").exists()
+        for shard in "01":
+            assert (run / step / "shards" / shard).stat().st_size == SHARD_BYTES
+
+
+def cp(*paths, **options):
+    *sources, destination = map(os.fsencode, paths)
+    client = Client(b"/nonexistent/daemon.sock")
+    return list(copy_files(client, sources, destination, recursive=True, **options))
+
+
+def errors(outcomes):
+    return {os.path.basename(each.source).decode(): each.error for each in outcomes if each.error}
+
+
+@pytest.fixture
+def local(tmp_path):
+    for step in (2, 3):
+        save(tmp_path / "local" / "run", step)
+    return tmp_path / "local" / "run"
+
+
+@pytest.fixture
+def remote(tmp_path):
+    save(tmp_path / "server" / "run", 1)
+    return tmp_path / "server" / "run"
+
+
+@pytest.mark.parametrize("by_pattern", [False, True])
+def test_the_destination_is_resumable_around_every_rename(local, remote, monkeypatch, by_pattern):
+    rename, published = os.rename, []
+
+    def checked(source, target):
+        assert_resumable(remote)
+        rename(source, target)
+        published.append(os.path.basename(target))
+
+    monkeypatch.setattr(os, "rename", checked)
+    outcomes = cp(*sorted(local.glob("[ls]*")), remote) if by_pattern else cp(local, remote.parent)
+
+    assert errors(outcomes) == {}
+    assert published[:3] == [b"step2", b"step3", b"latest"]
+    assert (remote / "latest").read_text() == "step3"
+    assert hidden(remote) == []
+    assert (remote / "step2").stat().st_mtime_ns == (local / "step2").stat().st_mtime_ns
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_a_failure_of_any_call_leaves_a_resumable_destination(local, remote, monkeypatch, seed):
+    chance = random.Random(seed)
+    name = chance.choice(["mkdir", "fsync", "rename", "symlink", "open", "pwrite", "scandir"])
+    call, left = getattr(os, name), [chance.randrange(2 if name == "symlink" else 6)]
+
+    def failing(*arguments, **options):
+        left[0] -= 1
+        if left[0] == -1:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return call(*arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, name, failing)
+        outcomes = cp(local, remote.parent)
+
+    assert_resumable(remote)
+    assert errors(outcomes) or visible(local).items() <= visible(remote).items()
+    assert errors(cp(local, remote.parent)) == {}
+    assert visible(local).items() <= visible(remote).items()
+
+
+def test_files_in_an_existing_directory_are_published_oldest_first(tmp_path, monkeypatch):
+    (tmp_path / "local" / "sub").mkdir(parents=True)
+    (tmp_path / "remote" / "sub").mkdir(parents=True)
+    files = [("z", 1, 1), ("sub/y", 2, 1), ("x", 3, 9), (".metadata", 3, 1), ("sub/a", 4, 1)]
+    for name, second, size_bytes in files:
+        (tmp_path / "local" / name).write_bytes(bytes(size_bytes))
+        os.utime(tmp_path / "local" / name, (second, second))
+    (tmp_path / "local" / "link").symlink_to("z")
+    os.utime(tmp_path / "local" / "link", (0, 0), follow_symlinks=False)
+    rename, published = os.rename, []
+    monkeypatch.setattr(os, "rename", lambda a, b: (rename(a, b), published.append(b)))
+
+    cp(f"{tmp_path}/local/.", tmp_path / "remote")
+
+    expected = [name for name, _, _ in files] + ["link"]
+    assert published == [bytes(tmp_path / "remote" / name) for name in expected]
+
+
+def test_a_directory_is_synced_before_its_markers_and_at_the_end(tmp_path, monkeypatch):
+    for top in ("local", "remote"):
+        (tmp_path / top).mkdir()
+    sizes = {"0": SHARD_BYTES, "1": SHARD_BYTES, "a": 1, "b": 1, "index": SHARD_BYTES}
+    for second, (name, size_bytes) in enumerate(sizes.items()):
+        (tmp_path / "local" / name).write_bytes(bytes(size_bytes))
+        os.utime(tmp_path / "local" / name, (second, second))
+    rename, calls = os.rename, []
+    monkeypatch.setattr(os, "rename", lambda a, b: (rename(a, b), calls.append(b.split(b"/")[-1])))
+    monkeypatch.setattr(publication, "sync_directory", lambda _: calls.append(b"SYNC"))
+
+    assert errors(cp(f"{tmp_path}/local/.", tmp_path / "remote")) == {}
+
+    assert calls == b"0 1 SYNC a b SYNC index SYNC".split()
+
+
+def test_a_failed_final_sync_is_an_error(local, remote, monkeypatch):
+    def sync(_):
+        if os.readlink(remote / "best") == "step3":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr(publication, "sync_directory", sync)
+
+    assert "cannot sync" in errors(cp(local, remote.parent))["run"]
+
+
+@pytest.mark.parametrize("names", [["best", "latest"], ["best"], ["best/", "latest"], ["."]])
+def test_a_named_link_is_followed_with_a_notice(local, tmp_path, capsys, names):
+    (copy := tmp_path / "copy").mkdir()
+    sources = [f"{local}/{name}" for name in names]
+
+    assert run_cp(lambda on_progress: cp(*sources, copy), progress=False) == 0
+
+    assert (copy / "best").is_symlink() == (names == ["."])
+    notice = f"'{copy}/best': its source is a symbolic link, which is followed"
+    assert (notice in capsys.readouterr().err) == ("best" in names)
+
+
+def test_an_interruption_changes_nothing(local, remote):
+    before = visible(remote.parent)
+
+    def interrupt(progress):
+        if progress.source.endswith(b"step3/shards/1"):
+            raise KeyboardInterrupt
+
+    for destination in (remote.parent, remote.parent / "new"):
+        with pytest.raises(KeyboardInterrupt):
+            cp(local, destination, on_progress=interrupt)
+        assert (visible(remote.parent), hidden(remote.parent)) == (before, [])
+
+
+def once_at(suffix, action):
+    """A progress callback that runs ``action`` when a file with this suffix is first copied."""
+    pending = [action]
+    return lambda progress: progress.source.endswith(suffix) and pending and pending.pop()()
+
+
+def test_a_checkpoint_that_is_removed_during_the_copy_does_not_appear(local, remote):
+    rotate = once_at(b"step3/.metadata", lambda: shutil.rmtree(local / "step2"))
+
+    found = errors(cp(local, remote.parent, on_progress=rotate))
+
+    assert found["0"] == "it was removed during the copy"
+    assert found["step2"] == found["latest"]
+    assert found["latest"] == f"withheld, because '{local}/step2/shards/0' was not copied"
+    assert {path.name for path in remote.glob("step*")} == {"step1"}
+    assert_resumable(remote)
+
+
+def test_after_a_failure_only_older_new_directories_appear(local, remote):
+    (local / "meta").mkdir()
+    (local / "meta" / "newest").write_text("step3")
+    os.utime(local / "meta", (1, 1))
+    damage = once_at(b"step3/shards/0", (local / "step3/shards/1").unlink)
+
+    found = errors(cp(local, remote.parent, on_progress=damage))
+
+    assert set(found) == {"1", "step3", "meta", "latest", "best"}
+    assert {path.name for path in remote.iterdir()} == {"step1", "step2", "latest", "best"}
+    assert_resumable(remote)
+
+
+def test_a_checkpoint_that_is_saved_during_the_copy_comes_with_its_marker(local, remote):
+    (local / "args").write_text("copied before the marker")
+
+    outcomes = cp(local, remote.parent, on_progress=once_at(b"args", lambda: save(local, 4)))
+
+    assert errors(outcomes) == {}
+    assert (remote / "latest").read_text() == "step4"
+    assert_resumable(remote)
+
+
+def replace(path, content):
+    path.with_name("temporary").write_bytes(content)
+    path.with_name("temporary").rename(path)
+
+
+@pytest.mark.parametrize("size_bytes", [1, SHARD_BYTES])
+def test_a_checkpoint_that_is_overwritten_during_the_copy_is_withheld(local, remote, size_bytes):
+    def save_again(content):
+        for name in "012":
+            replace(local / "step3" / "shards" / name, content * size_bytes)
+
+    save_again(b"a")
+
+    outcomes = cp(
+        local, remote.parent, on_progress=once_at(b"3/shards/1", lambda: save_again(b"b"))
+    )
+
+    assert errors(outcomes)["0"] == "it was overwritten during the copy"
+    assert not (remote / "step3").exists()
+    assert_resumable(remote)
+
+
+def test_a_growing_log_and_a_moved_marker_withhold_nothing(local, remote):
+    (local / "step3" / "train.log").write_bytes(bytes(SHARD_BYTES))
+
+    def go_on():
+        time.sleep(0.02)  # a later tick of the ctime
+        replace(local / "latest", b"step2")
+        with open(local / "step3" / "train.log", "ab") as log:
+            log.write(b"more")
+
+    assert errors(cp(local, remote.parent, on_progress=once_at(b"2/shards/0", go_on))) == {}
+    assert (remote / "latest").read_text() == "step3"
+
+
+def append(path, content):
+    with path.open("ab") as file:
+        file.write(content)
+
+
+LOGS = {
+    "slurm-7.out": "\x1b[32m 10%|█\b\r".encode(),
+    "job.o7": b"caf\xe9\n" * 200_000,
+    "metrics.jsonl": b'{"loss": 1}\n{"lo',
+    "metrics.csv": b"step,loss\r\n",
+    "stderr": b"",
+    "rotated.log": bytes(SHARD_BYTES),
+    "events.out.tfevents.1.node": b"\x18\0\0\0",
+    "run-1.wandb": b":W&B\xe1\xbe\0",
+}
+
+
+@pytest.mark.parametrize("name", LOGS)
+@pytest.mark.parametrize("while_read", [True, False])
+def test_a_growing_log_is_copied_up_to_the_length_that_it_had(local, tmp_path, name, while_read):
+    (log := local / name).write_bytes(LOGS[name])
+    before, trigger = visible(local), name.encode() if while_read else b"3/shards/1"
+
+    def grow(progress):
+        if progress.source.endswith(trigger):
+            append(log, b"more")
+
+    outcomes = cp(local, tmp_path / "new", on_progress=grow)
+
+    assert errors(outcomes) == {}
+    assert visible(tmp_path / "new") == before
+    assert [(each.source, each.notes) for each in outcomes if each.notes] == [(bytes(log), [GROWN])]
+
+
+@pytest.mark.parametrize("redirection", [">", ">>", "| tee"])
+@pytest.mark.parametrize("source", [".", "output"])
+def test_the_output_of_a_running_program_is_copied(local, tmp_path, redirection, source):
+    command, pipe = f"cat {redirection} output", subprocess.PIPE
+    (log := local / "output").touch()
+    with subprocess.Popen(["sh", "-c", command], cwd=local, stdin=pipe, stdout=pipe) as job:
+
+        def step():
+            size_bytes, end_s = log.stat().st_size, time.monotonic() + 60
+            os.write(job.stdin.fileno(), b"step\n")
+            while log.stat().st_size == size_bytes:
+                assert time.monotonic() < end_s
+                time.sleep(0.001)
+
+        step()
+        outcomes = cp(f"{local}/{source}", tmp_path, on_progress=once_at(b"output", step))
+        job.communicate()
+
+    assert errors(outcomes) == {}
+    assert (tmp_path / "output").read_bytes() == b"step\n"
+    assert [note for each in outcomes for note in each.notes] == [GROWN]
+    assert "the source has changed since" in [each.not_registered for each in outcomes]
+
+
+@pytest.mark.parametrize("content", ["f", "first", "other", "another run"])
+def test_a_log_that_is_rewritten_while_it_is_read_fails(local, remote, content):
+    (log := local / "train.log").write_text("first")
+    os.utime(log, (1, 1))
+
+    outcomes = cp(local, remote, on_progress=once_at(b".log", lambda: log.write_text(content)))
+
+    assert errors(outcomes)["train.log"] == "the source was changed while it was copied"
+
+
+@pytest.mark.parametrize("trigger", [b"model", b"3/shards/1"])
+@pytest.mark.parametrize(
+    "start", [b"", b"PK\3\4", b"\0 \0\0\0\0\0\0{" + b" " * SHARD_BYTES], ids=len
+)
+def test_a_growing_checkpoint_is_withheld_with_its_markers(local, remote, trigger, start):
+    (model := local / "step3" / "model").write_bytes(start)
+
+    outcomes = cp(local, remote.parent, on_progress=once_at(trigger, lambda: append(model, b"\0")))
+
+    assert set(errors(outcomes)) == {"model", "step3", "latest", "best"}
+    assert {path.name for path in remote.glob("step*")} == {"step1", "step2"}
+    assert_resumable(remote)
+
+
+def test_a_large_marker_comes_with_what_it_points_to(local, remote):
+    (local / "z").mkdir()
+    replace(local / "z" / "index", b"old".ljust(SHARD_BYTES))
+
+    def save_another():
+        (local / "new").write_bytes(bytes(SHARD_BYTES))
+        replace(local / "z" / "index", b"new".ljust(SHARD_BYTES))
+
+    assert errors(cp(local, remote.parent, on_progress=once_at(b"2/shards/0", save_another))) == {}
+    assert (remote / (remote / "z" / "index").read_text().strip()).exists()
+
+
+def test_ranks_that_create_the_same_directory_are_merged(tmp_path):
+    for rank in "01":
+        (tmp_path / rank / "step" / "shards").mkdir(parents=True)
+        (tmp_path / rank / "step" / "shards" / rank).write_text(rank)
+        (tmp_path / rank / "step" / "config").write_text(rank)
+        os.utime(tmp_path / rank / "step" / "config", (1, 1))
+    (server := tmp_path / "server").mkdir()
+
+    other = once_at(b"shards/0", lambda: cp(tmp_path / "1" / "step", server))
+    outcomes = cp(tmp_path / "0" / "step", server, on_progress=other)
+
+    assert errors(outcomes) == {}
+    assert sorted(os.listdir(server / "step" / "shards")) == ["0", "1"]
+    assert (server / "step" / "config").read_text() == "0"
+    assert (server / "step" / "config").stat().st_mtime > 1  # a node may have cached the other
+    assert hidden(server) == []
+
+
+def test_a_missing_source_withholds_only_what_could_be_its_marker(local, remote):
+    sources = [local / name for name in ("latest", "step2", "step2/shards/0", "step9")]
+
+    assert set(errors(cp(*sources, remote))) == {"step9", "latest"}
+    assert {path.name for path in remote.iterdir()} == {"step1", "step2", "0", "latest", "best"}
+    assert (remote / "latest").read_text() == "step1"
+
+
+def test_a_repeated_copy_says_once_that_files_were_identical(local, remote, capsys):
+    cp(local, remote.parent)
+
+    assert run_cp(lambda on_progress: cp(local, remote.parent), progress=False) == 0
+
+    first, counted = (line for line in capsys.readouterr().err.splitlines() if "identical" in line)
+    assert str(remote) in first
+    assert counted.endswith(" more: the destination was already identical")
+
+
+def test_a_full_disk_is_recognised_by_its_errno(local, remote, monkeypatch):
+    def full(_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", full)
+    files = fsspec.filesystem("swarmcache", socket_path="/nonexistent/daemon.sock")
+
+    with pytest.raises(swarmcache.CopyFailed) as copy:
+        files.client.cp(local, remote)
+    with pytest.raises(OSError, match=r"new': No space left on device$") as write:
+        files.pipe_file(str(remote / "new"), b"data")
+
+    assert copy.value.__cause__.errno == write.value.errno == errno.ENOSPC
+
+
+def test_more_directories_than_locks_are_staged(tmp_path, monkeypatch):
+    monkeypatch.setattr(staging, "LOCKED_MAX", 2)
+    for name in "abcde":
+        for top in ("local", "remote"):
+            (tmp_path / top / name).mkdir(parents=True)
+        (tmp_path / "local" / name / "file").write_text(name)
+    seen = []
+
+    def look(progress):
+        seen.append(len(os.listdir("/proc/self/fd")))
+        assert clean([tmp_path / "remote"]) == 0
+
+    assert errors(cp(f"{tmp_path}/local/.", tmp_path / "remote", on_progress=look)) == {}
+    assert visible(tmp_path / "remote") == visible(tmp_path / "local")
+    assert seen[-1] <= seen[0] + 1
+
+
+KILLED = f"""
+import os, sys
+sys.path.insert(0, {str(PACKAGE_PARENT)!r})
+from swarmcache import Client
+Client("/nonexistent/daemon.sock").cp(
+    *sys.argv[1:], lambda progress: progress.source.endswith(b"1") and os.kill(os.getpid(), 9)
+)
+"""
+
+
+@pytest.mark.parametrize("cleaner", ["cp", "doctor"])
+def test_what_a_killed_copy_has_staged_is_removed(local, remote, cleaner):
+    killed = subprocess.run([sys.executable, "-c", KILLED, local, remote.parent], check=False)
+    assert killed.returncode == -signal.SIGKILL
+    assert_resumable(remote)
+    (left,) = hidden(remote)
+
+    if cleaner == "cp":
+        notes = [note for outcome in cp(local, remote.parent) for note in outcome.notes]
+        assert notes == [f"removed {left.name}, left by a killed copy"]
+    else:
+        assert clean([remote.parent]) == 0
+
+    assert hidden(remote) == []
+
+
+def test_the_staging_directory_of_another_host_is_removed_when_it_is_old(tmp_path):
+    fd, path = temp_files.make_staging(bytes(tmp_path), locked=False)
+    os.close(fd)
+    (kept := tmp_path / "kept").mkdir()
+    (kept / "file").touch()
+    Path(os.fsdecode(path), "link").symlink_to(kept)
+    foreign = kept.rename(tmp_path / f"{COPY_PREFIX}{'0' * 12}-{'1' * 16}.d")  # has no lock file
+    shutil.copytree(foreign, kept)
+    directory_fd = os.open(tmp_path, os.O_RDONLY)
+
+    def removed(later_s):
+        names, now_s = os.listdir(tmp_path), time.time() + later_s
+        found = temp_files.remove_left_over(directory_fd, names, None, now_s, pytest.fail)
+        return [os.fsencode(each.name) for each in found]
+
+    assert removed(0) == []
+    assert removed(temp_files.ABANDONED_AFTER_S + 1) == [os.path.basename(path)]
+    assert (kept / "file").exists()
+    assert (foreign / "file").exists()
+    os.close(directory_fd)
+
+
+@needs_root
+def test_an_unreadable_shard_withholds_its_directory(root):
+    root.mkdir()
+    root.chmod(0o777)
+    with as_stranger():
+        save(root / "run", 1)
+        (root / "run/step1/shards/1").chmod(0)
+
+        with pytest.raises(swarmcache.CopyFailed, match=r"shards/1.*Permission denied.*1 more"):
+            swarmcache.Client("/nonexistent/daemon.sock").cp(root / "run", root / "copy")
+
+        assert os.listdir(root) == ["run"]
+
+
+@pytest.mark.slow
+def test_the_api_copies_a_directory_and_caches_its_files(local, remote, tmp_path):
+    (local / "step3" / "shards" / "0").chmod(0o444)
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "nodes").mkdir()
+    with LocalDaemons(tmp_path / "nodes") as daemons:
+        daemons.start_tracker()
+        with swarmcache.Client(daemons.start_daemon("node").socket) as client:
+            assert client.cp(local, remote.parent) == str(remote)
+            assert client.cp(tmp_path / "empty", remote / "new") == str(remote / "new")
+
+            assert client.get(remote / "step3" / "shards" / "0").hit
+            assert client.get(remote / "latest").hit
+    assert (remote / "step3" / "shards" / "0").stat().st_mode & 0o777 == 0o444
+    assert (remote / "new").is_dir()

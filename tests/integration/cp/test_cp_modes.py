@@ -1,0 +1,84 @@
+"""``cp`` of a cached copy gives the modes that ``cp`` of the original would."""
+
+import os
+import shutil
+import stat
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from swarmcache import Client
+from swarmcache.client.cp.modes import PRIVATE
+from tests.integration.cp.test_cp_checkpoints import cp
+from tests.support.local_daemons import LocalDaemons
+
+pytestmark = pytest.mark.slow
+
+DIRECTORIES = {"open": 0o755, "team": 0o750, "team/empty": 0o755, "own": 0o700}
+FILES = {"open/a": 0o644, "open/secret": 0o600, "team/tool": 0o750, "own/b": 0o664}
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    with LocalDaemons(tmp_path_factory.mktemp("modes")) as local:
+        local.start_tracker()
+        with Client(local.start_daemon().socket) as client:
+            yield client
+
+
+@pytest.fixture
+def original(tmp_path):
+    umask = os.umask(0o022)
+    (top := tmp_path / "original").mkdir()
+    for name, mode in DIRECTORIES.items():
+        (top / name).mkdir(mode)
+    for name, mode in FILES.items():
+        (top / name).write_text(name)
+        (top / name).chmod(mode)
+    yield top
+    os.umask(umask)
+
+
+def modes(top):
+    paths = [top, *top.rglob("*")]
+    return {str(each.relative_to(top)): stat.S_IMODE(each.stat().st_mode) for each in paths}
+
+
+def test_the_result_has_the_modes_of_the_original_and_of_what_a_job_added(client, original):
+    copy, result = Path(client.get(original, strict=True)), original.with_name("result")
+    (copy / "out").mkdir(0o750)
+    (copy / "out/log").touch(0o640)
+
+    outcomes = cp(copy, result, register=False)
+    outcomes += cp(copy / "open/a", result / "single", register=False)
+
+    assert modes(result) == modes(original) | {"out": 0o750, "out/log": 0o640, "single": 0o644}
+    assert not [each for each in outcomes if each.error or each.notes]
+
+
+def test_without_its_original_the_result_is_private(client, original):
+    copy, result = Path(client.get(original, strict=True)), original.with_name("result")
+    shutil.rmtree(original / "open")
+
+    outcomes = cp(copy, result, register=False)
+
+    assert modes(result / "open") == {".": 0o700, "a": 0o600, "secret": 0o600}
+    assert [each.notes for each in outcomes if each.notes] == [[PRIVATE]] * 2
+
+
+def test_the_result_of_an_unpacked_archive_is_open(client, original):
+    with tarfile.open(archive := original.with_suffix(".tar"), "w") as tar:
+        tar.add(original / "open/a", "sub/a")
+
+    cp(client.extract(archive), result := original.with_name("result"), register=False)
+
+    assert modes(result) == {".": 0o755, "sub": 0o755, "sub/a": 0o444}
+
+
+def test_a_sticky_directory_outside_a_cache_keeps_its_mode(original):
+    original.chmod(0o1700)
+
+    cp(original, result := original.with_name("result"), register=False)
+
+    assert modes(result) == modes(original)

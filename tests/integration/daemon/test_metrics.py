@@ -1,0 +1,157 @@
+"""The metrics of real servers, read with Prometheus's own parser."""
+
+from __future__ import annotations
+
+import os
+import re
+import textwrap
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import aiohttp
+import pytest
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.parser import text_string_to_metric_families
+
+from swarmcache.base.clock import now_s
+from swarmcache.base.units import HostPort
+from swarmcache.commands.app import run
+from swarmcache.errors import REASON_CODES, LocalError
+from swarmcache.net.metrics import CACHE_S, serving_metrics
+from tests.support.local_daemons import LocalDaemons, Server
+from tests.support.reference import DOCS
+
+SECRET_NAME = "the-name-of-a-source"
+SMALL_CACHE_WITH_METRICS = "[daemon]\nmetrics = '127.0.0.1:0'\n[cache]\nmax_usage = '32MB'\n"
+
+
+def too_large(path: Path) -> Path:
+    """Make a file that does not fit into that cache."""
+    with path.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, 33_000_000)
+    return path
+
+
+def metrics_url(server: Server) -> str:
+    """The URL that the server printed on stderr."""
+    return server.said().partition(" metrics at ")[2].splitlines()[0]
+
+
+def figures(server: Server) -> dict[str, float]:
+    """The samples, keyed by name and label values."""
+    with urllib.request.urlopen(metrics_url(server), timeout=30) as answer:
+        text = answer.read().decode()
+    assert SECRET_NAME not in text
+    return {
+        " ".join([sample.name, *sample.labels.values()]): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+
+
+def family_names(server):
+    """The names of all metrics, including those without a sample."""
+    with urllib.request.urlopen(metrics_url(server), timeout=30) as answer:
+        return re.findall(r"(?m)^# TYPE (\w+)", answer.read().decode())
+
+
+@pytest.fixture
+def local(tmp_path: Path) -> Iterator[LocalDaemons]:
+    with LocalDaemons(tmp_path) as local:
+        yield local
+
+
+@pytest.mark.slow
+def test_tracker_and_daemons_export_their_counters(local: LocalDaemons, tmp_path: Path) -> None:
+    source = tmp_path / SECRET_NAME
+    source.write_bytes(bytes(300_000))
+    tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
+    a = local.start_daemon("a", "[daemon]\nmetrics = '127.0.0.1:0'\n")
+    b = local.start_daemon("b", "[daemon]\nmetrics = '127.0.0.1:0'\n")
+
+    for node in (a, b, b):
+        node.get(source)
+
+    assert b.status()["node"]["disk"]["file_count"] == 1  # metrics use the last disk status
+    of_a, of_b = figures(a), figures(b)
+    assert of_a["swarmcache_file_server_read_bytes_total"] == 300_000
+    assert of_a["swarmcache_peer_sent_bytes_total"] == 300_000
+    assert of_b["swarmcache_peer_received_bytes_total"] == 300_000
+    assert of_b["swarmcache_file_server_read_bytes_total"] == 0
+    assert (of_b["swarmcache_requests_total"], of_b["swarmcache_hits_total"]) == (2, 1)
+    assert of_b["swarmcache_tracker_connected"] == 1
+    assert of_b[f"swarmcache_disk_files {b.cache_dir}"] == 1
+    assert of_b[f"swarmcache_disk_lost {b.cache_dir}"] == 0
+    assert of_b["process_resident_memory_bytes"] > 0
+
+    of_tracker = figures(tracker)
+    assert of_tracker["swarmcache_nodes"] == 2
+    assert (of_tracker["swarmcache_files"], of_tracker["swarmcache_replicas"]) == (1, 2)
+    of_server = {name.split()[0]: value for name, value in of_tracker.items() if " " in name}
+    assert of_server["swarmcache_file_server_read_bytes_total"] == 300_000
+    assert of_server["swarmcache_file_server_read_leases_total"] >= 1
+    assert of_server["swarmcache_file_server_slots_used"] == 0
+    assert of_server["swarmcache_file_server_slots_max"] == 8
+
+    documented = set(re.findall(r"`(swarmcache_\w+)`", (DOCS / "metrics.md").read_text()))
+    exported = {name for server in (a, tracker) for name in family_names(server)}
+    assert documented == {name for name in exported if name.startswith("swarmcache_")}
+
+
+def test_the_manual_has_the_scrape_configuration_and_all_reasons_and_alerts(capsys) -> None:
+    def printed(name: str) -> str:
+        assert run(["monitoring", name]) == 0
+        return capsys.readouterr().out
+
+    page = (DOCS / "metrics.md").read_text()
+
+    assert textwrap.indent(printed("prometheus"), "    ") in page
+    alerts = re.findall(r"alert: (\w+)", printed("alerts"))
+    assert re.findall(r"(?m)^\| `(Swarmcache\w+)`", page) == alerts
+    assert [code for code in REASON_CODES if f"| `{code}` |" not in page] == []
+
+
+async def test_failing_disk_gives_an_error_response() -> None:
+    def describe() -> Iterator[Metric]:
+        yield GaugeMetricFamily("x", "Nothing.")
+        raise LocalError("could not ask for free space: it is gone")
+
+    anywhere = HostPort("127.0.0.1", 0)
+    async with (
+        serving_metrics("test", anywhere, describe) as url,
+        aiohttp.ClientSession() as session,
+        session.get(url) as answer,
+    ):
+        assert answer.status == 503
+        assert await answer.text() == "could not ask for free space: it is gone\n"
+
+
+async def test_frequent_scrapes_are_served_from_the_cache() -> None:
+    looks: list[str] = []
+
+    def describe() -> Iterator[Metric]:
+        looks.append("a long one")
+        yield GaugeMetricFamily("x", "Something.")
+
+    async with (
+        serving_metrics("test", HostPort("127.0.0.1", 0), describe) as url,
+        aiohttp.ClientSession() as session,
+    ):
+        began_s = now_s()
+        for number in range(10):
+            version = f"application/openmetrics-text; version=1.0.{number}"
+            async with session.get(url, headers={"Accept": version}) as answer:
+                assert "# TYPE x gauge" in await answer.text()
+        assert len(looks) <= 1 + (now_s() - began_s) / CACHE_S
+
+
+async def test_openmetrics_is_served_on_request() -> None:
+    wanted = {"Accept": "application/openmetrics-text; version=1.0.0"}
+    async with (
+        serving_metrics("test", HostPort("127.0.0.1", 0), lambda: []) as url,
+        aiohttp.ClientSession(headers=wanted) as session,
+        session.get(url) as answer,
+    ):
+        assert answer.content_type == "application/openmetrics-text"
+        assert (await answer.text()).endswith("# EOF\n")

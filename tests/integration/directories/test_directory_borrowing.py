@@ -1,0 +1,122 @@
+"""Links that leave one cached directory but stay within another, on real daemons."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from swarmcache import Client
+from tests.integration.directories import test_directory_commands
+from tests.integration.directories.test_directories import put
+from tests.integration.directories.test_directory_commands import LARGE, USER, run
+
+cluster = test_directory_commands.cluster
+
+LINKS = {
+    "file": "../b/small",
+    "same file": "../b/small",
+    "large": "../b/large",
+    "chain": "../b/alias",
+    "directory": "../b/sub",
+    "same directory": "../b/sub",
+    "out and back": "../a/own",
+}
+
+
+@pytest.fixture
+def top(cluster, request):
+    top = cluster.sources / request.node.name
+    put(top / "a/own", b"own"), put(top / "b/small", b"small"), put(top / "b/large", LARGE)
+    put(top / "b/sub/deep/f", b"f"), put(top / "b/sub/g", b"g")
+    (top / "b/alias").symlink_to("small")
+    (top / "b/sub/inside").symlink_to("deep/f")
+    (top / "b/sub/outside").symlink_to("../small")
+    for name, text in LINKS.items():
+        (top / "a" / name).symlink_to(text)
+    return top
+
+
+def seen(directory):
+    """What a job reads there."""
+    walked = os.walk(directory, followlinks=True)
+    files = (Path(parent, name) for parent, _, names in walked for name in names)
+    return {str(file.relative_to(directory)): file.read_bytes() for file in files}
+
+
+def get(node, path, uid=None):
+    if uid is not None:
+        return test_directory_commands.get(node, path, uid)
+    with Client(node.socket) as client:
+        return Path(client.get(path, strict=True))
+
+
+def borrow(node, top, uid=None):
+    get(node, top / "a", uid), get(node, top, uid)
+    return get(node, top / "a", uid)
+
+
+def test_neither_directory_rewrites_the_links_and_both_are_served(cluster, top):
+    copy = borrow(cluster.a, top)
+    before = {name: (copy / name).lstat().st_ctime_ns for name in LINKS}
+
+    with Client(cluster.a.socket) as client:
+        for source, stale_s in [(top, None), (top / "a", None), (top / "a", 3600), (top, 3600)]:
+            answer = client.get(source, strict=True, max_stale_s=stale_s)
+            assert answer.hit and seen(answer) == seen(source)
+
+    assert {name: os.readlink(copy / name) for name in LINKS} == LINKS
+    assert {name: (copy / name).lstat().st_ctime_ns for name in LINKS} == before
+    run(cluster.a, "verify", top / "a")
+    with Client(cluster.b.socket) as client:
+        answer = client.get(top / "a", strict=True)
+    assert answer.from_file_server_bytes == 0 and seen(answer) == seen(top / "a")
+
+
+def edit_in_place(path):
+    before = path.stat()
+    path.chmod(0o644), path.write_bytes(b"!"), path.chmod(0o444)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert path.stat().st_ctime_ns != before.st_ctime_ns
+
+
+@pytest.mark.parametrize(
+    "change", ["edit of the copy", "removal from the copy", "lost single file"]
+)
+def test_a_link_is_not_borrowed_if_the_parent_shows_something_else(cluster, top, change):
+    copy = borrow(cluster.a, top).parent
+    if change == "edit of the copy":
+        edit_in_place(copy / "b/sub/g")
+    elif change == "removal from the copy":
+        shutil.rmtree(copy / "b/sub/deep")
+    else:
+        before = (top / "b/sub").stat()
+        get(cluster.a, put(top / "b/sub/single"))
+        (top / "b/sub/single").unlink()
+        for directory in (top / "b/sub", copy / "b/sub"):
+            os.utime(directory, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+    assert seen(get(cluster.a, top / "a")) == seen(top / "a")
+
+
+@pytest.mark.as_root
+def test_max_stale_notices_that_the_target_of_a_borrowed_link_is_gone(cluster, top):
+    for name in LINKS.keys() - {"file"}:
+        (top / "a" / name).unlink()
+    os.utime(top / "a", (0, 10**9))  # so that the copy's directory has no recent time
+    copy = borrow(cluster.a, top, USER)
+    assert (copy / "file").is_symlink()
+
+    (copy / "../b/small").unlink()
+    done = cluster.a.run("get", "--strict", "--max-stale", "1h", top / "a", uid=USER)
+
+    assert done.returncode == 0 and seen(copy) == seen(top / "a")
+
+
+def test_a_hold_of_the_inner_directory_keeps_the_parent(cluster, top):
+    copy = borrow(cluster.a, top)
+
+    with Client(cluster.a.socket) as client, client.hold(top / "a", strict=True):
+        cluster.a.run("forget", "--unused-for", "0", top)
+
+    assert seen(copy) == seen(top / "a")

@@ -1,0 +1,74 @@
+"""`run` on nodes whose settings or daemons differ in ``cluster.encryption``."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from swarmcache.commands.run.coordinator import main
+from swarmcache.commands.run.messages import Options
+from swarmcache.commands.run.running_daemon import refusal
+from tests.support.local_daemons import LocalDaemons
+
+REQUIRE = '[cluster]\nencryption = "require"\n'
+FIRST_HOST_ENCRYPTS = (
+    "from swarmcache.commands.run.coordinator import main; main.refusal_to_encrypt = str"
+)
+
+
+def test_all_nodes_are_told_to_require_it(tmp_path, monkeypatch):
+    (tmp_path / "config.toml").write_text(REQUIRE)
+    monkeypatch.setenv("SWARMCACHE_CONFIG", str(tmp_path / "config.toml"))
+    monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
+
+    plan, _ = main._prepare("n1,n2", Options([], None, False, None))
+
+    assert plan.options.encrypt
+
+
+@pytest.mark.slow
+def test_a_running_daemon_that_does_not_encrypt_is_reported(tmp_path):
+    command = [Path(sys.executable).with_name("swarmcache"), "run", "true"]
+    environ = {"PATH": os.defpath, "SWARMCACHE_CLUSTER__ENCRYPTION": "require"}
+    with LocalDaemons(tmp_path) as local:
+        environ["SWARMCACHE_SOCKET"] = str(local.start_daemon().socket)
+
+        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
+
+    assert '"require" is not met: the daemon that is running on this node does not' in done.stderr
+
+
+def test_a_tracker_that_is_down_stops_no_job():
+    assert refusal({"node": {"encryption": "require"}, "cluster": None, "reason": "down"}) == ""
+
+
+@pytest.mark.slow
+def test_a_plain_daemon_on_another_node_stops_the_job(tmp_path, monkeypatch):
+    (tmp_path / "file").write_text("secret")
+    with LocalDaemons(tmp_path) as local:
+        node = local.start_daemon()
+        monkeypatch.setenv("SWARMCACHE_SOCKET", str(node.socket))
+        script = "from swarmcache.cli import main; import sys; sys.exit(main())"
+        command = [sys.executable, "-c", f"{FIRST_HOST_ENCRYPTS}\n{script}", "run", "--encrypt"]
+
+        done = subprocess.run(
+            [*command, f"--data=F={tmp_path}/file", "echo", "started"],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+        assert node.listed() == []
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "--encrypt: the daemon that is running on this node does not require" in done.stderr
+    assert done.stderr.count("\n") == 2, done.stderr
+
+
+def test_a_job_does_not_start_without_the_library(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
+    monkeypatch.setitem(sys.modules, "swarmcache.protocol.noise", None)
+
+    assert main.prepare_run(["sh", "-c", "exit 7"], encrypt=True)() == 1
+    assert "pip install --upgrade cryptography" in capsys.readouterr().err

@@ -1,0 +1,38 @@
+"""The table of ``ls`` fits a terminal, and is complete in a pipe."""
+
+import pytest
+from rich.cells import cell_len
+
+from swarmcache.commands.cache.table import FileTable
+from swarmcache.protocol.local import CachedFile
+
+PATH = "/nfs/projects/speech/" + "模型/long-directory/" * 6 + "model.safetensors"
+
+
+def lines(width, **fields):
+    values = dict(path=PATH.encode(), version_id="", size_bytes=1023 << 30, age_s=119.0, idle_s=1.0)
+    values |= dict(copies=[], pinned_by=["ann"], verified=True, in_use=False, cached_by=["ann"])
+    file = CachedFile(**values | {"replicas_elsewhere": 2} | fields)
+    table = FileTable(file, width)
+    return table.heading(), table.row(file)
+
+
+@pytest.mark.parametrize("fields", [{}, {"verified": False}, {"files": 40_000, "unpacked": True}])
+def test_rows_fit_a_terminal_and_keep_the_name_of_the_file(fields):
+    for width in range(80, 200):
+        heading, row = lines(width, **fields)
+
+        assert max(cell_len(heading), cell_len(row)) <= width
+        assert "  /" in row and "safetensors" in row
+
+
+def test_a_pin_shows_without_its_column():
+    heading, row = lines(80)
+
+    assert heading.split() == ["size", "age", "used", "state", "path"]
+    assert row.split()[:5] == ["1023.0", "GiB", "119s", "1s", "pinned"]
+
+
+@pytest.mark.parametrize("width", [None, 250])
+def test_a_pipe_and_a_wide_terminal_get_everything(width):
+    assert lines(width)[1].split()[4:] == ["2", "idle", "ann", "ann", PATH]

@@ -1,0 +1,129 @@
+"""The removal of a job's directories."""
+
+import os
+import random
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from swarmcache.commands.run.workspace.removal import remove_tree
+
+MIB = 1 << 20
+
+
+def test_a_deep_and_closed_tree_is_removed_without_following_its_links(tmp_path):
+    top, outside = tmp_path / "top", tmp_path / "outside"
+    outside.mkdir()
+    (outside / "file").touch()
+    top.mkdir()
+    fd = os.open(top, os.O_RDONLY)
+    for _ in range(sys.getrecursionlimit() + 1):
+        os.mkdir("below", dir_fd=fd)
+        os.symlink(outside, "link", dir_fd=fd)
+        above, fd = fd, os.open("below", os.O_RDONLY, dir_fd=fd)
+        os.fchmod(above, 0)
+        os.close(above)
+    os.close(fd)
+
+    remove_tree(top)
+
+    assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
+
+
+@pytest.fixture
+def no_threads(monkeypatch):
+    def at_the_process_limit(_):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", at_the_process_limit)
+
+
+def test_a_removal_that_is_cut_short_has_freed_the_largest_files(tmp_path, monkeypatch, no_threads):
+    sizes = [1, 10_000, 20_000, 100_000, 500_000, 2 * MIB]
+    for name in "abc":
+        (tmp_path / name).mkdir()
+        for size in sizes:
+            (tmp_path / name / str(size)).write_bytes(bytes(size))
+    unlink, allowed = os.unlink, [None] * 9
+
+    def killed_after_nine(name, **options):
+        allowed.pop()
+        unlink(name, **options)
+
+    with monkeypatch.context() as patch, pytest.raises(IndexError):
+        patch.setattr(os, "unlink", killed_after_nine)
+        remove_tree(tmp_path)
+
+    assert sorted(int(each.name) for each in tmp_path.glob("*/*")) == sorted(sizes[:3] * 3)
+
+
+@pytest.mark.parametrize("size", [1, 10_000, 2 * MIB])
+def test_other_files_are_removed_while_one_waits_for_the_disk(tmp_path, monkeypatch, size):
+    (top := tmp_path / "top").mkdir()
+    for number in range(200):
+        with open(top / str(number), "wb") as file:
+            file.truncate(size)
+    unlink, first, overtaken, waits = os.unlink, threading.Lock(), threading.Event(), []
+
+    def slow_at_first(name, **options):
+        if first.acquire(blocking=False):
+            waits.append(overtaken.wait(10))
+        overtaken.set()
+        unlink(name, **options)
+
+    monkeypatch.setattr(os, "unlink", slow_at_first)
+    remove_tree(top)
+
+    assert (waits, top.exists()) == ([True], False)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_random_tree_is_removed_whole_and_nothing_else(tmp_path, seed):
+    rng, top, outside = random.Random(seed), tmp_path / "top", tmp_path / "outside"
+    outside.mkdir()
+    (outside / "file").write_bytes(bytes(2 * MIB))
+    top.mkdir()
+    directories, threads = [top], set(threading.enumerate())
+    for number in range(300):
+        path = rng.choice(directories) / os.fsdecode(b"\xff\n%d" % number)
+        match rng.choice(["directory", "file", "file", "file", "link", "hard link", "pipe"]):
+            case "directory":
+                path.mkdir()
+                directories.append(path)
+            case "file":
+                with open(path, "wb") as file:
+                    file.truncate(rng.choice([0, 1, 10_000, 2 * MIB]))
+            case "link":
+                path.symlink_to(rng.choice([outside, outside / "file", top, "missing"]))
+            case "hard link":
+                path.hardlink_to(outside / "file")
+            case "pipe":
+                os.mkfifo(path)
+    for directory in reversed(directories):
+        directory.chmod(rng.choice([0o700, 0o700, 0o700, 0o500, 0o300, 0]))
+
+    remove_tree(top)
+
+    assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
+    assert (outside / "file").stat().st_size == 2 * MIB
+    assert set(threading.enumerate()) <= threads  # the caller may fork next
+
+
+def test_the_threads_fit_where_stacks_are_as_large_as_the_memory_limit(tmp_path):
+    """Grid Engine sets both limits to ``h_vmem``."""
+    (top := tmp_path / "top").mkdir()
+    (top / "file").touch()
+    program = (
+        "import pathlib, sys, threading\n"
+        "from swarmcache.commands.run.workspace.removal import remove_tree\n"
+        "threading.setprofile(lambda *_: (sys.setprofile(None), print('thread')))\n"
+        "remove_tree(pathlib.Path(sys.argv[1]))"
+    )
+    limited = ["bash", "-c", 'ulimit -s 1000000 -v 1000000; exec "$@"', "-"]
+
+    output = subprocess.check_output([*limited, sys.executable, "-c", program, top], text=True)
+
+    assert "thread" in output
+    assert not top.exists()

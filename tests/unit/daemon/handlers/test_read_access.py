@@ -1,0 +1,48 @@
+"""A file server that fails or hangs does not take read access away."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from swarmcache.daemon.credentials import Credentials
+from swarmcache.daemon.handlers import read_access
+from swarmcache.daemon.handlers.read_access import ReadAccess
+from swarmcache.runtime.executor import BulkheadPool
+
+
+def test_only_a_denial_is_lost_access(monkeypatch: pytest.MonkeyPatch) -> None:
+    responds, hung_paths, real_open = threading.Event(), [], os.open
+
+    def open_source(path: bytes | str, *arguments: int, **options: int) -> int:
+        if not os.fsencode(path).startswith(b"/server-"):
+            return real_open(path, *arguments, **options)
+        _, _, fault, _ = os.fsdecode(path).split("/")
+        if fault == "hangs":
+            hung_paths.append(path)
+            responds.wait()
+        raise OSError(getattr(errno, fault, errno.EACCES), "from the file server")
+
+    monkeypatch.setattr(os, "open", open_source)
+    threads = BulkheadPool("examine", 16, 8)
+    context = SimpleNamespace(
+        threads=SimpleNamespace(examine=threads),
+        examiner=SimpleNamespace(mount_point=lambda path: path.split(b"/")[1]),
+    )
+    access = ReadAccess(context, SimpleNamespace(credentials=Credentials(6001, 6001)))
+    faults = (b"EACCES", b"EIO", b"ESTALE", b"ENOENT", b"ENOTCONN", b"EPERM")
+    try:
+        failing = [b"/server-a/%s/file" % fault for fault in faults]
+        monkeypatch.setattr(read_access, "OPEN_MAX_S", 60.0)
+        assert asyncio.run(access.denied(failing)) == {failing[0]}
+        monkeypatch.setattr(read_access, "OPEN_MAX_S", 0.05)
+        assert not asyncio.run(access.denied([b"/server-b/hangs/%d" % n for n in range(100)]))
+        assert len(hung_paths) <= read_access.OPENS_MAX
+    finally:
+        responds.set()
+        threads.close()

@@ -1,0 +1,56 @@
+"""What the reader of a group stores when it fails or hangs."""
+
+import os
+from contextlib import ExitStack, closing
+
+import pytest
+
+from swarmcache.chunks import FileVersion
+from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
+from swarmcache.daemon.sources.reader import ReadWindow, Source, SourceAccess, stream_threads
+from swarmcache.errors import LeaseExpired, SourceChanged
+from swarmcache.net.buffer_pool import BufferPool
+
+
+def test_only_the_chunk_with_a_changed_file_is_not_stored(tmp_path):
+    files, stored = [], []
+    with ExitStack() as stack:
+        for number in range(6):
+            path = tmp_path / str(number)
+            path.write_bytes(b"%d" % number)
+            version = FileVersion(os.fsencode(path), 1, path.stat().st_mtime_ns + (number == 3))
+            source = Source(stack.enter_context(path.open()).fileno(), version, None)
+            files.append(ReadFile(source, number // 2 if number % 2 else None))
+        threads = stack.enter_context(closing(stream_threads()))
+        reading = GroupReading(
+            SourceAccess(threads, lambda: True, lambda: True),
+            ReadWindow(8),
+            BufferPool(1 << 30),
+            lambda sound: stored.extend(bytes(each.data) for each in sound),
+        )
+
+        with pytest.raises(SourceChanged):
+            reading.run(files, direct=False)
+
+    assert sorted(stored) == [b"0", b"1", b"4", b"5"]
+
+
+def test_a_fence_closes_when_its_last_store_has_ended_and_admits_no_other():
+    fence, closed = StoreFence(), []
+
+    with fence.storing():
+        with fence.storing():
+            fence.close(lambda: closed.append(True))
+        with pytest.raises(LeaseExpired), fence.storing():
+            pass
+        assert not closed
+
+    assert closed == [True]
+
+
+def test_an_idle_fence_closes_at_once():
+    fence, closed = StoreFence(), []
+
+    fence.close(lambda: closed.append(True))
+
+    assert closed == [True]

@@ -1,0 +1,261 @@
+"""Reading leased ranges of a source."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from swarmcache.chunks import ChunkLayout, FileVersion, origin_with_identity
+from swarmcache.daemon.sources.reader import (
+    PIECE_MAX_BYTES,
+    PIECE_MIN_BYTES,
+    RangeSink,
+    ReadWindow,
+    read_range,
+)
+from swarmcache.errors import LeaseExpired, NoSpace, SourceChanged, SourceFailed
+from tests.support.fuse_server import FuseServer
+
+CHUNK_BYTES = 256 * 1024
+SIZE_BYTES = 5 * CHUNK_BYTES + 1234
+DATA = random.Random(1).randbytes(SIZE_BYTES)
+LAYOUT = ChunkLayout(SIZE_BYTES, CHUNK_BYTES)
+
+
+def digest_of(chunk: int) -> bytes:
+    return blake3(DATA[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]).digest()
+
+
+class Reading:
+    """Reads ranges of a file, and can meddle with it at each step."""
+
+    def __init__(self, path: Path, flags: int = os.O_RDONLY) -> None:
+        self.fd = os.open(path, flags)
+        stat = path.stat()
+        origin = origin_with_identity("", 0, "file", stat.st_ctime_ns)
+        self.version = FileVersion(os.fsencode(path), stat.st_size, stat.st_mtime_ns, origin)
+        self.target = bytearray(SIZE_BYTES)
+        self.digests: dict[int, bytes] = {}
+        self.threads: set[threading.Thread] = set()
+
+    def read(
+        self,
+        first: int,
+        count: int,
+        lease_valid: Callable[[], bool] = lambda: True,
+        meddle: Callable[[], object] = lambda: None,
+        **options: object,
+    ) -> int:
+        def write_piece(offset: int, piece: memoryview) -> None:
+            self.threads.add(threading.current_thread())
+            self.target[offset : offset + len(piece)] = piece
+            meddle()
+
+        sink = RangeSink(lease_valid, write_piece, self.digests.update)
+        return read_range(self.fd, self.version, LAYOUT, first, count, sink, **options)
+
+
+def open_window(streams_max: int) -> ReadWindow:
+    window = ReadWindow(streams_max)
+    window.size_bytes = streams_max * PIECE_MIN_BYTES
+    return window
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    path = tmp_path / "source"
+    path.write_bytes(DATA)
+    return path
+
+
+@pytest.fixture
+def reading(path: Path) -> Iterator[Reading]:
+    reading = Reading(path)
+    yield reading
+    os.close(reading.fd)
+
+
+def test_exactly_the_range_is_read_and_hashed(reading: Reading) -> None:
+    read_bytes = reading.read(4, 2)
+
+    begin = 4 * CHUNK_BYTES
+    assert read_bytes == SIZE_BYTES - begin
+    assert reading.target == bytes(begin) + DATA[begin:]
+    assert reading.digests == {chunk: digest_of(chunk) for chunk in (4, 5)}
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int) -> None:
+    rng = random.Random(seed)
+    layout = ChunkLayout(SIZE_BYTES, rng.choice([2, 3, 9]) * PIECE_MIN_BYTES)
+    first = rng.randrange(layout.chunk_count)
+    chunks = range(first, rng.randint(first + 1, layout.chunk_count))
+    window = ReadWindow(rng.randint(1, 6))
+    window.size_bytes = rng.randint(PIECE_MIN_BYTES, 2 * PIECE_MAX_BYTES)
+    size = layout.chunk_size_bytes
+
+    def write_piece(offset: int, piece: memoryview) -> None:
+        assert offset // size in chunks and (offset + len(piece) - 1) // size in chunks
+        reading.target[offset : offset + len(piece)] = piece
+
+    sink = RangeSink(lambda: True, write_piece, reading.digests.update)
+    options = {"window": window, "direct": rng.random() < 0.5}
+    read_range(reading.fd, reading.version, layout, first, len(chunks), sink, **options)
+
+    for chunk in chunks:
+        expected = DATA[chunk * size : (chunk + 1) * size]
+        assert reading.target[chunk * size : (chunk + 1) * size] == expected
+        assert reading.digests.pop(chunk) == blake3(expected).digest()
+    assert not reading.digests
+
+
+def test_a_range_is_read_when_no_thread_can_be_started(
+    reading: Reading, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+
+    assert reading.read(0, 6, window=open_window(4)) == SIZE_BYTES
+    assert reading.threads == {threading.current_thread()}
+    assert reading.target == DATA
+
+
+def test_a_failed_range_waits_for_its_other_streams(reading: Reading) -> None:
+    all_writing, finished = threading.Barrier(4), []
+
+    def write_piece(offset: int, piece: memoryview) -> None:
+        assert threading.current_thread().daemon
+        all_writing.wait(10)
+        if offset == 0:
+            raise NoSpace("the disk is full")
+        time.sleep(0.05)
+        finished.append(offset)
+
+    sink = RangeSink(lambda: True, write_piece, reading.digests.update)
+    with pytest.raises(NoSpace):
+        read_range(reading.fd, reading.version, LAYOUT, 0, 6, sink, window=open_window(4))
+
+    assert len(finished) == 3
+    assert not reading.digests
+
+
+@pytest.mark.box
+@pytest.mark.parametrize("direct_io", [False, True])
+@pytest.mark.parametrize("direct", [False, True])
+def test_the_server_sends_each_byte_of_the_range_once_in_parallel_streams(
+    tmp_path: Path, direct_io: bool, direct: bool
+) -> None:
+    with FuseServer(tmp_path / "mount", direct_io=direct_io) as server:
+        all_reading = threading.Barrier(3)
+        server.on_read = lambda read: server.reads or all_reading.wait(10)
+        reading = Reading(server.put("source", DATA))
+        try:
+            reading.read(1, 4, window=open_window(3), direct=direct)
+            assert not fcntl.fcntl(reading.fd, fcntl.F_GETFL) & os.O_DIRECT
+        finally:
+            os.close(reading.fd)
+
+    assert reading.digests == {chunk: digest_of(chunk) for chunk in range(1, 5)}
+    assert server.read_bytes == 4 * CHUNK_BYTES
+    assert {read.direct for read in server.reads} == {direct}
+    if direct or direct_io:  # the page cache may split one read into several
+        assert server.concurrent_reads_max == 3
+
+
+@pytest.mark.box
+def test_a_file_system_that_rejects_direct_reads_is_read_through_the_page_cache(
+    tmp_path: Path,
+) -> None:
+    def reject_direct(read) -> None:
+        if read.direct:
+            raise OSError(errno.EINVAL, "not aligned")
+
+    with FuseServer(tmp_path / "mount") as server:
+        server.on_read = reject_direct
+        reading = Reading(server.put("source", DATA))
+        try:
+            reading.read(0, 6, window=open_window(4), direct=True)
+        finally:
+            os.close(reading.fd)
+
+    assert reading.target == DATA
+
+
+def test_reading_stops_when_the_lease_ends_and_finished_chunks_count(reading: Reading) -> None:
+    with pytest.raises(LeaseExpired):
+        reading.read(0, 6, lease_valid=lambda: not any(reading.target[:8]))
+
+    assert reading.digests == {0: digest_of(0)}
+    assert not any(reading.target[CHUNK_BYTES:])
+
+
+@pytest.mark.parametrize("latency_s", [0.0005, 0.02, 0.3])
+@pytest.mark.parametrize("rate_bytes_per_s", [3e6, 25e6, 1e9])
+def test_the_window_fills_the_link_and_keeps_the_queue_short(
+    latency_s: float, rate_bytes_per_s: float
+) -> None:
+    limit_bytes = 16 * PIECE_MAX_BYTES
+    for start_bytes in (PIECE_MIN_BYTES, limit_bytes):
+        window = ReadWindow(16)
+        window.size_bytes = start_bytes
+        for _ in range(20):
+            elapsed_s = max(latency_s, window.size_bytes / rate_bytes_per_s)
+            window.update(window.size_bytes, elapsed_s, latency_s)
+
+        assert min(rate_bytes_per_s * latency_s, limit_bytes) <= window.size_bytes <= limit_bytes
+        assert window.size_bytes / rate_bytes_per_s < latency_s + 0.13
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda path: os.truncate(path, 10), id="cut"),
+        pytest.param(lambda path: os.truncate(path, SIZE_BYTES + 1), id="appended to"),
+        pytest.param(lambda path: os.utime(path, ns=(0, 0)), id="touched"),
+        pytest.param(lambda path: path.chmod(0o640), id="ctime only"),
+    ],
+)
+def test_a_source_that_changes_while_it_is_read_is_noticed(
+    reading: Reading, path: Path, change: Callable[[Path], object]
+) -> None:
+    with pytest.raises(SourceChanged):
+        reading.read(1, 2, meddle=lambda: change(path))
+
+    assert reading.digests == {}
+
+
+def test_a_source_that_is_another_version_is_not_read(reading: Reading, path: Path) -> None:
+    os.utime(path, ns=(0, 0))
+
+    with pytest.raises(SourceChanged):
+        reading.read(0, 1)
+
+    assert reading.target == bytes(SIZE_BYTES)
+
+
+def test_an_error_of_the_file_server_is_named(path: Path) -> None:
+    reading = Reading(path, os.O_WRONLY)
+    try:
+        with pytest.raises(SourceFailed, match="Bad file descriptor"):
+            reading.read(0, 1)
+    finally:
+        os.close(reading.fd)
+
+
+def test_errors_of_the_sink_propagate(reading: Reading) -> None:
+    def no_space() -> None:
+        raise NoSpace("the disk is full")
+
+    with pytest.raises(NoSpace):
+        reading.read(0, 1, meddle=no_space)

@@ -1,0 +1,310 @@
+"""Fair shares and the limit per user, on a real disk. The users differ only in their names."""
+
+from __future__ import annotations
+
+import os
+import random
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
+from swarmcache.disk import Cache, User, UserLimits
+from swarmcache.errors import NoSpace, ReasonCode
+from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.index.cache_index import CacheIndex, Replica, Trust
+from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill, make_old
+from tests.unit.storage.directories.test_directories import MIB, Tree
+
+ANN, BEN, CY = (User(os.geteuid(), name) for name in ("ann", "ben", "cy"))
+SIZE_BYTES = 4 * CHUNK_BYTES
+FILE_BYTES = SIZE_BYTES + 4096 + OVERHEAD_BYTES  # with its manifest
+
+
+class Node:
+    """A cache in which every copy is young, and idle after ``idle_s``."""
+
+    def __init__(self, root: Path, stack: ExitStack) -> None:
+        self.root, self._stack = root, stack
+
+    def open(self, files: int, *, limit: int | None = None, idle_s=0.0, disks=1) -> None:
+        """``files`` and ``limit``: the room of each disk, and of a user on it."""
+        self._stack.close()
+        self.cache = Cache(
+            [
+                CacheDir(
+                    self.root / str(disk),
+                    min_free=lambda _: 0,
+                    max_usage=lambda _: files * FILE_BYTES + UNCOUNTED_MAX_BYTES,
+                    min_age_s=3600.0,
+                    users=UserLimits(limit and (lambda _: limit * FILE_BYTES), idle_s),
+                )
+                for disk in range(disks)
+            ]
+        )
+        self._stack.callback(self.cache.close)
+
+    def get(self, user: User, *numbers: int, link: bool = True) -> list[Path]:
+        paths = []
+        for number in numbers:
+            version, data = file(number)
+            if self.cache.lookup(version, user) is None:
+                partial = self.cache.begin(version, CHUNK_BYTES, user.name)
+                fill(partial, data).publish([user] if link else [])
+            paths.append(Path(self.cache.user_path(version, user)))
+        return paths
+
+    def cached(self) -> list[int]:
+        entries = (entry for page in self.cache.entries(b"/nfs/f") for entry in page)
+        return sorted(int(os.path.basename(entry.replica.path)) for entry in entries)
+
+
+def file(number: int) -> tuple[FileVersion, bytes]:
+    return a_file(SIZE_BYTES, b"/nfs/f/%d" % number, number)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with ExitStack() as stack:
+        yield Node(tmp_path, stack)
+
+
+@pytest.mark.parametrize("link", [True, False], ids=["get", "prefetch"])
+def test_a_second_user_gets_half_of_a_full_cache(node: Node, link: bool) -> None:
+    node.open(6)
+    node.get(ANN, *range(6), link=link)
+    with pytest.raises(NoSpace, match=r"cache\.min_age"):
+        node.get(ANN, 6)
+
+    node.get(BEN, 10, 11, 12)
+
+    for user in (ANN, BEN):
+        with pytest.raises(NoSpace):
+            node.get(user, 13)
+    assert node.cached() == [3, 4, 5, 10, 11, 12]
+
+
+def test_open_held_and_pinned_copies_stay_above_the_share(node: Node) -> None:
+    node.open(4)
+    paths = node.get(ANN, 0, 1, 2, 3)
+    node.cache.hold(file(1)[0].version_id)
+    node.cache.pin(file(2)[0].version_id, ANN.uid)
+
+    with paths[0].open():
+        node.get(BEN, 10)
+        with pytest.raises(NoSpace, match="above their share"):
+            node.get(BEN, 11)
+
+    assert node.cached() == [0, 1, 2, 10]
+
+
+def test_copies_of_the_last_minutes_stay_above_the_share(node: Node) -> None:
+    node.open(4, idle_s=300.0)
+    node.get(ANN, 0, 1, 2, 3)
+    node.open(4, idle_s=300.0)
+    make_old(node.root / "0", file(0)[0], file(2)[0], age_s=600.0)
+    node.get(ANN, 0)  # recorded only in memory
+
+    node.get(BEN, 10)
+
+    with pytest.raises(NoSpace):
+        node.get(BEN, 11)
+    assert node.cached() == [0, 1, 3, 10]
+
+
+def test_a_user_within_the_share_keeps_old_and_shared_copies(node: Node) -> None:
+    node.open(6)
+    node.get(CY, 0, 1)
+    node.get(ANN, 1, 2, 3, 4, 5)
+    node.open(6)
+    make_old(node.root / "0", file(0)[0])
+
+    node.get(BEN, 10)
+
+    assert node.cached() == [0, 1, 3, 4, 5, 10]
+
+
+def test_each_disk_is_shared(node: Node) -> None:
+    node.open(2, disks=2)
+    node.get(ANN, 0, 1, 2, 3)
+
+    node.get(BEN, 10, 11)
+
+    for directory in node.cache.all_directories:
+        assert directory.account.charges() == {"ann": FILE_BYTES, "ben": FILE_BYTES}
+
+
+def test_the_estimate_of_room_includes_what_others_give_up(node: Node) -> None:
+    node.open(6)
+    node.get(ANN, *range(6))
+
+    assert node.cache.room([], "ann")[1] < SIZE_BYTES
+    assert 3 * SIZE_BYTES <= node.cache.room([], "ben")[1] < 5 * FILE_BYTES
+
+
+def test_directories_and_private_directories_make_room_and_get_it(node: Node) -> None:
+    node.open(8 * MIB // FILE_BYTES)
+    build = Extractions(node.cache.trees).begin(ANN, b"unpacked", 3 * MIB, 2)
+    Path(os.fsdecode(build.path), "data").write_bytes(bytes(3 * MIB))
+    private = Path(os.fsdecode(build.commit()))
+    large = Tree("/nfs/large", {"large": bytes(4 * MIB), "small": b"x"}, user=ANN).get(node.cache)
+
+    bens = Tree("/nfs/ben", {"large": b"b" * 2 * MIB, "small": b"y"}, user=BEN).get(node.cache)
+    assert (private.exists(), large.exists(), bens.exists()) == (False, True, True)
+
+    Extractions(node.cache.trees).begin(CY, b"unpacked", 3 * MIB, 2).abort()
+    assert (large.exists(), bens.exists()) == (False, True)
+
+
+def test_a_young_directory_does_not_take_the_files_of_others_with_it(node: Node) -> None:
+    node.open(9 * MIB // FILE_BYTES)
+    shared = b"s" * 2 * MIB
+    anns = Tree("/nfs/d", {"own": bytes(6 * MIB), "shared": shared}, user=ANN).get(node.cache)
+    [[entry]] = filter(None, node.cache.entries(b"/nfs/d/shared"))
+    version = node.cache.source_of(FileVersion(entry.copies[0], 0, 0))
+    cys = Path(node.cache.lookup(version, CY))
+
+    Extractions(node.cache.trees).begin(BEN, b"unpacked", 2 * MIB, 2).abort()
+
+    assert cys.read_bytes() == shared
+    assert not (anns / "shared").exists()
+    assert list(node.cache.charges()) == ["cy"]
+
+
+# --- the limit per user --------------------------------------------------------------------------
+
+
+def test_a_user_at_the_limit_replaces_their_own_idle_copies(node: Node) -> None:
+    node.open(20, limit=3)
+    node.get(BEN, 10)
+    node.get(ANN, 0, 1, 2, 3, 4)
+
+    assert node.cached() == [2, 3, 4, 10]
+
+
+def test_at_the_limit_a_shared_copy_loses_only_the_link(node: Node) -> None:
+    node.open(20, limit=2)
+    [bens], [anns, _] = node.get(BEN, 0), node.get(ANN, 0, 1)
+
+    node.get(ANN, 2)
+
+    assert (bens.exists(), anns.exists(), node.cached()) == (True, False, [0, 1, 2])
+    assert node.cache.lookup(file(0)[0], BEN) == str(bens)
+
+
+def test_the_limit_counts_pins_and_downloads_and_names_its_setting(node: Node) -> None:
+    node.open(20, limit=2)
+    node.get(ANN, 0)
+    node.cache.pin(file(0)[0].version_id, ANN.uid)
+    node.cache.begin(file(1)[0], CHUNK_BYTES, "ann")
+    small = [a_file(100, b"/nfs/small/%d" % number)[0] for number in range(2)]
+
+    for refused in (
+        lambda: node.get(ANN, 2),
+        lambda: node.cache.begin_batch(small, CHUNK_SIZE_MIN_BYTES, "ann"),
+        lambda: Tree("/nfs/d", {"a": b"a"}, user=ANN).get(node.cache),
+        lambda: Extractions(node.cache.trees).begin(ANN, b"unpacked", 1, 1),
+    ):
+        with pytest.raises(NoSpace, match=r"cache\.max_usage_per_user") as raised:
+            refused()
+        assert raised.value.reason_code == ReasonCode.USER_LIMIT
+    node.get(BEN, 10, 11)
+
+
+def test_a_file_above_the_limit_evicts_nothing(node: Node) -> None:
+    node.open(20, limit=2)
+    node.get(ANN, 0, 1)
+
+    with pytest.raises(NoSpace, match="larger than that limit"):
+        node.cache.begin(a_file(3 * FILE_BYTES)[0], CHUNK_BYTES, "ann")
+
+    assert node.cached() == [0, 1]
+
+
+def test_a_user_at_the_limit_loses_nothing_if_the_file_cannot_fit(node: Node) -> None:
+    node.open(6, limit=5)
+    node.get(ANN, 0, 1, 2)
+    node.get(BEN, 10, 11, 12)
+
+    with pytest.raises(NoSpace, match="not enough free space") as raised:
+        node.cache.begin(a_file(4 * FILE_BYTES)[0], CHUNK_BYTES, "ann")
+
+    assert raised.value.reason_code == ReasonCode.NO_SPACE
+    assert node.cached() == [0, 1, 2, 10, 11, 12]
+
+
+def test_at_the_limit_outdated_and_streamed_copies_go_at_once(node: Node) -> None:
+    node.open(20, limit=1, idle_s=300.0)
+    node.get(ANN, 0)
+    newer, data = a_file(SIZE_BYTES, file(0)[0].path, seed=99)
+    node.cache.stream(newer.version_id)
+
+    fill(node.cache.begin(newer, CHUNK_BYTES, "ann"), data).publish([ANN])
+    node.get(ANN, 1)
+
+    assert node.cached() == [1]
+
+
+def test_a_directory_at_the_limit_replaces_the_users_older_one(node: Node) -> None:
+    node.open(64 * MIB // FILE_BYTES, limit=3 * MIB // FILE_BYTES)
+    files = {str(number): bytes([number]) * (MIB // 8) for number in range(16)}
+
+    first, second = (Tree(root, files, user=ANN).get(node.cache) for root in ("/nfs/a", "/nfs/b"))
+
+    assert (first.exists(), second.exists()) == (False, True)
+
+
+# --- the account in the index --------------------------------------------------------------------
+
+
+def test_the_charges_follow_every_change_and_are_added_to_an_older_index(tmp_path: Path) -> None:
+    rng, path = random.Random(1), str(tmp_path / "index.sqlite")
+    users = [User(1, "ann"), User(2, "ann"), User(3, "ben")]
+    expected: dict[bytes, set[User]] = {}
+
+    def check(index: CacheIndex) -> None:
+        names = {each: {user.name for user in linked} for each, linked in expected.items()}
+        counts = Counter(name for some in names.values() for name in some)
+        assert sorted(index.usage()) == sorted((name, n, 7 * n) for name, n in counts.items())
+        for name in counts:
+            rows = [row for page in index.eviction_pages(time.time(), name) for row in page]
+            everything = [row for page in index.eviction_pages(time.time()) for row in page]
+            assert rows == [row for row in everything if name in names[row[1]]]
+
+    with closing(CacheIndex(path)) as index:
+        for _ in range(400):
+            version_id, user = bytes([rng.randrange(12)]), rng.choice(users)
+            linked, step = expected.get(version_id), rng.randrange(5)
+            if linked is None:
+                row = (version_id, b"/f", 1, 7, Trust.DOUBTFUL, Stamp(1, 1, 1, 1), 1.0, 1.0, 1.0)
+                index.insert([Replica(*row)], requester=user.name)
+                expected[version_id] = {User(-1, user.name)}
+            elif step < 2:
+                index.doubt(version_id, [user])
+                expected[version_id] = {user, *(each for each in linked if each.uid >= 0)}
+            elif step == 2:
+                index.unlink(version_id, user)
+                linked.discard(user)
+            elif step == 3:
+                index.touch({version_id: rng.random()})
+            else:
+                index.delete(version_id)
+                del expected[version_id]
+            check(index)
+
+    with closing(sqlite3.connect(path)) as older:
+        query = "SELECT type, name FROM sqlite_master WHERE sql GLOB '*charge*' OR name = ?"
+        for kind, name in older.execute(f"{query} OR name = ?", ("usage", "requester")).fetchall():
+            older.execute(f"DROP {kind} IF EXISTS {name}")
+    expected = {each: linked & set(users) for each, linked in expected.items()}
+    with closing(CacheIndex(path)) as index:
+        assert not index.lost
+        check(index)
