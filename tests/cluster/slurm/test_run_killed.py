@@ -28,16 +28,15 @@ def site(tmp_path_factory):
         yield site
 
 
-def without_squeue(site):
-    """A PATH in which squeue fails, so that the task epilog removes nothing."""
-    (programs := site.shared / f"bin-{os.urandom(4).hex()}").mkdir()
-    (programs / "squeue").symlink_to("/bin/false")
-    return f"{programs}:$PATH"
+@pytest.fixture(scope="module")
+def site_with_epilog(tmp_path_factory):
+    with site_with(2, tmp_path_factory.mktemp("epilog"), KillWait="1", Epilog=str(EPILOG)) as site:
+        yield site
 
 
 def outlast_kill_wait(site, options, before=""):
     """Cancel a job that leaves all its files. Returns its output when Slurm has ended it."""
-    run = f"PATH={without_squeue(site)} swarmcache run {options} -- srun {STUBBORN_TASK}"
+    run = f"swarmcache run {options} -- srun {STUBBORN_TASK}"
     job, output = site.submit(f"{before}\n{run}")
     text = wait_for_text(output, "working", 2)
     site.slurm.call("scancel", job)
@@ -65,9 +64,10 @@ def on_all_nodes(site, pattern):
     ],
     ids=["cancelled", "array", "heterogeneous", "requeued"],
 )
-def test_a_job_that_outlasts_kill_wait_leaves_nothing(site, options, step, ending):
+def test_the_epilog_leaves_nothing_of_a_killed_job(site_with_epilog, options, step, ending):
+    site = site_with_epilog
     inputs = f"--cache-dir {SCRATCH}/own --data D={site.box.put('outlasting', b'data')}"
-    script = f"SQUEUE_PARTITION=other swarmcache run {inputs} -- srun {step} {STUBBORN_TASK}"
+    script = f"swarmcache run {inputs} -- srun {step} {STUBBORN_TASK}"
     job, output = site.submit(script, "--open-mode=append", *options)
     wait_for_text(output, "working", 2)
     assert len(on_all_nodes(site, "own/**/outlasting")) == 2
@@ -107,7 +107,7 @@ def job_without_its_swarm(site, options="", padding=b""):
 
 
 def test_a_job_whose_swarm_was_killed_keeps_its_paths_when_another_starts_and_is_killed(tmp_path):
-    """The second job's agent, its task epilog and the admin's epilog all look for leftovers."""
+    """The second job's agent and the admin's epilog both look for leftovers."""
     with site_with(2, tmp_path, KillWait="1", Epilog=str(EPILOG)) as site:
         site.slurm.call("scontrol", "update", "PartitionName=main", "OverSubscribe=FORCE:2")
         inputs = f"--data D={site.box.put('second', b'other input')}"
@@ -140,19 +140,6 @@ def test_a_kept_cache_is_free_only_when_the_job_of_its_killed_swarm_has_ended(tm
         assert "so this job's cache is not kept" in during
         assert ["-kept/" in copy for copy in copies_in(during, "/second")] == [False, False]
         assert ["-kept/" in copy for copy in copies_in(after, "/second")] == [True, True]
-
-
-def test_the_epilog_cleans_up_after_each_component_of_a_heterogeneous_job(tmp_path):
-    with site_with(2, tmp_path, KillWait="1", Epilog=str(EPILOG)) as site:
-        inputs = f"--data D={site.box.put('components', b'data')}"
-        step = f"srun --het-group=0,1 {STUBBORN_TASK}"
-        script = f"PATH={without_squeue(site)} swarmcache run {inputs} -- {step}"
-        job, output = site.submit(script, "-N1", ":", "-N1")
-        wait_for_text(output, "working", 2)
-
-        site.slurm.call("scancel", job)
-
-        site.wait_until_clean()
 
 
 def test_the_next_job_at_once_gets_the_paths_of_a_killed_one_and_removes_its_files(site):

@@ -13,9 +13,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from swarmcache.base.locations import job_of, slurm_components
+from swarmcache.base.locations import slurm_components
 from swarmcache.commands import report
-from swarmcache.commands.run import task_epilog
 from swarmcache.commands.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.commands.run.processes import agent_command
 
@@ -63,11 +62,10 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
         name: value
         for name, value in environ.items()
         if not name.startswith(("SLURM_", "SRUN_")) or _VARIABLES_KEPT.fullmatch(name)
-    } | task_epilog.variables(job_of(environ))
+    }
     launchers: list[Launcher] = []
     for group, count in enumerate(counts):
         command = [*_DETACHED, "srun", f"--nodes={count}", f"--ntasks={count}", *_OPTIONS]
-        command += task_epilog.srun_options()
         command += ["--overlap"] if version >= _OVERLAP_OPTION_SINCE else []
         command += [f"--het-group={group}"] if len(counts) > 1 else []
         first = sum(counts[:group])

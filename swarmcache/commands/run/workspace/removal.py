@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 import os
 import stat
 import threading
@@ -16,11 +15,6 @@ from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32
-# A larger file is removed as soon as it is found, since the search alone can take long.
-_LARGE_BYTES = 1 << 20
-# Files up to this size all free one block, and are removed faster directory by directory.
-_BLOCK_BYTES = 4096
-_SORTED_FILES_MAX = 100_000  # bounds the memory
 _THREADS = 16
 _BATCH_FILES = 32
 _STACK_BYTES = 256 << 10  # the default is ``ulimit -s``, which counts against ``ulimit -v``
@@ -37,12 +31,11 @@ class _Top(NamedTuple):
 def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> None:
     """Remove as much as possible. Follows no links, and enters no other file system.
 
-    The largest files go first, since the scheduler may kill a long removal.
     Several threads call ``on_progress``, one at a time.
     """
     with suppress(OSError):
         path.chmod(0o700)
-        _unlink_concurrently(_largest_first(path, path.lstat().st_dev, on_progress))
+        _unlink_concurrently(_files(path, path.lstat().st_dev, on_progress))
         top_fd = os.open(path, OPEN_DIRECTORY)
         try:
             names = os.listdir(top_fd)
@@ -53,15 +46,15 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
         path.rmdir()
 
 
-def _unlink_concurrently(batches: Iterator[list[str]]) -> None:
+def _unlink_concurrently(files: Iterator[str]) -> None:
     """Uses threads, because an unlink may wait for the disk to read an inode or discard blocks."""
     lock = threading.Lock()
 
     def unlink_batches() -> None:
         while True:
             with lock:
-                batch = next(batches, None)
-            if batch is None:
+                batch = list(islice(files, _BATCH_FILES))
+            if not batch:
                 return
             for file in batch:
                 with suppress(OSError):
@@ -76,25 +69,7 @@ def _unlink_concurrently(batches: Iterator[list[str]]) -> None:
         unlink_batches()
 
 
-def _largest_first(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[list[str]]:
-    """Yield batches of paths: large files as they are found, medium ones by size, then the rest."""
-    medium: list[tuple[int, str]] = []
-    for entry in _files(top, device, on_progress):
-        with suppress(OSError):
-            if (size := entry.stat(follow_symlinks=False).st_size) > _LARGE_BYTES:
-                yield [entry.path]
-            elif size > _BLOCK_BYTES:
-                push = heapq.heappush if len(medium) < _SORTED_FILES_MAX else heapq.heappushpop
-                push(medium, (size, entry.path))
-    by_size = (file for _, file in sorted(medium, reverse=True))
-    rest = (entry.path for entry in _files(top, device, on_progress))
-    for files in (by_size, rest):
-        while batch := list(islice(files, _BATCH_FILES)):
-            on_progress()
-            yield batch
-
-
-def _files(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[os.DirEntry[str]]:
+def _files(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[str]:
     """What this cannot reach by its path is left to ``_remove``."""
     directories = [str(top)]
     while directories:
@@ -102,7 +77,7 @@ def _files(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[
             for entry in entries:
                 on_progress()
                 if not entry.is_dir(follow_symlinks=False):
-                    yield entry
+                    yield entry.path
                 elif entry.stat(follow_symlinks=False).st_dev == device:
                     directories.append(entry.path)
 

@@ -40,31 +40,19 @@ def no_threads(monkeypatch):
     monkeypatch.setattr(threading.Thread, "start", at_the_process_limit)
 
 
-def test_a_removal_that_is_cut_short_has_freed_the_largest_files(tmp_path, monkeypatch, no_threads):
-    sizes = [1, 10_000, 20_000, 100_000, 500_000, 2 * MIB]
-    for name in "abc":
-        (tmp_path / name).mkdir()
-        for size in sizes:
-            (tmp_path / name / str(size)).write_bytes(bytes(size))
-    unlink, allowed = os.unlink, [None] * 9
+def test_a_tree_is_removed_at_the_limit_of_processes(tmp_path, no_threads):
+    (tmp_path / "top").mkdir()
+    (tmp_path / "top/file").touch()
 
-    def killed_after_nine(name, **options):
-        allowed.pop()
-        unlink(name, **options)
+    remove_tree(tmp_path / "top")
 
-    with monkeypatch.context() as patch, pytest.raises(IndexError):
-        patch.setattr(os, "unlink", killed_after_nine)
-        remove_tree(tmp_path)
-
-    assert sorted(int(each.name) for each in tmp_path.glob("*/*")) == sorted(sizes[:3] * 3)
+    assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.parametrize("size", [1, 10_000, 2 * MIB])
-def test_other_files_are_removed_while_one_waits_for_the_disk(tmp_path, monkeypatch, size):
+def test_other_files_are_removed_while_one_waits_for_the_disk(tmp_path, monkeypatch):
     (top := tmp_path / "top").mkdir()
     for number in range(200):
-        with open(top / str(number), "wb") as file:
-            file.truncate(size)
+        (top / str(number)).touch()
     unlink, first, overtaken, waits = os.unlink, threading.Lock(), threading.Event(), []
 
     def slow_at_first(name, **options):
