@@ -26,6 +26,7 @@ from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.cluster.peers_file import PeersFile
 from swarmcache.daemon.cluster.ports import BINDS_MAX, bind_ports, node_address
 from swarmcache.daemon.cluster.rejection_file import RejectionFile
+from swarmcache.daemon.cluster.sharing import SharedTrackerClient
 from swarmcache.daemon.cluster.status_meter import StatusMeter
 from swarmcache.daemon.cluster.tracker_session import TrackerClient
 from swarmcache.daemon.context import (
@@ -44,6 +45,7 @@ from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.handlers.prefetch import SETTLED_S
 from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting_clients
 from swarmcache.daemon.handlers.status import StatusHandler
+from swarmcache.daemon.job_options import JobOptions
 from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.local.socket_activation import check_passed
 from swarmcache.daemon.pending import PendingRequests
@@ -86,6 +88,7 @@ class Daemon:
         keyring: Keyring,
         passed: socket.socket | None = None,
         settings: RunningSettings | None = None,
+        job: JobOptions | None = None,
     ) -> None:
         """``passed``: the local socket from systemd; see ``daemon/local/socket_activation.py``.
 
@@ -93,6 +96,7 @@ class Daemon:
         """
         assert keyring.encryption == config.cluster.encryption, "the keyring ignores the setting"
         self._settings = settings
+        self._job = job or JobOptions()
         self._config = config
         self._keyring = keyring
         self._passed = passed
@@ -100,18 +104,20 @@ class Daemon:
         self._traffic = Traffic()
         self._resources = AsyncExitStack()
         self.gossip: GossipServer | None = None
+        self.shared: SharedTrackerClient | None = None
 
     async def start(self) -> HostPort:
         """Start serving, and return the address of the control port.
 
         Raises LocalError, ConfigError or OSError; nothing is left open then.
         """
-        config = self._config
+        config, job = self._config, self._job
         async with AsyncExitStack() as stack:
             examiner = stack.enter_context(closing(SourceExaminer(config)))
             reader = stack.enter_context(closing(SourceReader(config)))
-            cache = stack.enter_context(closing(open_cache(config)))
+            self.cache = cache = stack.enter_context(closing(open_cache(config)))
             for directory in cache.all_directories:
+                directory.dedicate_to_job(keeps_used=job.keeps_used, editable=job.editable)
                 if misplaced := misplaced_cache(directory.path):
                     log.warning("%s", misplaced)
             threads = Threads()
@@ -229,6 +235,11 @@ class Daemon:
 
     def _build_tracker_client(self) -> TrackerClient:
         config, rng = self._config, random.Random(os.urandom(16))
+        common = (config, self._session, self._keyring, self.address)
+        spawn, on_event = self._context.spawn, self._on_tracker_event
+        if self._job.meeting_place is not None:
+            self.shared = SharedTrackerClient(*common, self._job.meeting_place, spawn, on_event)
+            return self.shared
         failover = Failover(
             self.address.node,
             config.cluster.label,
@@ -237,16 +248,7 @@ class Daemon:
             now_s(),
             barred=self._rejection.rejected,
         )
-        return TrackerClient(
-            config,
-            self._session,
-            self._keyring,
-            self.address,
-            failover,
-            self._context.spawn,
-            self._on_tracker_event,
-            self._rejection,
-        )
+        return TrackerClient(*common, failover, spawn, on_event, self._rejection)
 
     def _state_directories(self) -> list[str]:
         """Where the usable cache directories keep the daemon's own files."""
@@ -328,6 +330,8 @@ class Daemon:
 
     def _carry_out(self, effect: events.NodeEffect) -> None:
         match effect:
+            case events.WarnUnreachable(lost=True) if self.shared is not None:
+                pass  # the peer's job has ended
             case _ if isinstance(effect, PeerEffect):
                 self._peers.carry_out(effect)
             case events.SendToTracker():

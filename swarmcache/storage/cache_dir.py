@@ -129,6 +129,11 @@ class CacheDir:
             self.retention = Retention(self.index, self._uses, self.evictor, boot_id(), kept_s)
             self._resources = stack.pop_all()
 
+    def dedicate_to_job(self, *, keeps_used: bool, editable: bool) -> None:
+        """Call it before the first request; see ``JobOptions``."""
+        self.evictor.hooks.job_start_s = time.time() if keeps_used else None
+        self._objects.editable_since_ns = time.time_ns() if editable else None
+
     def _check_new_index(self) -> None:
         """Mark the index complete if there are no objects; otherwise ``list_objects`` will."""
         with disk_errors("list the objects"):

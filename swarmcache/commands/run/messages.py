@@ -24,6 +24,7 @@ from swarmcache.commands.run.lifetime import ALIVE_S
 # Raise it with any change that an earlier agent would misread. Version 0.3.0 has none.
 PROTOCOL = 2
 OTHER_VERSION = "it has another version of swarmcache than the host of run: upgrade all together"
+ALONE = "this job runs alone, without --share"
 # srun splits lines of more than 1,024 bytes.
 _LINE_MAX_BYTES = 1000
 _TEXT_MAX_BYTES = 700

@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import tempfile
-import time
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -20,7 +19,6 @@ from swarmcache.base.locations import SWARM_SOCKET_NAME
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.base.units import HostPort, rounded_size
 from swarmcache.commands.run import messages
-from swarmcache.commands.run.coordinator.share import ALONE
 from swarmcache.commands.run.messages import Plan, send, send_problem
 from swarmcache.commands.run.server.addresses import own_address
 from swarmcache.commands.run.server.limits import shared_settings, space_settings
@@ -29,12 +27,10 @@ from swarmcache.commands.run.workspace.directories import Directories
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
 from swarmcache.core import sharing
-from swarmcache.core.node.events import NodeEffect, WarnUnreachable
-from swarmcache.daemon.cluster.sharing import SharedTrackerClient
+from swarmcache.daemon.job_options import JobOptions
 from swarmcache.errors import LocalError
 from swarmcache.net.http import serving_on
 from swarmcache.peer import Daemon
-from swarmcache.protocol.auth import Keyring
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.storage.meeting_place import MeetingPlace
@@ -66,14 +62,13 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     if (tracker := _joined()) is None:
         return
     config = load({**options, "cluster.tracker": tracker}, os.environ)
-    keyring = lifecycle.cluster_keyring(config)
     attempts = start_logging(directories.own / "log", alone=plan.alone)
     if tracker == offer and os.fork() == 0:
-        uvloop.new_event_loop().run_until_complete(_serve_tracker(config, keyring, listener))
+        uvloop.new_event_loop().run_until_complete(_serve_tracker(config, listener))
     listener.close()
     os.close(alive_fd)
-    daemon, loop = _JobDaemon(config, keyring), uvloop.new_event_loop()
-    loop.run_until_complete(_start(plan, config, daemon, directories, given))
+    loop = uvloop.new_event_loop()
+    daemon = loop.run_until_complete(_start(plan, config, directories, given, None))
     loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
 
 
@@ -84,7 +79,7 @@ def _address_for_other_jobs(plan: Plan) -> str | None:
     except LocalError as error:
         if not plan.alone:
             raise
-        send_problem(f"{ALONE}: {error}")
+        send_problem(f"{messages.ALONE}: {error}")
         return None
 
 
@@ -96,8 +91,8 @@ async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_f
     attempts = start_logging(directories.own / "log", alone=False)
     encrypted = config.cluster.encryption == "require"
     place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share, encrypted=encrypted)
-    daemon = _SharedDaemon(config, lifecycle.cluster_keyring(config), place)
-    await _start(plan, config, daemon, directories, given)
+    daemon = await _start(plan, config, directories, given, place)
+    assert daemon.shared is not None
     send(messages.Hello(socket.gethostname(), daemon.address.node))
     if (delegate := await _in_thread(_joined)) is None:
         os._exit(0)
@@ -139,9 +134,9 @@ def _options(
     return options | space_settings(given, kept=directories.kept, memory_bytes=memory_bytes), given
 
 
-async def _serve_tracker(config: Config, keyring: Keyring, listener: socket.socket) -> NoReturn:
+async def _serve_tracker(config: Config, listener: socket.socket) -> NoReturn:
     """Serve until stdin has ended and all nodes have left, since they may be saving checkpoints."""
-    tracker = Tracker(config, keyring)
+    tracker = Tracker(config, lifecycle.cluster_keyring(config))
     async with serving_on(listener, tracker.application(), 4096):
         await _end_of_stdin()
         while len(tracker.view().nodes):  # noqa: ASYNC110 (it has no event)
@@ -149,82 +144,33 @@ async def _serve_tracker(config: Config, keyring: Keyring, listener: socket.sock
         os._exit(0)  # without the tracker's shutdown, whose state is discarded
 
 
-class _JobDaemon(Daemon):
-    """A daemon whose cache belongs to one job."""
-
-    @property
-    def tracker_wait_max_s(self) -> float:
-        """How long the job's start waits for the first connection."""
-        return _TRACKER_WAIT_MAX_S
-
-    async def leave(self) -> None:
-        """The process is about to exit."""
-
-    def keep_what_is_used(self) -> None:
-        """From now on evict no copy that the job has used, and any other at once."""
-        for directory in self._context.cache.all_directories:
-            directory.evictor.hooks.job_start_s = time.time()
-
-    def make_copies_editable(self) -> None:
-        for directory in self._context.cache.all_directories:
-            directory.store.objects.editable_since_ns = time.time_ns()
-
-    def sample_of_files(self) -> set[int]:
-        """Checksums of the first paths in the cache."""
-        with suppress(LocalError):
-            entries = chain.from_iterable(self._context.cache.entries(b"/"))
-            return {zlib.crc32(each.replica.path) for each in islice(entries, _FILES_SAMPLED_MAX)}
-        return set()
-
-
-class _SharedDaemon(_JobDaemon):
-    """A job's daemon that finds its tracker through a meeting place."""
-
-    def __init__(self, config: Config, keyring: Keyring, place: MeetingPlace) -> None:
-        super().__init__(config, keyring)
-        self._place = place
-
-    @property
-    def tracker_wait_max_s(self) -> float:
-        return sharing.STALL_S
-
-    async def leave(self) -> None:
-        await self.shared.leave()
-
-    def _carry_out(self, effect: NodeEffect) -> None:
-        """The loss of a peer is no news: its job has ended."""
-        if not (isinstance(effect, WarnUnreachable) and effect.lost):
-            super()._carry_out(effect)
-
-    def _build_tracker_client(self) -> SharedTrackerClient:
-        self.shared = SharedTrackerClient(
-            self._config,
-            self._session,
-            self._keyring,
-            self.address,
-            self._place,
-            self._context.spawn,
-            self._on_tracker_event,
-        )
-        return self.shared
-
-
 async def _start(
-    plan: Plan, config: Config, daemon: _JobDaemon, directories: Directories, given: set[str]
-) -> None:
+    plan: Plan,
+    config: Config,
+    directories: Directories,
+    given: set[str],
+    place: MeetingPlace | None,
+) -> Daemon:
+    job = JobOptions("cache.min_age" not in given, plan.editable, place)
+    daemon = Daemon(config, lifecycle.cluster_keyring(config), job=job)
     await daemon.start()
-    if plan.editable:
-        daemon.make_copies_editable()
-    if "cache.min_age" not in given:
-        daemon.keep_what_is_used()
     if directories.in_memory:
         _warn_in_memory(config, directories)
+    return daemon
+
+
+def _sample_of_files(daemon: Daemon) -> set[int]:
+    """Checksums of the first paths in the cache."""
+    with suppress(LocalError):
+        entries = chain.from_iterable(daemon.cache.entries(b"/"))
+        return {zlib.crc32(each.replica.path) for each in islice(entries, _FILES_SAMPLED_MAX)}
+    return set()
 
 
 async def _serve(
-    daemon: _JobDaemon, directories: Directories, attempts: FirstAttempts, ready_fd: int
+    daemon: Daemon, directories: Directories, attempts: FirstAttempts, ready_fd: int
 ) -> NoReturn:
-    earlier_files = daemon.sample_of_files()
+    earlier_files = _sample_of_files(daemon)
     send(messages.Serving())
     preparing = asyncio.create_task(_prepare(daemon, attempts, ready_fd))
     await _end_of_stdin()
@@ -236,10 +182,11 @@ async def _serve(
             peers_bytes=sum(status["received_bytes"].values()),
             cache_bytes=status["hit_bytes"],
             uploaded_bytes=status["uploaded_bytes"],
-            files=sorted(daemon.sample_of_files() - earlier_files),
+            files=sorted(_sample_of_files(daemon) - earlier_files),
         )
     )
-    await daemon.leave()
+    if daemon.shared is not None:
+        await daemon.shared.leave()
     if directories.kept:
         with suppress(TimeoutError):
             await asyncio.wait_for(daemon.stop(), lifecycle.END_S)
@@ -260,9 +207,9 @@ async def _end_of_stdin() -> None:
     await _in_thread(lambda: os.read(0, 1))  # nothing follows ``Join``
 
 
-async def _prepare(daemon: _JobDaemon, attempts: FirstAttempts, ready_fd: int) -> None:
+async def _prepare(daemon: Daemon, attempts: FirstAttempts, ready_fd: int) -> None:
     with suppress(TimeoutError):
-        async with asyncio.timeout(daemon.tracker_wait_max_s):
+        async with asyncio.timeout(sharing.STALL_S if daemon.shared else _TRACKER_WAIT_MAX_S):
             while not daemon.status()["tracker_connected"]:  # noqa: ASYNC110 (it has no event)
                 await asyncio.sleep(0.02)
     status = daemon.status()
