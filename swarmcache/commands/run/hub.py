@@ -10,9 +10,10 @@ import msgspec
 from swarmcache.client.hub.jobs import Pinned, job_variables, make_hub_cache, pin
 from swarmcache.client.hub.variables import OFFLINE_VARIABLES, Variables
 from swarmcache.commands import report
-from swarmcache.commands.run.inputs import HUB_CACHE, Input, Kind, placeholders
+from swarmcache.commands.run.inputs import HUB_CACHE, placeholders
 from swarmcache.commands.terminal.meter import Meter
 from swarmcache.commands.terminal.tally import Figures
+from swarmcache.protocol.run import Input, Kind
 
 _OFFLINE = (
     "set HF_HUB_OFFLINE=1, so that hf:// inputs load by name: other repositories are not updated,"

@@ -8,12 +8,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
-from enum import StrEnum
-
-import msgspec
 
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.commands import BadOption
+from swarmcache.protocol.run import Input, Kind
 
 # The name of the input of --env. No variable can have it.
 ENVIRONMENT = "python-env"
@@ -21,49 +19,6 @@ HUB_CACHE = b"hub-cache"  # in a node's directory of links; likewise
 _VARIABLE = r"[A-Za-z_][A-Za-z0-9_]*"
 # ${NAME} is left to the shell that the command may start.
 _PLACEHOLDER = re.compile(rf"(?<!\$)\{{({_VARIABLE})\}}")
-
-
-class Kind(StrEnum):
-    DATA = "data"
-    ARCHIVE = "archive"
-    ENVIRONMENT = "environment"
-    PACKED_ENVIRONMENT = "packed environment"
-
-
-class Input(msgspec.Struct, frozen=True):
-    """A path that each node caches before the command starts.
-
-    ``name``: under which the job gets it; empty for ``--prefetch``. ``path`` is absolute, or an
-    ``hf://`` name until that is resolved. ``pinned``: the result of that, which ``hub`` encodes.
-    """
-
-    kind: Kind
-    path: bytes
-    name: str = ""
-    pinned: bytes = b""
-
-    @property
-    def original(self) -> bytes | None:
-        """What a node without a copy reads instead. An archive has no such path."""
-        return self.path if self.kind in (Kind.DATA, Kind.ENVIRONMENT) else None
-
-    @property
-    def is_linked(self) -> bool:
-        """Whether the job reaches it through the node's ``links``."""
-        return bool(self.name or self.pinned) or is_hub_name(self.path)
-
-    @property
-    def is_environment(self) -> bool:
-        return self.kind in (Kind.ENVIRONMENT, Kind.PACKED_ENVIRONMENT)
-
-    @property
-    def option(self) -> str:
-        """How a message names it."""
-        if self.is_environment:
-            return "--env"
-        if not self.name:
-            return "--prefetch"
-        return f"--{'data' if self.kind is Kind.DATA else 'extract'} {self.name}"
 
 
 def parse_inputs(

@@ -48,7 +48,7 @@ def users_of_swarm(name: str, job: str) -> JobProcesses:
 
     The older ones, such as the batch script, may be waiting for the agent.
     """
-    own, is_in_job = read_process(os.getpid()), in_job(job)
+    own, is_in_job = read_process(os.getpid()), _in_job(job)
     since_ticks = own.start_ticks if own else 0
 
     def belongs(process: Process) -> bool:
@@ -70,10 +70,10 @@ def processes_of_job(job: str) -> JobProcesses:
         return JobProcesses(lambda process: process.session == os.getsid(0))
     if "SLURM_JOB_ID" in os.environ and "SLURMD_NODENAME" not in os.environ:
         return JobProcesses(lambda _: False)  # the shell of salloc can outlive its job
-    return JobProcesses(in_job(job))
+    return JobProcesses(_in_job(job))
 
 
-def in_job(job: str) -> Callable[[Process], bool]:
+def _in_job(job: str) -> Callable[[Process], bool]:
     """Selects the processes with the job's id in their environment, or in the job's cgroup."""
     cgroup = _JOB_CGROUP.search(_cgroups("self")) if "SLURM_JOB_ID" in os.environ else None
     return lambda process: (

@@ -16,10 +16,10 @@ from contextlib import suppress
 
 import msgspec
 
-from swarmcache.commands.run import messages
 from swarmcache.commands.run.activation import activated
 from swarmcache.commands.run.job import Context
 from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.reports import send_reply
 from swarmcache.errors import LocalError
 
 _OUTPUT_MAX_BYTES = 1 << 16
@@ -87,7 +87,7 @@ def start_activation(request: bytes, directory: bytes) -> None:
             result = _activate(msgspec.msgpack.decode(request, type=_Request))
         except Exception as error:  # the coordinator waits for a reply
             result = _Result(error=os.fsencode(f"--env: cannot activate it on a node: {error}"))
-        messages.send_reply(msgspec.msgpack.encode(result))
+        send_reply(msgspec.msgpack.encode(result))
     finally:
         os._exit(0)
 

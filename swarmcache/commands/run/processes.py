@@ -9,7 +9,7 @@ import shlex
 import signal
 import sys
 
-from swarmcache.commands.run.messages import PROTOCOL, Exited, OtherVersion, encode
+from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
 # with any number. The swarm ignores them.

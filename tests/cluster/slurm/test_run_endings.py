@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.commands.run.lifetime import SILENCE_MAX_S
+from swarmcache.core.run.lifetime import SILENCE_MAX_S
 from tests.support.box import wait_until
 from tests.support.run_site import copies_in, site_with, text_of, wait_for_text
 from tests.support.slurm import TIMEOUT_S, UID, is_older_than

@@ -181,7 +181,9 @@ def test_a_cancellation_that_becomes_another_exception_publishes_nothing(fs, pat
 
 
 def test_a_failing_block_on_one_line_publishes_nothing(fs, path):
-    with pytest.raises(KeyError), by_url(fs, path, "w") as file: write(file), {}[0]  # noqa: E701 # fmt: skip
+    # fmt: off
+    with pytest.raises(KeyError), by_url(fs, path, "w") as file: write(file), {}[0]  # noqa: E701
+    # fmt: on
 
     assert path.read_bytes() == b"old"
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.commands.run.coordinator import main
-from swarmcache.commands.run.messages import Options
 from swarmcache.commands.run.running_daemon import refusal
+from swarmcache.protocol.run import Options
 from tests.support.local_daemons import LocalDaemons
 
 REQUIRE = '[cluster]\nencryption = "require"\n'

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run.messages import Join, Problem, decode_report, encode
+from swarmcache.protocol.run import Join, Problem, decode_report, encode
 from tests.support.fork_server import Forked
 
 pytestmark = pytest.mark.slow
@@ -17,7 +17,8 @@ import os, sys, time
 from pathlib import Path
 from swarmcache.commands.run.server import main as server
 from swarmcache.commands.run.workspace.directories import Directories
-from swarmcache.commands.run.messages import Options, Plan
+from swarmcache.protocol.run import Options
+from swarmcache.protocol.run import Plan
 from swarmcache.daemon.cluster import tracker_session
 
 own = Path(sys.argv[1])

@@ -11,7 +11,7 @@ import pytest
 
 from swarmcache.commands.app import run
 from swarmcache.commands.run.coordinator import share
-from swarmcache.commands.run.messages import Options, Plan
+from swarmcache.protocol.run import Options, Plan
 from swarmcache.storage import meeting_place
 
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))

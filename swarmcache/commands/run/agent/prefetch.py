@@ -12,12 +12,12 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
-from swarmcache.commands.run import messages
-from swarmcache.commands.run.inputs import Input
-from swarmcache.commands.run.lifetime import HEARTBEAT_S
-from swarmcache.commands.run.messages import Fetch, Ready, send, send_problem
 from swarmcache.commands.run.processes import python_module
+from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace.added_files import Copy
+from swarmcache.core.run.lifetime import HEARTBEAT_S
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Fetch, Input, Ready
 
 _CLIENT = "swarmcache.commands.run.fetcher.main"
 
@@ -99,7 +99,7 @@ class Prefetch:
         send_problem(text)
         for index, each in enumerate(self._inputs):
             if each.original is None:
-                send(messages.shortened(messages.Unusable(index, text)))
+                send(messages.Unusable(index, text))
         self._finish()
 
     def _finish(self) -> None:

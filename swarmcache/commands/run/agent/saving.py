@@ -23,14 +23,15 @@ from itertools import groupby
 
 from swarmcache.base.copies import is_alike
 from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
-from swarmcache.commands.run import messages
-from swarmcache.commands.run.lifetime import ALIVE_S
-from swarmcache.commands.run.messages import Plan, Pulse, send, send_problem
 from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.reports import Pulse, clean_up_pulse, send, send_problem
 from swarmcache.commands.run.workspace import places
 from swarmcache.commands.run.workspace.added_files import AddedFile, Search, Zone
+from swarmcache.core.run.lifetime import ALIVE_S
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Plan
 
 _PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
 
@@ -40,7 +41,7 @@ def save_added_files(plan: Plan, search: Search, environ: Mapping[str, str]) -> 
 
     ``environ``: that of a client of the node's daemon.
     """
-    if not (files := search.files(messages.clean_up_pulse())):
+    if not (files := search.files(clean_up_pulse())):
         return
     progress, progress_end = os.pipe()
     agent, child = os.getpid(), os.fork()
@@ -198,7 +199,7 @@ def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> 
 
 def _report_loss(files: Sequence[AddedFile], reason: str) -> None:
     for _, what in _described(files):
-        send(messages.shortened(messages.Unsaved(f"{what}, and not all could be saved: {reason}")))
+        send(messages.Unsaved(f"{what}, and not all could be saved: {reason}"))
 
 
 def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:

@@ -20,13 +20,11 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS
-from swarmcache.commands.run import messages
 from swarmcache.commands.run.agent.prefetch import Prefetch
 from swarmcache.commands.run.agent.saving import save_added_files
 from swarmcache.commands.run.job_processes import users_of_swarm
-from swarmcache.commands.run.lifetime import Lifetime
-from swarmcache.commands.run.messages import Hello, Plan, send, send_problem
 from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.reports import Pulse, send, send_problem
 from swarmcache.commands.run.running_daemon import (
     UNCOVERED,
     finds_daemon,
@@ -40,7 +38,10 @@ from swarmcache.commands.run.workspace.link_directories import make_links
 from swarmcache.commands.run.workspace.owners import needed_by_jobs
 from swarmcache.commands.run.workspace.places import socket_places
 from swarmcache.commands.start_up import lasting_imports
+from swarmcache.core.run.lifetime import Lifetime
 from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Hello, Plan
 
 _POLL_S = 0.25
 # How long the server may take to exit. After SIGTERM, SIGKILL is near. The cache is crash-safe.
@@ -69,7 +70,7 @@ def main() -> None:
         # The nodes that lack the daemon of the coordinator's host form a swarm of their own.
         plan = msgspec.structs.replace(plan, daemons=True)
     if has_daemon and plan.options.encrypt and (refusal := refusal_to_encrypt()):
-        send(messages.shortened(messages.Unfit(f"--encrypt: {refusal}")))
+        send(messages.Unfit(f"--encrypt: {refusal}"))
         send(messages.Ready())
         return
     with ExitStack() as stack:
@@ -96,7 +97,7 @@ def _first_line() -> tuple[bytes, bytes]:
 def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
     """Return when the job is over. If the server dies, the job may still be using its copies."""
     lifetime, users = Lifetime(time.monotonic()), users_of_swarm(plan.name, plan.job)
-    pulse = messages.Pulse()
+    pulse = Pulse()
     while True:
         *lines, unread = unread.split(b"\n")
         for line in lines:

@@ -109,21 +109,23 @@ def _coordinate(
         os.dup2(os.open(os.devnull, os.O_RDWR), fd)
     os.write(result, b"\n")
     os.close(result)
-    _serve(swarm, listener, report if has_log else None)
+    swarm.quiet = not has_log
+    _serve(swarm, listener)
 
 
-def _serve(swarm: Swarm, listener: socket.socket, tell: Callable[[str], None] | None) -> None:
+def _serve(swarm: Swarm, listener: socket.socket) -> None:
     """Serve until ``stop``, or until the job's processes on this host have exited after SIGTERM."""
     processes = processes_of_job(job_of(os.environ))
-    while swarm.has_agents:
-        if swarm.serve(listener.fileno(), tell):
+    while swarm.state.has_agents:
+        if swarm.serve(listener.fileno()):
             client, _ = listener.accept()
             with client:
                 if uid_behind(client) == os.geteuid() and client.recv(1):
                     listener.close()
                     client.sendall("\n".join(swarm.stop()).encode(errors="replace"))
                     return
-        if (swarm.terminated or signal.SIGTERM in signal.sigpending()) and not processes.exist():
+        terminated = swarm.state.terminated or signal.SIGTERM in signal.sigpending()
+        if terminated and not processes.exist():
             break
     listener.close()
     for line in swarm.stop(at_once=False):

@@ -12,9 +12,10 @@ from functools import partial
 from swarmcache.client.hub.variables import RUN_VARIABLE
 from swarmcache.commands import report
 from swarmcache.commands.run.coordinator.exports import with_exports
-from swarmcache.commands.run.inputs import ENVIRONMENT, Input, misspelt, substituted
+from swarmcache.commands.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.commands.run.job import Context
 from swarmcache.commands.run.workspace import links
+from swarmcache.protocol.run import Input
 
 _COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
 

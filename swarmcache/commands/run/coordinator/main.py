@@ -20,7 +20,7 @@ from swarmcache.base.locations import (
 )
 from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, BadOption, report
-from swarmcache.commands.run import handover, job
+from swarmcache.commands.run import job
 from swarmcache.commands.run.coordinator import background, slurm
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
 from swarmcache.commands.run.coordinator.launcher import Launcher
@@ -28,9 +28,8 @@ from swarmcache.commands.run.coordinator.launchers import find_launchers
 from swarmcache.commands.run.coordinator.resolving import resolved
 from swarmcache.commands.run.coordinator.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.coordinator.swarm import Swarm
-from swarmcache.commands.run.inputs import Input, absolute, parse_inputs
+from swarmcache.commands.run.inputs import absolute, parse_inputs
 from swarmcache.commands.run.job_processes import SWARM_VARIABLE, users_of_swarm
-from swarmcache.commands.run.messages import Options, Plan
 from swarmcache.commands.run.processes import allow_descriptors
 from swarmcache.commands.run.running_daemon import (
     has_permanent_daemon,
@@ -43,6 +42,9 @@ from swarmcache.commands.run.workspace.link_directories import (
     make_links_for_command,
 )
 from swarmcache.commands.run.workspace.places import socket_places
+from swarmcache.core.run import handover
+from swarmcache.core.run.coordinator import Coordinator
+from swarmcache.protocol.run import Input, Options, Plan
 
 START_TIMEOUT_S = 60.0
 
@@ -107,16 +109,17 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
     plan, launchers = _prepare(hosts, options)
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
-    swarm, ending = _swarm(plan, start_timeout_s), job.Ending(EXIT_FAILED)
+    swarm = Swarm(_coordinator(plan, start_timeout_s), launchers)
+    ending = job.Ending(EXIT_FAILED)
     context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})
     with ExitStack() as stack:
         try:
             began_s = time.time()
-            swarm.start(launchers, start_timeout_s, report)
-            if _may_start(plan.options.inputs, swarm.inputs, "the command was not started"):
+            swarm.start()
+            if _may_start(plan.options.inputs, swarm.state.inputs, "the command was not started"):
                 own = _own_variables(plan, launchers, began_s)
                 words, context = _hand_over(command, plan, swarm, context, own, stack)
-                ending = job.run_job(words, context, lambda: swarm.served_in_thread(report))
+                ending = job.run_job(words, context, swarm.served_in_thread)
         finally:
             # The scheduler ends what the command has left behind only once this process has exited.
             left_behind = (
@@ -126,19 +129,20 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
                 report(line)
     if ending.status < 0:
         job.die_of(-ending.status)
-    return ending.status or (EXIT_FAILED if swarm.lost_files else 0)
+    return ending.status or (EXIT_FAILED if swarm.state.lost_files else 0)
 
 
 def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
     plan, launchers = _prepare(hosts, options)
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
-    swarm = _swarm(plan, start_timeout_s)
+    swarm = Swarm(_coordinator(plan, start_timeout_s), launchers)
     allow_descriptors()
 
     def launch() -> bool:
-        ready = not launchers or swarm.start(launchers, start_timeout_s, report)
-        return _may_start(plan.options.inputs, swarm.inputs) and ready
+        swarm.start()
+        ready = not launchers or swarm.state.has_daemons
+        return _may_start(plan.options.inputs, swarm.state.inputs) and ready
 
     if plan.daemons:
         if any(each.exclusive for each in launchers) and "SLURM_OVERLAP" not in os.environ:
@@ -193,7 +197,7 @@ def _hand_over(
 
     A host that is no node gets the nodes' directory of links too, with links to the originals.
     """
-    inputs, common = plan.options.inputs, handover.common_directories(swarm.inputs)
+    inputs, common = plan.options.inputs, handover.common_directories(swarm.state.inputs)
     directory, packed = next(iter(common), ""), []
     if common and not has_agents_links(directory, plan):
         directory = make_links_for_command(plan, common, stack)
@@ -204,7 +208,7 @@ def _hand_over(
             from swarmcache.commands.run.node_activation import activated_on_node
 
             return activated_on_node(swarm.activate, command[0], prefix, before)
-        with swarm.served_in_thread(report):  # its scripts can take long
+        with swarm.served_in_thread():  # its scripts can take long
             return activated_here(prefix, before)
 
     result = invocation(command, inputs, os.fsencode(directory) or None, context, own, activate)
@@ -241,13 +245,13 @@ def _options(
     return Options(inputs, base, keep_cache, interface, checked_name(share), encrypt)
 
 
-def _swarm(plan: Plan, start_timeout_s: float) -> Swarm:
+def _coordinator(plan: Plan, start_timeout_s: float) -> Coordinator:
     """A daemon that is running already shares with all its peers, with or without ``--share``."""
     if plan.options.share is None:
-        return Swarm(plan, advice_to_array(os.environ))
+        return Coordinator(plan, start_timeout_s, advice_to_array(os.environ))
     if plan.daemons:
         plan = shared(plan, plan.options.share, os.environ, start_timeout_s)
-    return Swarm(plan)
+    return Coordinator(plan, start_timeout_s)
 
 
 def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:

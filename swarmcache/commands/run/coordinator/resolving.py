@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.commands import report
 from swarmcache.commands.run.coordinator.invocation import variables_with_originals
-from swarmcache.commands.run.inputs import Input, Kind
 from swarmcache.errors import SourceUnreadable
+from swarmcache.protocol.run import Input, Kind
 
 
 def resolved(inputs: Sequence[Input]) -> list[Input]:

@@ -17,10 +17,10 @@ import msgspec
 
 from swarmcache.base.locations import NO_JOB
 from swarmcache.commands import BadOption, report
-from swarmcache.commands.run.messages import ALONE, Plan
 from swarmcache.commands.run.processes import die_with
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol.run import ALONE, Plan
 
 _ELSEWHERE = "set XDG_STATE_HOME to a directory of yours that all nodes can write"
 _WAIT_MAX_S = 24 * 3600.0  # ``select`` rejects an infinite timeout

@@ -23,16 +23,16 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.files.exchanges import Answer, Progress
 from swarmcache.commands.get.main import get_answers
-from swarmcache.commands.run import messages
 from swarmcache.commands.run.fetcher import neighbours
-from swarmcache.commands.run.inputs import Input, Kind
-from swarmcache.commands.run.lifetime import HEARTBEAT_S
-from swarmcache.commands.run.messages import Fetch, send, send_problem
 from swarmcache.commands.run.processes import allow_descriptors, die_with
+from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.workspace.added_files import mark_unpacked
 from swarmcache.commands.terminal.tally import Figures, GetTally
+from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Fetch, Input, Kind
 
 _PROBLEMS_MAX = 5
 _WAIT_COLUMNS_MAX = 100
@@ -228,7 +228,7 @@ def _problem_of(each: Input) -> str:
 
 
 def _refuse(index: int, text: str) -> None:
-    send(messages.shortened(messages.Unusable(index, text)))
+    send(messages.Unusable(index, text))
 
 
 def main(parent: int, began_s: float) -> NoReturn:

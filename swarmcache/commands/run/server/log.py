@@ -8,7 +8,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from swarmcache.commands.run.messages import send_problem
+from swarmcache.commands.run.reports import send_problem
 from swarmcache.daemon.cluster import tracker_session
 from swarmcache.daemon.sources import identity
 from swarmcache.daemon.upkeep import shortages

@@ -18,8 +18,7 @@ import uvloop
 from swarmcache.base.locations import SWARM_SOCKET_NAME
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.base.units import HostPort, rounded_size
-from swarmcache.commands.run import messages
-from swarmcache.commands.run.messages import Plan, send, send_problem
+from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.server.addresses import own_address
 from swarmcache.commands.run.server.limits import shared_settings, space_settings
 from swarmcache.commands.run.server.log import FirstAttempts, start_logging
@@ -31,6 +30,8 @@ from swarmcache.daemon.job_options import JobOptions
 from swarmcache.errors import LocalError
 from swarmcache.net.http import serving_on
 from swarmcache.peer import Daemon
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Plan
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.storage.meeting_place import MeetingPlace

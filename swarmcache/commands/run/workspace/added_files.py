@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
 from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.commands.run.inputs import HUB_CACHE, Input, Kind
+from swarmcache.commands.run.inputs import HUB_CACHE
+from swarmcache.protocol.run import Input, Kind
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 _CACHE_TAG = b"CACHEDIR.TAG"

@@ -23,12 +23,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarmcache.base.locations import SWARMS_DIRS, swarm_prefix
-from swarmcache.commands.run.messages import Plan, clean_up_pulse, send_problem
+from swarmcache.commands.run.reports import clean_up_pulse, send_problem
 from swarmcache.commands.run.workspace import places
 from swarmcache.commands.run.workspace.leftovers import CACHE_BASE_LINK
 from swarmcache.commands.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
 from swarmcache.commands.run.workspace.removal import remove_tree
 from swarmcache.errors import DirectoryUnusable
+from swarmcache.protocol.run import Plan
 from swarmcache.storage.fs.own_directory import open_own_directory
 
 _CACHE_SUFFIX = ".cache"

@@ -15,8 +15,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from swarmcache.base.locations import swarm_prefix
-from swarmcache.commands.run.messages import clean_up_pulse
 from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.reports import clean_up_pulse
 from swarmcache.commands.run.workspace.owners import IsNeeded, is_reserved
 from swarmcache.commands.run.workspace.removal import remove_tree
 from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from swarmcache.commands.run.messages import Plan
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.workspace.directories import stable_directory, temporary_directory
 from swarmcache.commands.run.workspace.places import Place, socket_places
 from swarmcache.errors import DirectoryUnusable
+from swarmcache.protocol.run import Plan
 
 
 def make_links(plan: Plan, parents: Sequence[Place], stack: ExitStack) -> list[bytes]:

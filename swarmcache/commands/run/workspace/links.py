@@ -22,7 +22,7 @@ import tempfile
 import zlib
 from collections.abc import Mapping, Sequence
 
-from swarmcache.commands.run.inputs import Input, Kind
+from swarmcache.protocol.run import Input, Kind
 
 SUFFIX = ".paths"
 

@@ -12,15 +12,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.base.locations import SWARMS_DIRS
-from swarmcache.commands.run import handover
 from swarmcache.commands.run.activation import activated
 from swarmcache.commands.run.coordinator.exports import with_exports
-from swarmcache.commands.run.handover import NodeInputs
-from swarmcache.commands.run.inputs import Input, Kind, misspelt, substituted
+from swarmcache.commands.run.inputs import misspelt, substituted
 from swarmcache.commands.run.job import Context
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.workspace.directories import stable_directory
+from swarmcache.core.run import handover
+from swarmcache.core.run.handover import NodeInputs
 from swarmcache.errors import LocalError
+from swarmcache.protocol.run import Input, Kind
 
 DATA, PREFETCH = Input(Kind.DATA, b"/nfs/d", "D"), Input(Kind.DATA, b"/nfs/p")
 ARCHIVE = Input(Kind.ARCHIVE, b"/nfs/a.tar", "A")

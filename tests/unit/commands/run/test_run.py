@@ -1,10 +1,8 @@
 """The parts of `run` that need no swarm; see also tests/cluster/slurm/test_run.py."""
 
 import logging
-import math
 import os
 import resource
-import select
 import subprocess
 import sys
 import time
@@ -17,34 +15,35 @@ import pytest
 from swarmcache.base.locations import job_of
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.commands.app import run
-from swarmcache.commands.run import messages, processes
+from swarmcache.commands.run import processes, reports
 from swarmcache.commands.run.agent import saving
 from swarmcache.commands.run.agent import supervisor as agent
 from swarmcache.commands.run.coordinator import slurm
-from swarmcache.commands.run.coordinator import swarm as coordinator
-from swarmcache.commands.run.coordinator.launcher import Launcher, local_launcher
+from swarmcache.commands.run.coordinator.launcher import local_launcher
 from swarmcache.commands.run.coordinator.launchers import find_launchers
-from swarmcache.commands.run.inputs import Input, Kind
-from swarmcache.commands.run.lifetime import SILENCE_MAX_S, Lifetime
-from swarmcache.commands.run.messages import (
-    Alive,
-    Exited,
-    Hello,
-    Leaving,
-    Options,
-    Plan,
-    Ready,
-    Stop,
-    Totals,
-    decode_report,
-    encode,
-)
-from swarmcache.commands.run.problems import LINES_MAX, Problems, isolated
+from swarmcache.commands.run.coordinator.swarm import Swarm
 from swarmcache.commands.run.server.limits import space_settings
 from swarmcache.commands.run.server.log import FirstAttempts, Forwarder
 from swarmcache.commands.run.workspace import added_files
 from swarmcache.commands.run.workspace.directories import temporary_directory
 from swarmcache.commands.run.workspace.places import Place, best_first, examine
+from swarmcache.core.run.coordinator import Coordinator
+from swarmcache.core.run.lifetime import SILENCE_MAX_S, Lifetime
+from swarmcache.core.run.problems import LINES_MAX, Problems, isolated
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import (
+    Alive,
+    Exited,
+    Input,
+    Kind,
+    Leaving,
+    Options,
+    Plan,
+    Stop,
+    Totals,
+    decode_report,
+    encode,
+)
 
 MIB = 1 << 20
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))
@@ -129,72 +128,8 @@ def test_a_node_whose_agent_cannot_start_is_told_what_it_needs(tmp_path):
     assert "same version of swarmcache as this host, at the same path (No module" in done.stderr
 
 
-@pytest.mark.slow
-def test_a_node_that_falls_silent_is_reported_while_the_job_runs(tmp_path, monkeypatch):
-    """The second agent is gone, but its launcher continues, as srun does."""
-    monkeypatch.setattr(coordinator, "HEARTBEAT_S", 0.001)
-    monkeypatch.setattr(coordinator, "_GATHER_S", 0.0)
-    hello = [encode(Hello("n1", "")), encode(Hello("n2", "")), encode(Ready())]
-    (tmp_path / "start").write_bytes(b"0: %s1: %s0: %s1: %s" % (*hello, hello[-1]))
-    # The first answers each heartbeat; they wait for it, so no delay makes it silent.
-    script = f"cat {tmp_path}/start; while read -r _; do echo '0: {encode(Alive()).decode()}'; done"
-    plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
-    swarm, told = coordinator.Swarm(plan), []
-    never, unused = os.pipe()
-
-    try:
-        assert swarm.start([Launcher(["sh", "-c", script], ["a", "b"], {}, True)], 60, told.append)
-        (channel,), end_s = swarm._channels, time.monotonic() + 60
-        while not told and time.monotonic() < end_s:
-            swarm.serve(never, told.append)
-            if not channel.unsent and swarm._nodes[0].silent_beats > 2:
-                select.select([channel.process.stdout], [], [], 60)
-    finally:
-        swarm.stop()
-        swarm._channels[0].process.wait()
-        swarm._channels[0].process.stdout.close()
-        os.close(never)
-        os.close(unused)
-
-    assert [line.partition(" for ")[0] for line in told] == ["n2: no sign of life"]
-
-
-def test_the_coordinator_waits_for_a_clean_up_for_as_long_as_it_advances(monkeypatch):
-    """Each line of the agent takes most of the time limit."""
-    clock, on_line = SimpleNamespace(now_s=0.0), coordinator.Swarm._on_line
-
-    def later(swarm, node, line):
-        clock.now_s += 0.9 * coordinator.STOP_MAX_S * (b"Leaving" in line)
-        on_line(swarm, node, line)
-        if b"Leaving" in line:
-            os.write(go_end, b"\n")
-
-    monkeypatch.setattr(coordinator, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
-    monkeypatch.setattr(coordinator.Swarm, "_on_line", later)
-    hello, ready, leaving, totals = (
-        f"echo '{encode(each).decode()}'"
-        for each in (Hello("n1", ""), Ready(), Leaving(), Totals(1, 0, 0, 0, []))
-    )
-    go, go_end = os.pipe()
-    step = f"{leaving}; read -r _ </proc/{os.getpid()}/fd/{go}"
-    script = f"{hello}; {ready}; cat >/dev/null; {step}; {step}; {step}; {totals}"
-    plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
-    swarm = coordinator.Swarm(plan)
-
-    try:
-        swarm.start([Launcher(["sh", "-c", script], ["a"], {})], math.inf, print)
-    finally:
-        lines = swarm.stop()
-        swarm._channels[0].process.wait()
-        swarm._channels[0].process.stdout.close()
-        os.close(go)
-        os.close(go_end)
-
-    assert [line.partition(" from")[0] for line in lines] == ["1 node got 1 B"]
-
-
 def test_a_long_removal_shows_that_it_advances(monkeypatch, tmp_path, capfd):
-    monkeypatch.setattr(messages, "ALIVE_S", 0.0)
+    monkeypatch.setattr(reports, "ALIVE_S", 0.0)
 
     with ExitStack() as stack:
         temporary_directory(tmp_path / "cache", "swarm", stack)
@@ -222,23 +157,25 @@ def test_a_place_may_be_the_root_or_begin_with_two_slashes(spelling):
 
 
 @pytest.mark.slow
-def test_a_node_with_another_version_starts_nothing_and_says_so(monkeypatch):
+def test_a_node_with_another_version_starts_nothing_and_says_so(monkeypatch, capsys):
     monkeypatch.setattr(processes, "PROTOCOL", messages.PROTOCOL + 1)
     plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
-    swarm, told = coordinator.Swarm(plan), []
+    swarm = Swarm(Coordinator(plan, 60), [local_launcher(os.environ)])
 
     try:
-        assert not swarm.start([local_launcher(os.environ)], 60, told.append)
+        swarm.start()
+        assert not swarm.state.has_daemons
     finally:
         swarm.stop()
         swarm._channels[0].process.wait()
         swarm._channels[0].process.stdout.close()
 
+    told = capsys.readouterr().err.splitlines()
     assert [line.partition("paths: ")[2] for line in told] == [messages.OTHER_VERSION]
 
 
 def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
-    monkeypatch.setattr(messages, "ALIVE_S", 0.0)
+    monkeypatch.setattr(reports, "ALIVE_S", 0.0)
     plan = Plan("name", "job", b"", Options([], None, False, None), False, [], None, 1)
 
     agent._supervise(plan, SimpleNamespace(advance=lambda: None), encode(Stop()))

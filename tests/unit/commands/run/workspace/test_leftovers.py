@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from swarmcache.base.locations import swarm_prefix
-from swarmcache.commands.run import messages
+from swarmcache.commands.run import reports
 from swarmcache.commands.run.workspace import leftovers
 from swarmcache.commands.run.workspace.directories import stable_directory
+from swarmcache.protocol import run as messages
 from tests.support.box import wait_until
 from tests.support.users import ANN
 
@@ -100,7 +101,7 @@ def test_a_job_that_cannot_fork_leaves_the_removal_to_the_next_one(tmp_path, mon
 def test_the_coordinator_hears_that_the_removal_advances(tmp_path, monkeypatch, capfdbinary):
     """Otherwise it ends the agent two minutes after a short job."""
     left_in(tmp_path, "stable0.cache")
-    monkeypatch.setattr(messages, "ALIVE_S", 0.0)
+    monkeypatch.setattr(reports, "ALIVE_S", 0.0)
 
     with ExitStack() as job:
         leftovers.remove_in_background([tmp_path], f"{PREFIX}7-ab", never_needed, job)

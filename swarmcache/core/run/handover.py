@@ -9,9 +9,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from swarmcache.commands.run.inputs import Input
-from swarmcache.commands.run.problems import Problems
-from swarmcache.commands.terminal.tally import Figures
+from swarmcache.core.run.problems import Problems
+from swarmcache.protocol.run import Input
 
 
 @dataclass(slots=True)
@@ -32,6 +31,8 @@ class NodeInputs:
     unfit: str = ""
 
 
+# What is being done, the bytes so far, their total if it is known, and details.
+Progress = tuple[str, int, int | None, str]
 Nodes = Sequence[tuple[str, NodeInputs]]
 
 
@@ -94,7 +95,7 @@ def _directory_counts(nodes: Nodes) -> Counter[str]:
     return Counter(each for _, node in nodes for each in node.directories)
 
 
-def progress(nodes: Nodes) -> Figures:
+def progress(nodes: Nodes) -> Progress:
     """The bytes of all nodes. One that does not know its total yet counts as the largest."""
     largest = max((node.total_bytes or 0 for _, node in nodes), default=0)
     total_bytes = sum(
@@ -104,7 +105,7 @@ def progress(nodes: Nodes) -> Figures:
     details = [f"{ready} of {len(nodes)} nodes ready"] if len(nodes) > 1 else []
     waits = [node.waiting_for for _, node in nodes if node.waiting_for and not node.fetched]
     details += [f"waiting for {Counter(waits).most_common(1)[0][0]}"] if waits else []
-    return Figures(
+    return (
         f"copying to {len(nodes)} node{'s' if len(nodes) > 1 else ''}",
         sum(node.done_bytes for _, node in nodes),
         total_bytes if largest else None,

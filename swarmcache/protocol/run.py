@@ -1,4 +1,4 @@
-"""The messages between the coordinator and its agents, one line of JSON each.
+"""The messages between the coordinator of ``run`` and its agents, one line of JSON each.
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
 all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Linked``, ``Serving``,
@@ -8,27 +8,57 @@ output may be mixed with other text, such as a login banner or a traceback.
 
 from __future__ import annotations
 
-import os
-import select
-import time
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-from typing import TypeVar
+from enum import StrEnum
 
 import msgspec
-
-from swarmcache.commands.run.inputs import Input
-from swarmcache.commands.run.lifetime import ALIVE_S
 
 # Raise it with any change that an earlier agent would misread. Version 0.3.0 has none.
 PROTOCOL = 2
 OTHER_VERSION = "it has another version of swarmcache than the host of run: upgrade all together"
 ALONE = "this job runs alone, without --share"
-# srun splits lines of more than 1,024 bytes.
-_LINE_MAX_BYTES = 1000
-_TEXT_MAX_BYTES = 700
-_PART_MAX_BYTES = 700  # base64 makes it a third longer
+
+
+class Kind(StrEnum):
+    DATA = "data"
+    ARCHIVE = "archive"
+    ENVIRONMENT = "environment"
+    PACKED_ENVIRONMENT = "packed environment"
+
+
+class Input(msgspec.Struct, frozen=True):
+    """A path that each node caches before the command starts.
+
+    ``name``: under which the job gets it; empty for ``--prefetch``. ``path`` is absolute, or an
+    ``hf://`` name until that is resolved. ``pinned``: the result of that, which ``hub`` encodes.
+    """
+
+    kind: Kind
+    path: bytes
+    name: str = ""
+    pinned: bytes = b""
+
+    @property
+    def original(self) -> bytes | None:
+        """What a node without a copy reads instead. An archive has no such path."""
+        return self.path if self.kind in (Kind.DATA, Kind.ENVIRONMENT) else None
+
+    @property
+    def is_linked(self) -> bool:
+        """Whether the job reaches it through the node's ``links``."""
+        return bool(self.name or self.pinned) or not self.path.startswith(b"/")
+
+    @property
+    def is_environment(self) -> bool:
+        return self.kind in (Kind.ENVIRONMENT, Kind.PACKED_ENVIRONMENT)
+
+    @property
+    def option(self) -> str:
+        """How a message names it."""
+        if self.is_environment:
+            return "--env"
+        if not self.name:
+            return "--prefetch"
+        return f"--{'data' if self.kind is Kind.DATA else 'extract'} {self.name}"
 
 
 class Message(msgspec.Struct, tag_field="swarmcache", tag=True):
@@ -245,7 +275,6 @@ Order = Join | Activate | Heartbeat | Stop
 _InputReport = Linked | Fetching | Cached | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
 Report = Hello | Serving | _InputReport | Ready | Reply | Alive | Problem | _EndReport
-_WithText = TypeVar("_WithText", Problem, Unusable, Unfit, Unsaved)
 
 
 def encode(message: Message) -> bytes:
@@ -258,46 +287,4 @@ def decode_report(line: bytes) -> Report | None:
         report: Report = msgspec.json.decode(line[line.index(b'{"swarmcache"') :], type=Report)
     except ValueError:
         return None
-    return report
-
-
-def send(report: Report) -> None:
-    """Send a report to the coordinator, if it is still there."""
-    with suppress(OSError):
-        os.write(1, encode(report))
-
-
-class Pulse:
-    """Sends signs of life, at most one in ``ALIVE_S``. The first is due after that time."""
-
-    def __init__(self) -> None:
-        self._sent_s = time.monotonic()
-
-    def send(self, report: Alive | Leaving) -> None:
-        # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
-        if time.monotonic() >= self._sent_s + ALIVE_S and select.select([], [1], [], 0)[1]:
-            self._sent_s = time.monotonic()
-            send(report)
-
-
-def clean_up_pulse() -> Callable[[], None]:
-    """To call while a clean-up advances. The coordinator waits for as long as it hears that."""
-    return partial(Pulse().send, Leaving())
-
-
-def send_reply(reply: bytes) -> None:
-    for start in range(0, len(reply), _PART_MAX_BYTES):
-        send(Reply(reply[start : start + _PART_MAX_BYTES]))
-    send(Reply(b""))
-
-
-def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
-    send(shortened(Problem(text, fatal, kind)))
-
-
-def shortened(report: _WithText) -> _WithText:
-    """Cut the text so that the report fits on one line of srun."""
-    report.text = report.text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore")
-    while len(encode(report)) > _LINE_MAX_BYTES:  # escapes have made it longer
-        report.text = report.text[: len(report.text) // 2]
     return report

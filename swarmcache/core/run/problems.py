@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from swarmcache.base.units import rounded_size
-from swarmcache.commands.run.messages import Totals
+from swarmcache.protocol.run import Totals
 
 LINES_MAX = 20
 _NAMES_SHOWN_MAX = 3

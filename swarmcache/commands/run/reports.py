@@ -1,0 +1,71 @@
+"""How the processes on a node send their reports to the coordinator."""
+
+from __future__ import annotations
+
+import os
+import select
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from swarmcache.core.run.lifetime import ALIVE_S
+from swarmcache.protocol.run import (
+    Alive,
+    Leaving,
+    Problem,
+    Reply,
+    Report,
+    Unfit,
+    Unsaved,
+    Unusable,
+    encode,
+)
+
+# srun splits lines of more than 1,024 bytes.
+_LINE_MAX_BYTES = 1000
+_TEXT_MAX_BYTES = 700
+_PART_MAX_BYTES = 700  # base64 makes it a third longer
+
+
+def send(report: Report) -> None:
+    """Send a report to the coordinator, if it is still there."""
+    if isinstance(report, Problem | Unusable | Unfit | Unsaved):
+        _shorten(report)
+    with suppress(OSError):
+        os.write(1, encode(report))
+
+
+class Pulse:
+    """Sends signs of life, at most one in ``ALIVE_S``. The first is due after that time."""
+
+    def __init__(self) -> None:
+        self._sent_s = time.monotonic()
+
+    def send(self, report: Alive | Leaving) -> None:
+        # A suspended coordinator reads nothing, and a full pipe must not block the clean-up.
+        if time.monotonic() >= self._sent_s + ALIVE_S and select.select([], [1], [], 0)[1]:
+            self._sent_s = time.monotonic()
+            send(report)
+
+
+def clean_up_pulse() -> Callable[[], None]:
+    """To call while a clean-up advances. The coordinator waits for as long as it hears that."""
+    return partial(Pulse().send, Leaving())
+
+
+def send_reply(reply: bytes) -> None:
+    for start in range(0, len(reply), _PART_MAX_BYTES):
+        send(Reply(reply[start : start + _PART_MAX_BYTES]))
+    send(Reply(b""))
+
+
+def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
+    send(Problem(text, fatal, kind))
+
+
+def _shorten(report: Problem | Unusable | Unfit | Unsaved) -> None:
+    """Cut the text so that the report fits on one line of srun."""
+    report.text = report.text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore")
+    while len(encode(report)) > _LINE_MAX_BYTES:  # escapes have made it longer
+        report.text = report.text[: len(report.text) // 2]

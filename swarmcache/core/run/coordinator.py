@@ -1,0 +1,357 @@
+"""The state machine of ``run``: waits for the nodes, reports their problems, and stops them.
+
+``commands/run/coordinator/swarm.py`` is its driver.
+
+Invariant: all agents are told of the same tracker, and no agent is ended that may still be waiting
+for the job's processes.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from swarmcache.core.run import events, handover
+from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
+from swarmcache.core.run.lifetime import HEARTBEAT_S
+from swarmcache.core.run.problems import Problems, isolated, summary
+from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.errors import LocalError
+from swarmcache.protocol import run as messages
+
+STOP_MAX_S = 120.0  # since the stop, or since any node's clean-up has last advanced
+_LAUNCHER_END_MAX_S = 5.0
+# A problem is printed this much later, together with the other nodes that have it by then.
+_GATHER_S = 2.0
+_NO_DAEMON = "no daemon, so jobs there get the original paths"
+_STUCK = "not waiting for its copies, which make no progress: the file server may hang there"
+_NO_AGENT = "it needs the same version of swarmcache as this host, at the same path"
+_SAVING = "saving the files that the job wrote into its inputs"
+_VANISHED = "the daemon was killed before the end of the job, and its cache may still be there"
+# Counted in heartbeats rather than by the clock, because the whole job may have been suspended.
+_SILENT_BEATS = 20
+_SILENT = (
+    f"no sign of life for {_SILENT_BEATS * HEARTBEAT_S:g} s: if the daemon was killed, jobs there"
+    " get the original paths"
+)
+_ISOLATED = (
+    "got nothing from peers, and read from the file server what other nodes also read:"
+    " check that the nodes reach each other (--interface) and mount the same file system"
+)
+
+
+class Phase(IntEnum):
+    STARTING = 0  # until each node is ready, has failed or is silent, or an input is unusable
+    RUNNING = 1  # a node that was merely slow still joins
+    CLEANING = 2  # the agents save files and remove their directories
+    ENDING = 3  # the launchers exit
+    DONE = 4
+
+
+@dataclass(slots=True)
+class _Node:
+    """``output``: the last line that was not a message. ``failure``: why it has no daemon.
+
+    ``silent_beats``: the coordinator's heartbeats since its last line. ``reply``: its parts so far.
+    """
+
+    name: str
+    heard_s: float
+    advanced_s: float
+    silent_beats: int = 0
+    launched: bool = False
+    ready: bool = False
+    exited: bool = False
+    output: str = ""
+    failure: str = ""
+    reply: list[bytes] = field(default_factory=list)
+    totals: messages.Totals | None = None
+    saving: messages.Leaving = field(default_factory=messages.Leaving)
+    inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
+
+    @property
+    def is_running(self) -> bool:
+        return self.launched and not self.exited
+
+
+@dataclass(slots=True)
+class _Launcher:
+    """``replaced``: why it has started no agent, if its fallback takes its place."""
+
+    nodes: list[_Node]
+    has_fallback: bool
+    ended: bool = False
+    replaced: str = ""
+
+
+class Coordinator:
+    """All launchers must be ``Launched`` before time passes. ``advice`` ends the summary.
+
+    ``terminated``: an agent has received SIGTERM. ``lost_files``: one could not save what the job
+    had written.
+    """
+
+    def __init__(self, plan: messages.Plan, silence_max_s: float, advice: str = "") -> None:
+        self.phase = Phase.STARTING
+        self.terminated = self.lost_files = False
+        self._plan, self._silence_max_s, self._advice = plan, silence_max_s, advice
+        self._launchers: dict[int, _Launcher] = {}
+        self._problems = Problems()
+        self._has_tracker = self._fetching = self._at_once = False
+        self._ending: list[int] = []  # the launchers that must exit
+        self._heartbeat_s = self._phase_ends_s = self._clean_up_ends_s = 0.0
+        self._tell_s = self._first_ready_s = math.inf
+
+    def handle(self, event: events.Event, now_s: float) -> list[Effect]:
+        # The next ``TimePassed`` looks at all nodes, once for the many lines of a wide job.
+        if self.phase is not Phase.ENDING:
+            self._phase_ends_s = now_s
+        match event:
+            case events.TimePassed():
+                return [*self._beat(now_s), *self._advance(now_s), *self._tell_gathered(now_s)]
+            case events.Launched():
+                return self._on_launched(event, now_s)
+            case events.Heard():
+                launcher = self._launchers[event.launcher]
+                return self._on_line(launcher, launcher.nodes[event.index], event.line, now_s)
+            case events.LauncherEnded():
+                return self._on_ended(event, now_s)
+            case events.ActivationWanted():
+                return [Send(0, messages.Activate(self._nodes[0].name, event.request))]
+            case events.StopWanted():
+                self.phase, self._at_once, self._tell_s = Phase.CLEANING, event.at_once, math.inf
+                self._clean_up_ends_s = now_s + STOP_MAX_S
+                orders = self._to_all(messages.Stop()) if event.at_once else []
+                return [*orders, *self._to_all(None), *([] if event.wait else self._end(now_s))]
+
+    def wake_at_s(self) -> float | None:
+        if self.phase is Phase.DONE:
+            return None
+        return min(self._heartbeat_s, self._phase_ends_s, self._tell_s)
+
+    def check(self) -> None:
+        for launcher in self._launchers.values():
+            assert not launcher.ended or all(node.exited for node in launcher.nodes)
+        assert self.phase is not Phase.DONE or not self._problems.pending
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    @property
+    def _nodes(self) -> list[_Node]:
+        return [node for launcher in self._launchers.values() for node in launcher.nodes]
+
+    @property
+    def inputs(self) -> handover.Nodes:
+        return [(node.name, node.inputs) for node in self._nodes]
+
+    @property
+    def has_agents(self) -> bool:
+        return not all(node.exited for node in self._nodes)
+
+    @property
+    def has_daemons(self) -> bool:
+        return any(node.ready and not node.failure for node in self._nodes)
+
+    def activation(self) -> bytes | None:
+        """The reply to ``ActivationWanted``; None until it is whole. Raises LocalError."""
+        node = self._nodes[0]
+        if b"" in node.reply[-1:]:
+            return b"".join(node.reply)
+        if node.exited or self.terminated or node.silent_beats >= _SILENT_BEATS:
+            raise LocalError(f"--env: {node.name} was lost while it activated the environment")
+        return None
+
+    def progress(self) -> handover.Progress | None:
+        if self.phase is Phase.STARTING:
+            return handover.progress(self.inputs) if self._fetching else None
+        saved_bytes = sum(node.saving.saved_bytes for node in self._nodes)
+        total_bytes = sum(node.saving.total_bytes for node in self._nodes)
+        return (_SAVING, saved_bytes, total_bytes, "") if saved_bytes < total_bytes else None
+
+    # --- phases -----------------------------------------------------------------------------------
+
+    def _advance(self, now_s: float) -> list[Effect]:
+        match self.phase:
+            case Phase.STARTING:
+                hopeless = handover.is_hopeless(self._plan.options.inputs, self.inputs)
+                self._phase_ends_s = max(map(self._awaited_until_s, self._nodes), default=0.0)
+                if hopeless or now_s >= self._phase_ends_s:
+                    return self._start_job(now_s, hopeless=hopeless)
+            case Phase.CLEANING:
+                self._phase_ends_s = self._clean_up_ends_s
+                if now_s >= self._phase_ends_s or not any(n.is_running for n in self._nodes):
+                    return self._end(now_s)
+            case Phase.ENDING:
+                left = [each for each in self._ending if not self._launchers[each].ended]
+                if now_s >= self._phase_ends_s or not left:
+                    return [*(EndLauncher(each, force=True) for each in left), *self._finish()]
+            case _:
+                self._phase_ends_s = math.inf
+        return []
+
+    def _awaited_until_s(self, node: _Node) -> float:
+        """Lack of progress counts once another node has finished: the file server works then."""
+        options = self._plan.options
+        # A node without a daemon still checks the paths that the job gets.
+        if node.ready or node.exited or (node.failure and not options.hands_over):
+            return 0.0
+        stuck_s = max(node.advanced_s, self._first_ready_s) + self._silence_max_s
+        if not all(each.original for each in options.inputs):  # giving up would end the job
+            stuck_s = math.inf
+        hung_s = node.advanced_s + max(FILE_SERVER_WAIT_S, self._silence_max_s)
+        return min(node.heard_s + self._silence_max_s, stuck_s, hung_s)
+
+    def _start_job(self, now_s: float, *, hopeless: bool) -> list[Effect]:
+        for node in self._nodes:
+            responds = now_s < node.heard_s + self._silence_max_s
+            if responds and not (node.ready or node.failure or node.exited):
+                if not hopeless:
+                    self._problems.add(node.name, _STUCK)
+            elif node.failure or not node.ready:
+                silence = f"no response in {self._silence_max_s:g} s (--start-timeout)"
+                self._problems.add(node.name, f"{_NO_DAEMON}: {node.failure or silence}")
+        self.phase, self._phase_ends_s = Phase.RUNNING, math.inf
+        return self._tell()
+
+    def _end(self, now_s: float) -> list[Effect]:
+        """End the launchers that hang. An agent that still waits for the job cleans up alone."""
+        self.phase, self._phase_ends_s = Phase.ENDING, now_s + _LAUNCHER_END_MAX_S
+        effects: list[Effect] = []
+        for number, launcher in self._launchers.items():
+            if self._at_once or not any(node.is_running for node in launcher.nodes):
+                self._ending.append(number)
+                if not all(node.exited for node in launcher.nodes):
+                    effects.append(EndLauncher(number, force=False))
+        return effects + self._advance(now_s)
+
+    def _finish(self) -> list[Effect]:
+        self.phase, nodes = Phase.DONE, self._nodes
+        for node in nodes if self._plan.daemons else ():
+            if node.ready and node.exited and not (node.totals or node.failure):
+                self._problems.add(node.name, _VANISHED)
+        for name in isolated({node.name: node.totals for node in nodes if node.totals}):
+            self._problems.add(name, _ISOLATED)
+        if not (total := summary([node.totals for node in nodes if node.totals], len(nodes))):
+            return self._tell()
+        return [*self._tell(), Tell(f"{total}; {self._advice}" if self._advice else total)]
+
+    def _beat(self, now_s: float) -> list[Effect]:
+        if now_s < self._heartbeat_s:
+            return []
+        self._heartbeat_s = now_s + HEARTBEAT_S
+        if not self._plan.stays or self.phase > Phase.RUNNING:
+            return []
+        # srun continues when all processes of one node are killed, so no output ends.
+        for node in self._nodes if self.phase is Phase.RUNNING else ():
+            if node.ready and not (node.exited or node.failure or node.totals):
+                node.silent_beats += 1
+                if node.silent_beats == _SILENT_BEATS:
+                    self._problems.add(node.name, _SILENT)
+        return self._to_all(messages.Heartbeat())
+
+    def _tell_gathered(self, now_s: float) -> list[Effect]:
+        if self._problems.pending and self.phase <= Phase.RUNNING:
+            self._tell_s = min(self._tell_s, now_s + _GATHER_S)
+        return self._tell() if now_s >= self._tell_s else []
+
+    def _tell(self) -> list[Effect]:
+        self._tell_s = math.inf
+        return [Tell(line) for line in self._problems.take()]
+
+    def _to_all(self, message: messages.Order | None) -> list[Effect]:
+        return [Send(number, message) for number, it in self._launchers.items() if not it.ended]
+
+    # --- launchers and nodes ----------------------------------------------------------------------
+
+    def _on_launched(self, event: events.Launched, now_s: float) -> list[Effect]:
+        if former := self._launchers.get(event.launcher):
+            text = f"a cancelled job may leave its cache, for lack of a step: {former.replaced}"
+            self._problems.add(event.nodes[0], text)
+        nodes = [_Node(name, now_s, now_s) for name in event.nodes]
+        self._launchers[event.launcher] = _Launcher(nodes, event.has_fallback)
+        return [Send(event.launcher, self._plan)]
+
+    def _on_ended(self, event: events.LauncherEnded, now_s: float) -> list[Effect]:
+        launcher = self._launchers[event.launcher]
+        first = launcher.nodes[0]
+        if launcher.has_fallback and not first.launched and self.phase <= Phase.RUNNING:
+            launcher.replaced = first.output or event.output or "srun exited without a message"
+            return [events.LaunchFallback(event.launcher)]
+        launcher.ended = True
+        for node in launcher.nodes:
+            self._exited(node, node.output or event.output)
+        return self._advance(now_s) if self.phase is Phase.ENDING else []
+
+    def _on_line(
+        self, launcher: _Launcher, node: _Node, message: messages.Report | str, now_s: float
+    ) -> list[Effect]:
+        node.silent_beats = 0
+        if not isinstance(message, messages.Alive):  # its daemon may hang at the start nevertheless
+            node.heard_s = now_s
+        match message:
+            case str():
+                node.output = message or node.output
+            case messages.Hello():
+                node.name, node.launched, node.output = message.host, True, ""
+                node.advanced_s = now_s
+                if message.tracker and not self._has_tracker and self.phase <= Phase.RUNNING:
+                    self._has_tracker = True
+                    return self._to_all(messages.Join(message.tracker))
+            case messages.Serving(advanced=True):
+                node.advanced_s = now_s
+            case messages.Linked():
+                node.inputs.directories = message.directories
+            case messages.Fetching():
+                node.inputs.done_bytes = message.done_bytes
+                node.inputs.total_bytes = message.total_bytes
+                node.inputs.waiting_for = message.waiting_for
+                node.advanced_s = now_s if message.advanced else node.advanced_s
+                self._fetching = True
+            case messages.Unfit():
+                node.inputs.unfit = message.text
+            case messages.Unusable():
+                node.inputs.unusable[message.index] = message.text
+            case messages.Serving(advanced=False):
+                node.inputs.waiting_for, self._fetching = "the file server", True
+            case messages.Ready():
+                node.ready = node.inputs.fetched = True
+                if not node.failure:
+                    self._first_ready_s = min(self._first_ready_s, now_s)
+            case messages.Reply():
+                node.reply.append(message.part)
+            case messages.OtherVersion():
+                node.launched, node.output = True, messages.OTHER_VERSION
+            case messages.Terminated():
+                self.terminated = True
+            case messages.Leaving():
+                self._clean_up_ends_s, node.saving = now_s + STOP_MAX_S, message
+            case messages.Unsaved():
+                self.lost_files = True
+                self._problems.add(node.name, message.text, "unsaved")
+            case messages.Problem(fatal=True):
+                self._failed(node, message.text)
+            case messages.Problem():
+                self._problems.add(node.name, message.text, message.kind)
+            case messages.Totals():
+                node.totals = message
+            case messages.Exited() if node.launched or not launcher.has_fallback:
+                why = node.output if node.launched else f"{_NO_AGENT} ({node.output})"
+                self._exited(node, why)
+        return []
+
+    def _exited(self, node: _Node, reason: str) -> None:
+        node.exited = True
+        expected = (
+            self.phase > Phase.RUNNING
+            or node.totals
+            or node.inputs.unfit
+            or (node.ready and not self._plan.stays)
+        )
+        if not expected:
+            self._failed(node, reason or "the agent exited without a message")
+
+    def _failed(self, node: _Node, reason: str) -> None:
+        if self.phase > Phase.STARTING and not node.failure:
+            self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
+        node.failure = node.failure or reason
