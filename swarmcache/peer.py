@@ -214,7 +214,7 @@ class Daemon:
         self._maintenance = Maintenance(context, self._transfers)
         self._io = ChunkIO(context, self._transfers, reader)
         self._packs = PackTransfers(context, self._io)
-        self._groups = GroupTransfers(context, self._transfers, self._io, reader, self._maintenance)
+        self._groups = GroupTransfers(context, self._transfers, self._io, reader)
         stack.push_async_callback(asyncio.to_thread, self._io.close)
         stack.callback(context.state.stop_reading)
         stack.callback(self._driver.stop)
@@ -355,7 +355,8 @@ class Daemon:
             case events.AnnounceReplicas():
                 self._context.spawn(self._announcer.announce())
             case events.CheckCopy():
-                self._context.spawn(self._maintenance.check_reported(effect.version_id))
+                replicas = self._groups.member_ids(effect.version_id)
+                self._context.spawn(self._maintenance.check_reported(replicas))
             case events.WarnHung():
                 log.warning("the file server %s has stopped responding", effect.file_server)
             case _:

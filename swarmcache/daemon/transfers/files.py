@@ -25,7 +25,6 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.sources.examiner import SourceFile
 from swarmcache.daemon.transfers.predecessors import Predecessors
-from swarmcache.daemon.upkeep.scrub import Stopped
 from swarmcache.disk import Partial, User
 from swarmcache.errors import DiskFailed, LocalError
 from swarmcache.storage.directories.packs import is_pack
@@ -296,7 +295,7 @@ class Transfers:
                 digests = await self._context.loop.run_in_executor(pool, self._recover, partial)
             except LocalError as error:
                 self._submit(events.WriteFailed(version_id, str(error), error.reason_code))
-            except Stopped:
+            if self._stopping.is_set():
                 return
         self._submit(events.ChunksRecovered(version_id, digests))
 
@@ -320,12 +319,12 @@ class Transfers:
         return await self._context.on_all_disks(begin)
 
     def _recover(self, partial: Partial) -> dict[int, bytes]:
-        """Hash the chunks that an earlier download left. Runs in a thread. Raises Stopped."""
+        """Hash the chunks that an earlier download left, until ``stop``. Runs in a thread."""
         digests: dict[int, bytes] = {}
         for chunk, digest in partial.recover():
             digests[chunk] = digest
             if self._stopping.is_set():
-                raise Stopped
+                break
         return digests
 
     async def _publish(self, transfer: Transfer, users: Sequence[User]) -> None:

@@ -23,7 +23,6 @@ from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, Store
 from swarmcache.daemon.sources.reader import Source, SourceReader
 from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO, read_failure
 from swarmcache.daemon.transfers.files import Transfers
-from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import ChunkSource, User
 from swarmcache.errors import LocalError, NoThread, SourceFailed, SwarmcacheError
 from swarmcache.net.buffer_pool import BufferPool
@@ -61,12 +60,7 @@ class GroupTransfers:
     """The groups of one daemon."""
 
     def __init__(
-        self,
-        context: Context,
-        transfers: Transfers,
-        io: ChunkIO,
-        reader: SourceReader,
-        maintenance: Maintenance,
+        self, context: Context, transfers: Transfers, io: ChunkIO, reader: SourceReader
     ) -> None:
         self._context = context
         self._cache = context.cache
@@ -74,7 +68,6 @@ class GroupTransfers:
         self._transfers = transfers
         self._io = io
         self._reader = reader
-        self._maintenance = maintenance
         self._buffers = BufferPool(READ_BUFFERS_MAX_BYTES)
         self._lent: dict[int, LentFiles] = {}  # by request
         self._downloads: dict[bytes, _Download] = {}
@@ -143,8 +136,6 @@ class GroupTransfers:
                 self._served.pop(effect.version_id, None)
             case events.LoadManifest(version_id=key) if key in self._served or key in self._offered:
                 self._context.spawn(self._load_manifest(key))
-            case events.CheckCopy() if effect.version_id in self._served:
-                self._context.spawn(self._check(self.member_ids(effect.version_id)))
             case _:
                 return False
         return True
@@ -329,7 +320,3 @@ class GroupTransfers:
             digests = tuple(digest for _, digest in sorted(files.digests.items()))
             loaded = events.ManifestLoaded(version_id, digests, files.layout.chunk_size_bytes)
         self._submit(loaded)
-
-    async def _check(self, member_ids: Sequence[bytes]) -> None:
-        for member_id in member_ids:
-            await self._maintenance.check_reported(member_id)

@@ -176,16 +176,17 @@ class Maintenance:
         self._repair_damaged()
         return corrupt
 
-    async def check_reported(self, version_id: bytes) -> None:
-        """Verify a replica that a peer reports as corrupt."""
-        try:
-            corrupt = await self.verify(version_id)
-        except LocalError as error:
-            log.error("cannot verify a replica that a peer reports as corrupt: %s", error)
-            return
-        if corrupt is not None:
-            result = "and it is" if corrupt else "but it is intact"
-            log.warning("a peer reports replica %s as corrupt, %s", version_id.hex(), result)
+    async def check_reported(self, version_ids: Sequence[bytes]) -> None:
+        """Verify the replicas that a peer reports as corrupt."""
+        for version_id in version_ids:
+            try:
+                corrupt = await self.verify(version_id)
+            except LocalError as error:
+                log.error("cannot verify a replica that a peer reports as corrupt: %s", error)
+                continue
+            if corrupt is not None:
+                result = "and it is" if corrupt else "but it is intact"
+                log.warning("a peer reports replica %s as corrupt, %s", version_id.hex(), result)
 
     def check_unreadable(self, version_id: bytes) -> None:
         """Verify a replica after a read error in an upload.
