@@ -212,12 +212,13 @@ def test_changed_copies_are_saved_but_not_for_a_new_mode(socket, tmp_path):
 
     assert done.returncode == 0, done.stderr
     assert saved_below(tmp_path) == {"D/sub/edited": "e+", "A/sub/edited": "e+", "F/one": "1+"}
+    assert "'one' into the copy, not the original: rebuild any index" in done.stderr
 
 
 def test_changes_survive_later_requests_and_do_not_reach_the_next_job(tmp_path):
     write(tmp_path, {"d/small": "s", "d/large": LARGE, "x/y/got": "g", "x/y/asked": "a"})
     task = """set -e; swarmcache get --strict d/small
-        printf + | tee {D}/small {D}/large $(swarmcache get x/y/got x/y/asked)
+        printf + | tee {D}/small {D}/large {D}/index $(swarmcache get x/y/got x/y/asked)
         sleep .1; swarmcache verify || true; test $(cat {D}/large) = +; swarmcache get --strict d"""
 
     first = run(tmp_path, "--keep-cache", "--data=D=d", "sh", "-c", task)
@@ -226,7 +227,7 @@ def test_changes_survive_later_requests_and_do_not_reach_the_next_job(tmp_path):
 
     assert (first.returncode, second.returncode) == (0, 0), first.stderr + second.stderr
     saved = {os.path.basename(name): text for name, text in saved_below(tmp_path).items()}
-    assert saved == dict.fromkeys(["small", "large", "got", "asked"], "+")
+    assert saved == dict.fromkeys(["small", "large", "index", "got", "asked"], "+")
     assert second.stdout.replace(LARGE, "L") == "Lsag" and "saved" not in second.stderr
 
 
@@ -281,6 +282,7 @@ def test_run_takes_the_options_of_get(node, tmp_path):
     limited = run(tmp_path, *options, "--extract-limit=1B", "true", socket=node.socket)
 
     assert (first.stdout.split(), stale.stdout.split()) == (["644", "444", "644"], ["x.db", "y"])
+    assert "your jobs on a node share these files" in first.stderr
     assert limited.returncode == 1 and "--extract-limit" in limited.stderr
 
 
@@ -305,3 +307,14 @@ def test_a_later_request_writes_nothing_through_the_link_to_a_neighbour(node, tm
 
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "d/links/blob").readlink() == tmp_path / "blob"
+
+
+def test_older_directories_that_are_moved_into_the_cache_are_saved(socket, tmp_path):
+    write(tmp_path, {"d/a": "a", "one/deep/result": "1", "two/result": "2"})
+    for each in tmp_path.rglob("result"):
+        each.chmod(0o444)
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", "mv one {D}; mv two {D}.out", socket=socket)
+
+    expected = {"D/one/deep/result": "1", f"by-path{tmp_path}/d.out/result": "2"}
+    assert saved_below(tmp_path) == expected, done.stderr

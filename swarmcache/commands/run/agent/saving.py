@@ -183,11 +183,10 @@ def _is_result(file: AddedFile) -> bool:
 
 
 def _remove(files: Sequence[AddedFile]) -> None:
-    """In a kept cache they would hide the originals from the next job."""
+    """In a kept cache the next job would find them, however the originals have changed."""
     for each in files:
-        if each.zone is not Zone.INSIDE or os.path.lexists(each.original):
-            with suppress(OSError):
-                os.unlink(each.path)
+        with suppress(OSError):
+            os.unlink(each.path)
 
 
 def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:

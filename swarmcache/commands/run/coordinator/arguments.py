@@ -12,8 +12,8 @@ from swarmcache.commands.fast_parser import RUN
 def with_repeated_prefetch(words: list[str]) -> list[str]:
     """Turn ``--prefetch A B -- COMMAND`` into ``--prefetch A --prefetch B -- COMMAND``.
 
-    The ``--`` is optional and may belong to the command. So B counts as a path only if it exists
-    and could not be run.
+    The ``--`` is optional and may belong to the command. So B counts as a path only if it could
+    not be run, and exists or resembles A.
     """
     result: list[str] = []
     index, end = 0, words.index("--") if "--" in words else 0
@@ -37,7 +37,8 @@ def with_repeated_prefetch(words: list[str]) -> list[str]:
 def _is_data(word: str, previous: str, environment: str) -> bool:
     suffix = os.path.splitext(word)[1]
     is_like_previous = bool(suffix) and previous.endswith(suffix)
-    if not os.path.lexists(word):
+    is_beside_previous = "/" in word and os.path.dirname(previous).endswith(os.path.dirname(word))
+    if "{" in word or not (is_like_previous or is_beside_previous or os.path.lexists(word)):
         return False
     # A packed environment cannot be searched for the program.
     may_be_installed = not is_like_previous or os.path.lexists(f"{environment}/bin/{word}")

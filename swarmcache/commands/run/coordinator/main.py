@@ -109,6 +109,11 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
     plan, launchers = _prepare(hosts, options)
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
+    if options.writable and not plan.daemons and any(each.original for each in options.inputs):
+        report(
+            "--writable: with a permanent daemon your jobs on a node share these files, and one"
+            " without this option discards the changes"
+        )
     swarm = Swarm(_coordinator(plan, start_timeout_s), launchers)
     ending = job.Ending(EXIT_FAILED)
     context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})

@@ -22,7 +22,7 @@ from swarmcache.protocol.run import Input, Kind
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 _CACHE_TAG = b"CACHEDIR.TAG"
-_LAG_NS = 2 * 10**9  # by which the times of files may lag behind the clock
+_LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
 # Beside the directories of the inputs among the saved files. No input can have these names.
 _BY_PATH, _REPLACED = b"by-path", b"replaced-copies"
 
@@ -39,6 +39,7 @@ class Zone(Enum):
     """Where a file is, as a message says it."""
 
     INSIDE = "into the copy"
+    FILE = "into the copy, not the original: rebuild any index that it has rewritten for it"
     BESIDE = "beside the copy"  # or above it
     ELSEWHERE = "into the cache"
 
@@ -68,6 +69,7 @@ class Search:
             c.path: c for c in copies if c.input.is_linked and not c.input.is_environment
         }
         self._links, self._editable, self._began_ns = links, editable, began_ns
+        self._moved: dict[bytes, bool] = {}  # by directory
         self._on_progress: Callable[[], object] = lambda: None
 
     def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
@@ -94,11 +96,16 @@ class Search:
                 unpacked.frombytes(file.read())
         marks, folder = set(unpacked), each.name.encode() or b"prefetch"
         for path, status in self._walk(copy.path, lambda path: path not in self._given):
-            if _is_new(status, copy.since_ns) and _mark(path, status) not in marks:
+            if self._is_new(path, status, copy.since_ns) and _mark(path, status) not in marks:
                 name = path[len(copy.path) + 1 :] or os.path.basename(path)
                 original = path.removeprefix(top) if top else b""
                 yield AddedFile(
-                    path, each.option, Zone.INSIDE, name, folder + b"/" + name, original
+                    path,
+                    each.option,
+                    Zone.FILE if path == copy.path else Zone.INSIDE,
+                    name,
+                    folder + b"/" + name,
+                    original,
                 )
 
     def _beside(self) -> Iterator[AddedFile]:
@@ -123,7 +130,7 @@ class Search:
         for directory, (top, copy) in above.items():
             for path, status in self._walk(directory, is_used):
                 is_replica = status.st_nlink > 1 and not was_written(status)
-                if _is_new(status, since_ns) and not is_replica:
+                if self._is_new(path, status, since_ns) and not is_replica:
                     name, original = (
                         os.path.relpath(path, os.path.dirname(copy.path)),
                         path[len(top) :],
@@ -153,6 +160,23 @@ class Search:
         for path, _ in self._walk(replaced := top + b"/" + REPLACED_DIRECTORY, lambda _: True):
             name = path[len(replaced) :]
             yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
+
+    def _is_new(self, path: bytes, status: os.stat_result, since_ns: int) -> bool:
+        """The files of a directory that the job has moved here have kept their times."""
+        return _is_new(
+            status, 0 if self._may_be_moved(os.path.dirname(path), since_ns) else since_ns
+        )
+
+    def _may_be_moved(self, directory: bytes, since_ns: int) -> bool:
+        if directory not in self._moved:
+            moved, each = False, directory
+            with suppress(OSError):  # up to the first of the daemon's directories
+                while not (moved or (status := os.lstat(each)).st_mode & stat.S_ISVTX):
+                    # In a lasting cache, one that has only gained a file may be an earlier job's.
+                    is_own = bool(self._editable) or not was_written(status)
+                    moved, each = is_own and status.st_ctime_ns > since_ns, each.rpartition(b"/")[0]
+            self._moved[directory] = moved
+        return self._moved[directory]
 
     def _walk(
         self, top: bytes, enter: Callable[[bytes], bool]
@@ -215,5 +239,5 @@ def _is_new(status: os.stat_result, since_ns: int) -> bool:
         return status.st_ctime_ns > since_ns and status.st_mtime_ns != LINK_MTIME_NS
     if status.st_uid != os.geteuid() and not status.st_mode & stat.S_IWUSR:  # a system daemon's
         return False
-    lag_ns = _LAG_NS if status.st_mode & stat.S_IWUSR and was_written(status) else 0
+    lag_ns = _LAG_NS if was_written(status) and not status.st_ctime_ns % 10**9 else 0
     return status.st_ctime_ns > since_ns - lag_ns

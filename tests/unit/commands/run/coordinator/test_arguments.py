@@ -22,6 +22,12 @@ def test_the_words_of_a_pattern_are_all_prefetched():
     assert result == words.replace("b.tar ./c.tar", "--prefetch b.tar --prefetch ./c.tar")
 
 
+def test_further_paths_may_be_missing():
+    words = with_repeated_prefetch(["--prefetch", "/d/a", "/d/b.pt", "c.pt", "--", "job"])
+
+    assert words.count("--prefetch") == 3
+
+
 @pytest.mark.parametrize(
     "line",
     [
