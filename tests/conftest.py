@@ -20,7 +20,8 @@ from tests.support.disk_helpers import open_cache
 pytest_plugins = ["tests.support.nfs"]
 
 # No deadlines: on a shared machine, the duration of an example says nothing about the code.
-settings.register_profile("swarmcache", deadline=None)
+settings.register_profile("swarmcache", deadline=None, derandomize=True)
+settings.register_profile("fresh", deadline=None, derandomize=False)  # --hypothesis-profile=fresh
 settings.load_profile("swarmcache")
 
 # aiohttp reads all certificates of the machine when it is imported, and the tests start hundreds of

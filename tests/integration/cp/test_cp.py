@@ -938,7 +938,9 @@ def show(bar, progress):
     if progress.done_bytes and not parts:
         parts.append(progress.done_bytes)
         os.kill(os.getpid(), signal.SIGSTOP)
-        time.sleep(3 * calls.POLL_S)  # the rest of a long copy, in which a signal is handled
+        while True:  # the rest of a long copy, which only a signal ends
+            calls.check_cancelled()
+            time.sleep(0.01)
 cp_command._Bar.show = show
 sys.exit(main())
 """,

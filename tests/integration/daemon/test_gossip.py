@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from swarmcache.base.clock import boot_id
 from swarmcache.core.gossip.datagram_auth import ENVELOPE_BYTES
 from swarmcache.core.gossip.records import EPOCH_MAX
 from swarmcache.daemon.cluster import peers_file
@@ -187,9 +188,11 @@ def test_a_corrupt_peers_file_is_ignored(tmp_path: Path, content: bytes) -> None
     file.close()
 
 
-@pytest.mark.parametrize("line", ["time", "time ", "time x", "time x 5", "time x 1e3", "time  -1"])
+@pytest.mark.parametrize(
+    "line", ["time", "time ", "time {}", "time x 5", "time {} 1e3", "time {} -1"]
+)
 def test_an_invalid_time_is_ignored(tmp_path: Path, line: str) -> None:
-    (tmp_path / "peers").write_text(f"epoch 7\n{line}\nnode:7381\n")
+    (tmp_path / "peers").write_text(f"epoch 7\n{line.format(boot_id().hex())}\nnode:7381\n")
     file = PeersFile(str(tmp_path))
 
     assert (file.epoch, file.offset_s) == (7, None)

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from types import NoneType
+from types import NoneType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -345,7 +345,18 @@ async def test_a_rate_limit_holds_for_all_transfers_together(path: Path, limited
             elapsed_s = time.monotonic() - before_s
 
     # Each transfer may send its first 0.1 s of data immediately.
-    assert 0.5 * SIZE_BYTES / rate < elapsed_s < 3 * SIZE_BYTES / rate
+    assert 0.5 * SIZE_BYTES / rate < elapsed_s
+
+
+def test_a_rate_limit_waits_no_longer_than_it_must(monkeypatch) -> None:
+    limit, waits_s = RateLimit(100), []
+    monkeypatch.setattr("swarmcache.net.rate_limit.time", SimpleNamespace(monotonic=lambda: 7.0))
+    monkeypatch.setattr(limit._stopped, "wait", waits_s.append)
+
+    for size_bytes in (50, 100, 1):
+        limit.wait_for(size_bytes)
+
+    assert waits_s == [0.5, 1.5]
 
 
 @pytest.mark.slow
@@ -924,20 +935,19 @@ def test_closing_the_fetcher_aborts_requests() -> None:
 
     def start_and_stall(sock: socket.socket, keys: SessionKeys, chunk: int) -> None:
         stall(sock, keys, chunk)
+        sock.settimeout(None)  # only ``close`` can end the request
         started.set()
         while not is_closed(sock):
             pass  # a byte of the pipelined request
 
     with scripted_server(start_and_stall) as peer:
         fetcher = ChunkFetcher(KEY, b"", threads=1, buffers_bytes_max=CHUNK_SIZE_MAX_BYTES)
-        running = fetch(fetcher, peer, stall_s=5, stream=0)
+        running = fetch(fetcher, peer, deadline_s=3600, stall_s=3600, stream=0)
         waiting = fetch(fetcher, peer, stream=0)
         assert started.wait(5)
-        before_s = time.monotonic()
 
         fetcher.close()
 
-        assert time.monotonic() - before_s < 2
         assert isinstance(running.exception(1), PeerUnavailable)
         assert waiting.cancelled()
 

@@ -420,11 +420,12 @@ async def test_a_silent_server_times_out(
     runner = web.AppRunner(application, shutdown_timeout=0.1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
-    began_s = asyncio.get_running_loop().time()
+    limits_s, timeout = [], asyncio.timeout
+    monkeypatch.setattr(asyncio, "timeout", lambda s: limits_s.append(s) or timeout(s))
     try:
         with pytest.raises(PeerUnavailable, match="does not answer"):
             await dial(session, HostPort("127.0.0.1", runner.addresses[0][1]))
-        assert asyncio.get_running_loop().time() - began_s < 3.0
+        assert limits_s[0] == 0.2
     finally:
         await runner.cleanup()
 
