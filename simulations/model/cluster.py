@@ -296,6 +296,7 @@ class Cluster(Runtime):
                         raise SimulationFailed(f"the tracker closed a session: {effect.reason}")
                     self.control.lose_session(effect.session, effect.reason)
                 case JournalGrant():
+                    self.control.note_split(host)
                     self._check_grant()
                     host.note_grant(effect.lease_id, effect.node)
                 case JournalEnd():
@@ -315,7 +316,7 @@ class Cluster(Runtime):
         used += sum(not read.lease_is_over(now_s) for read in self.directories.reads())
         for node in self.node_list:
             used += sum(not reading.lease_is_over(now_s) for reading in self.readings.active[node])
-        if used >= self.settings.slots_max:
+        if used >= self.file_server.readers_max:
             raise SimulationFailed(
                 f"a slot was granted at {now_s:.3f} s, when all slots were in use"
             )

@@ -30,6 +30,7 @@ from swarmcache.core.node.events import (
     TrackerMessage,
 )
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost
+from swarmcache.core.tracker.handover import HANDOVER_S
 from swarmcache.protocol.control import (
     MESSAGE_MAX_BYTES,
     BetweenNodes,
@@ -188,7 +189,18 @@ class ControlPlane:
             self._engine.at(now_s + SILENCE_S, self._silence, partition)
         self._engine.at(now_s + duration_s, self._heal, partition)
 
+    def note_split(self, granting: Host) -> None:
+        """Record the partitions that cut an acting tracker and its side off from a live tracker.
+
+        A single node is no side: it must not grant anything.
+        """
+        for partition in self._wires.partitions() if self._runtime.tracker.alive else ():
+            if len(partition.senders) > 1 and partition.blocks(granting.name, TRACKER):
+                self._runtime.file_server.split_by.add(partition)
+
     def _heal(self, partition: Partition) -> None:
+        if partition in (split_by := self._runtime.file_server.split_by):
+            self._engine.at(self._engine.now_s + HANDOVER_S, split_by.discard, partition)
         self._wires.end(partition)
         for name in sorted(partition.senders - {TRACKER}):
             for fetch in list(self._transfers.serving[self._runtime.nodes[name]]):

@@ -6,7 +6,7 @@ independently of the tracker. With ``cost_per_reader`` c, n readers share ``rate
 
 The server, or one node's mount of it, can hang: requests then stay outstanding until it resumes.
 
-Invariant, checked for each new reader: at most ``slots_max`` transfers run concurrently. The one
+Invariant, checked for each new reader: at most ``readers_max`` transfers run concurrently. The one
 exception is that of the lease design: a piece that was requested under a lease, has taken longer
 than ``LEASE_MARGIN_S``, and whose lease has expired on its holder's clock.
 """
@@ -21,6 +21,7 @@ from typing import Protocol
 from simulations.engine.event_queue import SimulationFailed
 from simulations.engine.network import Link, Network
 from simulations.model.nodes import Node
+from simulations.model.wires import Partition
 from swarmcache.chunks import FileVersion
 from swarmcache.core.tracker.state import LEASE_MARGIN_S
 
@@ -50,6 +51,8 @@ class FileServer:
         self.up = Link("file server", settings.rate)
         self.down = Link("file server, writes", settings.rate)
         self.slots_max = settings.slots_max
+        # Partitions with a tracker on each side, until ``HANDOVER_S`` after they have healed.
+        self.split_by: set[Partition] = set()
         self.readers: dict[Reader, None] = {}
         self.readers_peak = 0
         self.checked = 0
@@ -62,6 +65,11 @@ class FileServer:
         self._network = network
         self._slowness = 1.0
 
+    @property
+    def readers_max(self) -> int:
+        """The slot limit of the whole cluster. Each side of a partition has its own slots."""
+        return self.slots_max * (2 if self.split_by else 1)
+
     def enter(self, reader: Reader, now_s: float) -> None:
         """Add a reader. Raises SimulationFailed if that exceeds the slot limit."""
         self.readers[reader] = None
@@ -69,9 +77,9 @@ class FileServer:
         self.checked += 1
         if count > self.slots_max:
             count -= sum(self._is_remainder(each, now_s) for each in self.readers)
-        if count > self.slots_max:
+        if count > self.readers_max:
             raise SimulationFailed(
-                f"{count} readers of {self.name} at {now_s:.6f} s, but {self.slots_max} slots"
+                f"{count} readers of {self.name} at {now_s:.6f} s, but {self.readers_max} slots"
             )
         self.readers_peak = max(self.readers_peak, count)
         self._changed()

@@ -78,6 +78,16 @@ def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
 
 
 @pytest.mark.slow
+def test_two_trackers_have_their_own_slots_until_shortly_after_a_partition(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert run_seed(810403).failure is None
+
+    monkeypatch.setattr("simulations.model.control_plane.HANDOVER_S", 0.0)
+    assert "all slots were in use" in (run_seed(810403).failure or "")
+
+
+@pytest.mark.slow
 def test_the_campaign_command_passes_and_reports_its_totals(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
