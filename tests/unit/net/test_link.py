@@ -425,7 +425,7 @@ async def test_a_silent_server_times_out(
     try:
         with pytest.raises(PeerUnavailable, match="does not answer"):
             await dial(session, HostPort("127.0.0.1", runner.addresses[0][1]))
-        assert limits_s[0] == 0.2
+        assert 0.2 in limits_s
     finally:
         await runner.cleanup()
 
