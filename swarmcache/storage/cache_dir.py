@@ -407,7 +407,7 @@ class CacheDir:
 
         None if there is neither. Raises LocalError if the disk fails.
         """
-        partial = self.partials.find(version_id)
+        partial = self.partials.open.get(version_id)
         if partial is not None and partial.file.retain():
             file = _read_only(partial.file) if partial.version.executable else partial.file
             return ChunkSource(file, partial.layout, partial.has)

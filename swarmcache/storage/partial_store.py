@@ -159,7 +159,7 @@ class PartialStore:
 
         def attempt() -> None:
             with self.account.lock, disk_errors("query free space"):
-                if version_id not in self.account.open:
+                if version_id not in self._files.open:
                     raise LocalError("the partial file is no longer open")
                 self.account.check(demand)
                 self.account.partials[version_id] = total_bytes
@@ -201,7 +201,7 @@ class PartialStore:
         name = version_id.hex()
         with self.account.lock, disk_errors(f"begin {name}"), ExitStack() as stack:
             self._files.require_disk()
-            assert version_id not in self.account.open, "begun twice at once"
+            assert version_id not in self._files.open, "begun twice at once"
             claims, journal_end = self._files.resumable(name, version, layout)
             if journal_end == 0 or not self._files.make_writable(name):
                 claims, journal_end = {}, 0
@@ -222,7 +222,7 @@ class PartialStore:
                 journal_end = len(header)
             os.ftruncate(journal_fd, journal_end)
             partial = Partial(self, version, layout, file, journal_fd, journal_end, claims, sparse)
-            self.account.open[version_id] = partial
+            self._files.open[version_id] = partial
             if (user := demand().user) and not is_of_a_directory(version):
                 self.account.requesters[version_id] = user
             self._files.half_removed.discard(version_id)
@@ -343,7 +343,7 @@ class PartialStore:
     def leave(self, partial: Partial) -> None:
         """Keep a closed partial file and its reservation. For ``Partial.close``."""
         with self.account.lock:
-            self.account.open.pop(partial.version.version_id, None)
+            self._files.open.pop(partial.version.version_id, None)
 
     def _keep_user_limit(self, demand: Demand) -> None:
         """Evict the user's own copies until their limit allows ``demand``. Raises NoSpace."""
@@ -393,7 +393,7 @@ class PartialStore:
         freed_bytes = 0
         newest_s = time.time() - max(self.account.limits.min_age_s, ABANDONED_S)
         with self.account.lock, disk_errors("scan the partial files"):
-            closed = self.account.partials.keys() - self.account.open.keys() - {keep}
+            closed = self.account.partials.keys() - self._files.open.keys() - {keep}
             written_s = {version_id: self._files.written_s(version_id) for version_id in closed}
             for version_id in sorted(closed, key=written_s.__getitem__):
                 if freed_bytes >= wanted_bytes or written_s[version_id] > newest_s:
@@ -418,7 +418,7 @@ class PartialStore:
             if not unwanted:
                 return False
             version_id = max(unwanted, key=self.account.partials.__getitem__)
-            partial = self.account.open.get(version_id)
+            partial = self._files.open.get(version_id)
             if partial is None:
                 with disk_errors("remove a partial file"):
                     self._files.remove(version_id)

@@ -19,7 +19,6 @@ from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.shares import Shares
 from swarmcache.errors import NoSpace, ReasonCode
-from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.fs.disk_calls import disk_errors
 from swarmcache.storage.index.cache_index import CacheIndex
 
@@ -125,8 +124,8 @@ class SpaceAccount:
         self.limits = limits
         # Also keeps two reservations from counting on the same free space.
         self.lock = threading.RLock()
-        self.open: dict[bytes, Partial] = {}  # the partial files that are open
-        self.partials: dict[bytes, int] = {}  # the bytes reserved for each, open or not
+        self.open_paths: Callable[[], list[bytes]] = list  # the sources of the open partial files
+        self.partials: dict[bytes, int] = {}  # the bytes reserved for each partial file
         self.requesters: dict[bytes, str] = {}  # the user charged for each, if any
         # The data that a partial file may come to hold; 0 where the disk has allocated all of it.
         self.unallocated: dict[bytes, int] = {}
@@ -217,7 +216,7 @@ class SpaceAccount:
         copies = self._count_with(self._replicas()[0]) + sum(each.files for each in demands)
         reserved = sum(each.inodes for each in demands)
         reserved += sum(each.inodes for each in list(self.batches))
-        if paths := [each.version.path for each in list(self.open.values())]:
+        if paths := self.open_paths():
             reserved += inodes_needed(paths)
         return self.limits.inode_room(os.fstatvfs(self._fd), copies, reserved)
 

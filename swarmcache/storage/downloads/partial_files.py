@@ -63,13 +63,11 @@ class PartialFiles:
         self.gate = gate
         self._tree = tree
         self._abandoned = False
+        self.open: dict[bytes, Partial] = {}  # changed under the account's lock
+        account.open_paths = lambda: [each.version.path for each in self.opened()]
         self.half_removed: set[bytes] = set()  # the disk failed during the removal
         with disk_errors("scan the partial files"):
             self._scan()
-
-    def find(self, version_id: bytes) -> Partial | None:
-        """The partial file if it is open."""
-        return self.account.open.get(version_id)
 
     def knows(self, version_id: bytes) -> bool:
         """Whether there is a partial file, open or not, or a leftover of one."""
@@ -77,7 +75,7 @@ class PartialFiles:
 
     def opened(self) -> list[Partial]:
         """The open partial files. Takes no lock, since a thread stuck on the disk may hold it."""
-        return list(self.account.open.values())
+        return list(self.open.values())
 
     def close(self) -> None:
         """Close all partial files, keeping them for later, and cancel all batch reservations."""
@@ -92,7 +90,7 @@ class PartialFiles:
         """
         with self.account.lock:
             self._abandoned = True
-            return list(self.account.open.values())
+            return self.opened()
 
     def stored_bytes(
         self, version: FileVersion, layout: ChunkLayout, *, packed: bool = False
@@ -154,7 +152,7 @@ class PartialFiles:
         version_id = version.version_id
         name = version_id.hex()
         with self.account.lock, disk_errors(f"move {name} to the partial files"):
-            if version_id in self.account.open:
+            if version_id in self.open:
                 return False
             self.remove(version_id)
             records = [encode_record(*record) for record in enumerate(manifest.digests)]
@@ -203,7 +201,7 @@ class PartialFiles:
     def tidy(self) -> None:
         """Finish the removals that a disk error interrupted. Raises LocalError."""
         with self.account.lock, disk_errors("remove a partial file"):
-            for version_id in self.half_removed - set(self.account.open):
+            for version_id in self.half_removed - set(self.open):
                 self.remove(version_id)
 
     def remove(self, version_id: bytes) -> None:
@@ -217,7 +215,7 @@ class PartialFiles:
 
     def forget(self, version_id: bytes) -> None:
         with self.account.lock:
-            self.account.open.pop(version_id, None)
+            self.open.pop(version_id, None)
             self.account.partials.pop(version_id, None)
             self.account.requesters.pop(version_id, None)
             self.account.unallocated.pop(version_id, None)
