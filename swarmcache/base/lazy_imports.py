@@ -16,29 +16,30 @@ from _thread import RLock  # the import of ``threading`` takes longer
 # A longer import has hung, or has ended without releasing the lock because of a signal.
 IMPORT_MAX_S = 10.0
 
-_import_lock = RLock()  # held by the first importing thread, or by a forking one
-
-
-def _begin_fork() -> None:
-    if not _import_lock.acquire(timeout=IMPORT_MAX_S):
-        _import_lock._at_fork_reinit()  # type: ignore[attr-defined]  # as threading does
-        _import_lock.acquire()
-
-
-def _end() -> None:
-    if _import_lock._is_owned():  # type: ignore[attr-defined]  # as threading.Condition asks
-        _import_lock.release()
-
-
-os.register_at_fork(before=_begin_fork, after_in_parent=_end, after_in_child=_end)
-
 
 class _Importing:
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._lock = RLock()  # held by the first importing thread, or by a forking one
+
+    def begin_fork(self) -> None:
+        if not self._lock.acquire(timeout=IMPORT_MAX_S):
+            self.reset()
+            self._lock.acquire(timeout=IMPORT_MAX_S)
+
     def __enter__(self) -> None:
-        _import_lock.acquire(blocking=False)
+        self._lock.acquire(blocking=False)
 
     def __exit__(self, *_: object) -> None:
-        _end()
+        try:
+            self._lock.release()
+        except RuntimeError:  # another thread was first, or the lock has been replaced
+            return
 
 
 IMPORTING = _Importing()
+os.register_at_fork(
+    before=IMPORTING.begin_fork, after_in_parent=IMPORTING.__exit__, after_in_child=IMPORTING.reset
+)

@@ -109,7 +109,7 @@ class Resolver:
             if not selection:
                 results.append(self._nothing_selected(name, listed=tree is not None))
             elif lacking := [file for file in selection if file in missing]:
-                results.append(failure or self._lacks(name, messages.lacking(lacking)))
+                results.append(failure or self._lacks(name, lacking))
             else:
                 results.append(self._resolved(name, commit, selection, listed=tree is not None))
         if not missing and wanted:
@@ -136,7 +136,7 @@ class Resolver:
         if not self._obstacle():
             commit = self._look_up(revision)
         elif not (commit := self._repository.commit_of(revision)):
-            raise self._lacks(self._first, "it")
+            raise self._lacks(self._first)
         return self._coordination.propose(revision, commit)
 
     def _tree(self, commit: str) -> Tree | None:
@@ -148,7 +148,7 @@ class Resolver:
             self._look_up(commit)
             tree = self._repository.tree(commit)
         if tree is None and not exists:
-            raise self._lacks(self._first, "it")
+            raise self._lacks(self._first)
         return tree
 
     def _look_up(self, revision: str) -> str:
@@ -333,18 +333,21 @@ class Resolver:
             yield f"{self._repository.path}/views-{os.geteuid()}"
         yield f"{own_directory(self._repository, self._variables)}/views"
 
-    def _lacks(self, name: HubName, what: str) -> SourceUnreadable:
-        problem = f"the Hub cache {self._repository.cache} lacks {what}"
+    def _lacks(self, name: HubName, missing: Sequence[str] = ()) -> SourceUnreadable:
+        """``missing``: the files that it lacks, if they are known."""
+        problem = (
+            f"the Hub cache {self._repository.cache} lacks {messages.lacking(missing) or 'it'}"
+        )
         cause, remedy = self._obstacle() or ("", "")
         if self._writable or not remedy:
             remedy += messages.download_elsewhere(name)
-        if what != "it":
+        if missing:
             remedy += ", or leave files out with ?exclude=GLOB"
         return SourceUnreadable(f"{problem}, and {cause}" if cause else problem, remedy=remedy)
 
     def _nothing_selected(self, name: HubName, *, listed: bool) -> SourceUnreadable:
         if not listed:
-            return self._lacks(name, "it")
+            return self._lacks(name)
         if name.has_patterns:
             return SourceUnreadable("the patterns select no file")
         if not name.path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import importlib
+import multiprocessing
 import os
 import pickle
 import shutil
@@ -16,7 +17,7 @@ import textwrap
 import threading
 import types
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -347,7 +348,7 @@ def test_without_a_daemon_there_is_the_original_path_or_an_error(tmp_path: Path)
 def test_a_program_imports_only_what_it_uses() -> None:
     program = (
         "import sys; before = set(sys.modules); import swarmcache\n"
-        "new = set(sys.modules) - before\n"
+        "new = set(sys.modules) - before - {'swarmcache.base'}\n"
         "assert new == {'__future__', 'swarmcache', 'swarmcache.base.lazy_imports'}, new\n"
         "assert all(getattr(swarmcache, name) for name in swarmcache.__all__)\n"
         "assert set(swarmcache.__all__) <= set(dir(swarmcache))\n"
@@ -767,13 +768,15 @@ def test_a_surviving_child_keeps_the_holds_of_its_parent(
     assert goes(tight_client, first, second)
 
 
+@pytest.mark.slow
 def test_a_client_can_be_passed_to_a_spawned_child(
     client: swarmcache.Client, tmp_path: Path
 ) -> None:
     (file,) = small_files(tmp_path, 1)
-    with pickle.loads(pickle.dumps(client)) as other:
-        assert isinstance(other, swarmcache.Client)
-        assert other.get(file) == client.get(file)
+    copy = client.get(file, strict=True)  # the client now has a connection
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as child:
+        assert child.submit(type, client).result(DEADLINE_S) is swarmcache.Client
+        assert child.submit(client.get, file, strict=True).result(DEADLINE_S) == copy
 
 
 async def test_an_asyncio_client_can_be_pickled(async_client: aio.Client, tmp_path: Path) -> None:

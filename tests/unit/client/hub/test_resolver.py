@@ -57,6 +57,12 @@ def test_a_partial_snapshot_serves_only_the_names_that_it_has(cache, environ):
         pin(NAME + b"?include=*.gguf", environ)
 
 
+def test_the_remedy_does_not_depend_on_the_name_of_the_missing_file(cache, environ):
+    fill_cache(cache, FILES | {"it": b"Italian"}, without=["it"])
+    with pytest.raises(SourceUnreadable, match="exclude=GLOB"):
+        pin(NAME, environ)
+
+
 @pytest.mark.parametrize("variable", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
 def test_the_variable_that_forbids_a_download_is_named(environ, variable):
     with pytest.raises(SourceUnreadable, match=f"lacks it, and {variable} is set"):
