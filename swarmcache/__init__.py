@@ -24,8 +24,8 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from swarmcache import aio
     from swarmcache.api import Client, cp, env, extract, get, get_many, hold, iter_files, locate
+    from swarmcache.client.answers import Answer, Progress
     from swarmcache.client.cp.run import CopyProgress
-    from swarmcache.client.files.exchanges import Answer, Progress
     from swarmcache.client.holds import Hold
     from swarmcache.client.locate import FileLocations, Replica
     from swarmcache.errors import (
@@ -64,7 +64,7 @@ __all__ = [
 
 _MODULES = {
     "api": ("Client", "cp", "env", "extract", "get", "get_many", "hold", "iter_files", "locate"),
-    "client.files.exchanges": ("Answer", "Progress"),
+    "client.answers": ("Answer", "Progress"),
     "client.holds": ("Hold",),
     "client.locate": ("FileLocations", "Replica"),
     "client.cp.run": ("CopyProgress",),

@@ -19,33 +19,37 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
-from swarmcache.client.calls.names import absolute, is_hub_name, mount_points_of
-from swarmcache.client.calls.threads import CLEANUP_S, Call, TimedOut, call, current_names
-from swarmcache.client.daemon_client import AnyPath, names_of, resolve_hub_name
-from swarmcache.client.files.exchanges import (
-    Answer,
-    Exchanges,
-    Progress,
+from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.calls.names import absolute, mount_points_of
+from swarmcache.client.calls.threads import (
+    CLEANUP_S,
+    Call,
+    TimedOut,
+    call,
+    current_names,
+    deadline_s,
     time_left_s,
 )
+from swarmcache.client.daemon_client import AnyPath, names_of
+from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.lanes import Lane
-from swarmcache.client.route import Route, choose_route
-from swarmcache.client.timeouts import originals
+from swarmcache.client.request import Request, originals
+from swarmcache.client.route import needs_lanes, tries_files_first
 
 if TYPE_CHECKING:
     from swarmcache.client.locate import FileLocations
 
 THREADS_MAX = 4  # per mount, for open and stat; more would not make a file server faster
 Result = TypeVar("Result")
-_OnProgress = Callable[[Progress], None] | None
+_GetBlocking = Callable[[Request], list[Answer]]
 GoOn = Callable[[object], None]  # unused, but a public name of earlier releases
 
 
@@ -113,36 +117,22 @@ class Client:
     ) -> list[Answer]:
         """See ``swarmcache.Client.get_many``. ``on_progress`` is called in the event loop."""
         loop = asyncio.get_running_loop()
-        end_s = _end_s(timeout_s)
 
         def report(progress: Progress) -> None:
             loop.call_soon_threadsafe(on_progress, progress)  # type: ignore[arg-type]
 
+        def get_blocking(part: Request) -> list[Answer]:
+            get = partial(self._blocking.get_many, max_stale_s=max_stale_s, writable=writable)
+            return get(part.paths, part.left_s(), part.on_progress)
+
         forward = report if on_progress else None
-        names = names_of(paths)
-        get_blocking = partial(self._blocking.get_many, max_stale_s=max_stale_s, writable=writable)
-
-        async def get(some: list[bytes], relay: _OnProgress) -> list[Answer]:
-            answers: list[Answer] = []
-            if choose_route(len(some)) == Route.FILE:
-                answers = await self._get_files(some, end_s, relay)
-            directories = [index for index, answer in enumerate(answers) if not answer.usable]
-            # The blocking client takes long lists, and tells directories from unreadable files.
-            if directories or len(answers) < len(some):
-                again = [some[index] for index in directories] or some
-                found = await _in_thread(lambda left_s: get_blocking(again, left_s, relay), end_s)
-                answers = answers or found
-                for index, answer in zip(directories, found, strict=False):
-                    answers[index] = answer
-            return answers
-
-        if any(map(is_hub_name, names)):
-            answers = await _in_thread(lambda left_s: get_blocking(names, left_s, forward), end_s)
-        elif end_s is None or len(names) < 2 or choose_route(len(names)) != Route.FILE:
-            answers = await get(names, forward)
+        request = Request(self._blocking.connections, names_of(paths), timeout_s, forward)
+        if not tries_files_first(request):
+            answers = await _in_thread(lambda _: get_blocking(request), request.end_s)
+        elif needs_lanes(request):
+            answers = await self._get_by_mount(request, get_blocking, Lane())
         else:
-            by_index = await self._get_lane(get, Lane.whole(names), end_s, forward)
-            answers = [by_index[index] for index in range(len(names))]
+            answers = await self._get_files_first(request, get_blocking)
         return [answer.check() for answer in answers] if strict else answers
 
     @asynccontextmanager
@@ -155,12 +145,15 @@ class Client:
         strict: bool = False,
     ) -> AsyncIterator[Answer]:
         """See ``swarmcache.Client.hold``. This version supports only ``async with``."""
-        if is_hub_name(name := os.fsencode(path)):
-            path, timeout_s = await _in_thread(partial(resolve_hub_name, name), _end_s(timeout_s))
-        request = HoldRequest(self._blocking.holder(), os.fsencode(path), timeout_s)
+        asked = Request(self._blocking.connections, [os.fsencode(path)], timeout_s)
+        holder = self._blocking.holder()
+        if tries_files_first(asked):
+            request = HoldRequest(holder, asked)
+        else:  # it waits for the Hub
+            request = await _in_thread(lambda _: HoldRequest(holder, asked), asked.end_s)
         answer = None
-        while (hold := await self._take(request, os.fsencode(path), answer)) is None:
-            answer = await self.get(path, request.left_s(), on_progress)
+        while (hold := await self._take(request, answer)) is None:
+            answer = await self.get(request.name, request.left_s(), on_progress)
         try:
             yield (hold.check() if strict else hold).answer
         finally:
@@ -199,7 +192,7 @@ class Client:
     ) -> str:
         """See ``swarmcache.Client.cp``. Cancellation takes effect after the current write."""
         copy = partial(self._blocking.cp, source, destination, register=register)
-        return await _in_thread(lambda left_s: copy(timeout_s=left_s), _end_s(timeout_s))
+        return await _in_thread(lambda left_s: copy(timeout_s=left_s), deadline_s(timeout_s))
 
     async def env(
         self,
@@ -211,14 +204,14 @@ class Client:
     ) -> Answer:
         """See ``swarmcache.Client.env``."""
         env = partial(self._blocking.env, path, strict=strict, max_stale_s=max_stale_s)
-        return await _in_thread(env, _end_s(timeout_s))
+        return await _in_thread(env, deadline_s(timeout_s))
 
     async def extract(
         self, path: AnyPath, timeout_s: float | None = None, *, limit_bytes: int | None = None
     ) -> Answer:
         """See ``swarmcache.Client.extract``."""
         extract = partial(self._blocking.extract, path, limit_bytes=limit_bytes)
-        return await _in_thread(extract, _end_s(timeout_s))
+        return await _in_thread(extract, deadline_s(timeout_s))
 
     async def locate(
         self, paths: AnyPath | Iterable[AnyPath], limit: int | None = None
@@ -241,48 +234,43 @@ class Client:
             self._threads[mount] = ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="swarmcache")
         return self._threads[mount]
 
-    async def _get_lane(
-        self,
-        get: Callable[[list[bytes], _OnProgress], Awaitable[list[Answer]]],
-        lane: Lane,
-        end_s: float,
-        on_progress: _OnProgress,
-    ) -> dict[int, Answer]:
-        """The answers by index. See ``client/lanes.py``."""
-        if lane.final:
-            answers = await get(lane.paths, on_progress and lane.renumbering(on_progress))
-            return dict(zip(lane.indexes, answers, strict=True))
-        connections = self._blocking.connections
+    async def _get_by_mount(self, request: Request, rest: _GetBlocking, lane: Lane) -> list[Answer]:
+        """``lanes.get_by_mount`` with tasks in place of threads."""
+        if lane.device is None:
+            return await self._get_files_first(request, rest)
         found: dict[int, Answer] = {}
 
-        def divide(_: object) -> list[Lane]:
+        def divide(_: object) -> list[tuple[list[int], Lane]]:
             try:
-                return lane.divide(connections, end_s - time.monotonic())
+                return lane.divide(request)
             except TimedOut as error:
-                late = originals(connections, lane.paths, error)
-                found.update(zip(lane.indexes, late, strict=True))
+                found.update(enumerate(originals(request.connections, request.paths, error)))
                 return []
 
-        parts = await _in_thread(divide, end_s, self._pool(next(iter(lane.reached), None)))
+        parts = await _in_thread(divide, request.end_s, self._pool(next(iter(lane.reached), None)))
         tasks = [
-            asyncio.create_task(self._get_lane(get, part, end_s, on_progress)) for part in parts
+            asyncio.create_task(self._get_by_mount(request.part(indexes), rest, each))
+            for indexes, each in parts
         ]
         try:
-            for each in await asyncio.gather(*tasks):
-                found.update(each)
+            for (indexes, _), answers in zip(parts, await asyncio.gather(*tasks), strict=True):
+                found.update(zip(indexes, answers, strict=True))
         finally:
             for task in tasks:
                 task.cancel()
-        return found
+        return [found[index] for index in range(len(request.paths))]
 
-    async def _get_files(
-        self,
-        names: list[bytes],
-        end_s: float | None,
-        on_progress: Callable[[Progress], None] | None,
-    ) -> list[Answer]:
-        connections = self._blocking.connections
-        exchanges = Exchanges(connections, names, time_left_s(end_s, time.monotonic()), on_progress)
+    async def _get_files_first(self, request: Request, rest: _GetBlocking) -> list[Answer]:
+        """The blocking client gets the ``rest``, and tells directories from unreadable files."""
+        answers = await self._get_files(request)
+        if others := [index for index, answer in enumerate(answers) if not answer.usable]:
+            found = await _in_thread(lambda _: rest(request.part(others)), request.end_s)
+            for index, answer in zip(others, found, strict=True):
+                answers[index] = answer
+        return answers
+
+    async def _get_files(self, request: Request) -> list[Answer]:
+        names, exchanges = request.paths, request.exchanges()
         steps, first = _Steps(exchanges), names[0] if names else None
 
         def advance(left_s: float | None) -> list[Answer] | None:
@@ -291,20 +279,20 @@ class Client:
                 done = call(lambda _: steps.advance(), names, left_s)
             except TimedOut as error:
                 answers = steps.answers[:]
-                return answers + originals(connections, names[len(answers) :], error)
+                return answers + originals(request.connections, names[len(answers) :], error)
             return steps.answers if done else None
 
         try:
-            while (answers := await _in_thread(advance, end_s, self._pool(first))) is None:
+            while (answers := await _in_thread(advance, request.end_s, self._pool(first))) is None:
                 await _one_readable(exchanges.awaited(), exchanges.poll_timeout_s())
             return answers
         finally:
             steps.close()
 
-    async def _take(self, request: HoldRequest, name: bytes, answer: Answer | None) -> Hold | None:
+    async def _take(self, request: HoldRequest, answer: Answer | None) -> Hold | None:
         try:
-            end_s = _end_s(request.left_s())
-            return await _in_thread(lambda _: request.advance(answer), end_s, self._pool(name))
+            end_s, pool = deadline_s(request.left_s()), self._pool(request.name)
+            return await _in_thread(lambda _: request.advance(answer), end_s, pool)
         except asyncio.CancelledError:
             request.abandon()
             raise
@@ -356,10 +344,6 @@ def _mount_of(directory: bytes) -> frozenset[bytes]:
     return mount_points_of([os.path.join(directory, b"")])
 
 
-def _end_s(timeout_s: float | None) -> float | None:
-    return None if timeout_s is None else time.monotonic() + timeout_s
-
-
 async def _in_thread(
     function: Callable[[float | None], Result], end_s: float | None, pool: Executor | None = None
 ) -> Result:
@@ -372,7 +356,7 @@ async def _in_thread(
     caller, unclaimed = Call(supervises=True), threading.Lock()
 
     def run() -> Result:
-        return caller.run_here(function, time_left_s(end_s, time.monotonic()))
+        return caller.run_here(function, time_left_s(end_s))
 
     def run_unless_claimed() -> Any:
         return run() if unclaimed.acquire(blocking=False) else None

@@ -12,19 +12,19 @@ from __future__ import annotations
 
 import atexit
 import os
-import time
 from collections.abc import Iterable
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client import daemon_client as client
+from swarmcache.client import lanes as _lanes  # noqa: F401 (a later import could outlast a timeout)
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.open_files import close_before_exit
 from swarmcache.client.calls.threads import TimedOut, call
-from swarmcache.client.daemon_client import Answer, AnyPath, Progress
-from swarmcache.client.files.exchanges import time_left_s
+from swarmcache.client.daemon_client import AnyPath
 from swarmcache.client.files.source import HUB_NAME_REFUSED, real_path_of
 from swarmcache.client.holds import Hold
-from swarmcache.client.timeouts import originals
+from swarmcache.client.request import Request, originals
 from swarmcache.errors import CopyFailed, NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from swarmcache.client.cp.copy import CopyProgress
-    from swarmcache.client.directories.options import DirectoryOptions
     from swarmcache.client.locate import FileLocations
     from swarmcache.client.streaming import FileStream
 
@@ -102,10 +101,13 @@ class Client(client.Client):
 
         def get(report: Callable[[Progress], None] | None) -> Answer:
             nonlocal is_archive
-            end_s = None if timeout_s is None else time.monotonic() + timeout_s
+            request = Request(self.connections, [asked], timeout_s, report)
             real_path_of(asked)  # revalidates the name
             is_archive = os.path.isfile(asked)
-            return self._env(asked, is_archive, end_s, report, max_stale_s)
+            with IMPORTING:
+                from swarmcache.client.environments.get import get_with_parts
+
+            return get_with_parts(request, max_stale_s, is_archive=is_archive)
 
         try:
             answer = call(get, [asked], timeout_s, on_progress)
@@ -114,36 +116,6 @@ class Client(client.Client):
                 raise NotCached(f"{os.fsdecode(asked)!r}: cannot extract it: {error}") from error
             (answer,) = originals(self.connections, [asked], error)
         return answer.check() if strict else answer
-
-    def _env(
-        self,
-        asked: bytes,
-        is_archive: bool,
-        end_s: float | None,
-        on_progress: Callable[[Progress], None] | None,
-        max_stale_s: float | None,
-    ) -> Answer:
-        with IMPORTING:
-            from swarmcache.client.environments.get import get_environment, get_packed_environment
-            from swarmcache.client.environments.parts import get_part
-
-        parts: list[Answer] = []
-
-        def get(part: bytes, unneeded: list[bytes]) -> Answer:
-            def once(options: DirectoryOptions) -> Answer:
-                left_s = time_left_s(end_s, time.monotonic())
-                return self._get_in_time([part], left_s, on_progress, options)[0]
-
-            parts.append(get_part(part, unneeded, max_stale_s, once))
-            return parts[-1]
-
-        if is_archive:
-            left_s = time_left_s(end_s, time.monotonic())
-            return get_packed_environment(self, asked, get, left_s, on_progress)
-        answer = get_environment(asked, get)
-        if answer.reason_code and all(part.cached for part in parts):  # or else ``get`` counted it
-            self.connections.report_fallbacks([answer.reason_code])
-        return answer
 
     def extract(
         self,
@@ -161,7 +133,8 @@ class Client(client.Client):
         with IMPORTING:
             from swarmcache.client.archives.get import get_extracted
 
-        return get_extracted(self, os.fsencode(path), timeout_s, on_progress, limit_bytes)
+        request = Request(self.connections, [os.fsencode(path)], timeout_s, on_progress)
+        return get_extracted(request, limit_bytes)
 
     def iter_files(
         self,
@@ -193,7 +166,7 @@ class Client(client.Client):
 
         some = [paths] if isinstance(paths, str | bytes | os.PathLike) else paths
         names = [os.fsencode(path) for path in some]
-        return call(lambda _: list(locate(self, names, limit)), names)
+        return call(lambda _: list(locate(self.connections, names, limit)), names)
 
 
 _client = Client()

@@ -20,15 +20,14 @@ from blake3 import blake3
 from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.text_files import BYTE_ORDER_MARK, to_utf8
-from swarmcache.client.daemon_client import open_source
-from swarmcache.client.files.source import is_directory, lexists
+from swarmcache.client.calls.names import may_be_bundle
+from swarmcache.client.files.source import is_directory, lexists, open_source
 from swarmcache.errors import SourceUnreadable, UsageError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-SUFFIX = b".bundle"
 # A list of a million files has about 100 MB. A larger or binary file only happens to have the
 # suffix, as git bundles do.
 BUNDLE_MAX_BYTES = 256 << 20
@@ -65,7 +64,7 @@ def read_lines_if_bundle(path: bytes, wanted: bool | None) -> list[bytes] | None
     ``wanted``: whether the user declared it a bundle. With None the suffix decides, and a file that
     is not a list of paths counts as an ordinary file. Raises SourceUnreadable, NoBundle.
     """
-    if not (path.lower().endswith(SUFFIX) if wanted is None else wanted) or is_directory(path):
+    if not may_be_bundle(path, wanted) or is_directory(path):
         return None
     try:
         return read_bundle(path)

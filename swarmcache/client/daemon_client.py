@@ -16,44 +16,22 @@ Imported on every cache hit: see ``local_socket.py``.
 from __future__ import annotations
 
 import os
-import time
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
-from swarmcache.client.calls.threads import TimedOut, call
-from swarmcache.client.connection.local_socket import STATUS_MAX_BYTES, Connections, parse_answer
-from swarmcache.client.files.exchanges import (
-    REQUESTS_MAX,
-    Answer,
-    Exchanges,
-    Progress,
-    time_left_s,
-)
-from swarmcache.client.files.source import Source, is_directory, open_source, real_path_of
-from swarmcache.client.lanes import answers_by_mount
-from swarmcache.client.route import Route, choose_route, get_paths
-from swarmcache.client.timeouts import answers_in_time, originals
-from swarmcache.errors import DaemonRefused, SourceUnreadable
+from swarmcache.client.connection.local_socket import Connections
+from swarmcache.client.request import Request, get_files
+from swarmcache.client.route import get_answers
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
     from typing import Any, Self
 
-    from swarmcache.client.directories.options import DirectoryOptions
     from swarmcache.client.holds import Hold, Holder
 
 AnyPath = str | bytes | os.PathLike[str]
-
-__all__ = [
-    "REQUESTS_MAX",
-    "Answer",
-    "Client",
-    "Progress",
-    "Source",
-    "open_source",
-    "real_path_of",
-]
 
 
 class Client:
@@ -135,67 +113,18 @@ class Client:
 
         Several times faster than repeated calls of ``get``. ``timeout_s`` covers the whole call.
         """
-        names = names_of(paths)
-        options = None
+        request = Request(self.connections, names_of(paths), timeout_s, on_progress)
+        request.at_once = True
         if max_stale_s is not None or writable:
             with IMPORTING:
-                from swarmcache.client.directories.options import DirectoryOptions
+                from swarmcache.client.directory_options import DirectoryOptions
 
-            options = DirectoryOptions(max_stale_s, writable)
-
-        def get(
-            some: list[bytes], left_s: float | None, report: Callable[[Progress], None] | None
-        ) -> list[Answer]:
-            return self._get_in_time(some, left_s, report, options)
-
-        answers = list(answers_by_mount(self.connections, get, names, timeout_s, on_progress))
-        for name, answer in zip(names, answers, strict=True):
+            request.options = DirectoryOptions(max_stale_s, writable)
+        answers = list(get_answers(request))
+        for name, answer in zip(request.paths, answers, strict=True):
             if strict or (is_hub_name(name) and not answer.usable):
                 answer.check()
         return answers
-
-    def _get_in_time(
-        self,
-        names: list[bytes],
-        timeout_s: float | None,
-        on_progress: Callable[[Progress], None] | None,
-        options: DirectoryOptions | None,
-    ) -> list[Answer]:
-        ready: dict[int, Answer] = {}
-
-        def fill(report: Callable[[Progress], None] | None) -> None:
-            self._get_into(ready, names, timeout_s, report, options)
-
-        try:
-            call(fill, names, timeout_s, on_progress)
-            found = ready
-        except TimedOut as error:
-            found = ready.copy()  # the abandoned thread may still add to it
-            late = [index for index in range(len(names)) if index not in found]
-            fallbacks = originals(self.connections, [names[index] for index in late], error)
-            found.update(zip(late, fallbacks, strict=True))
-        return [found[index] for index in range(len(names))]
-
-    def _get_into(
-        self,
-        ready: dict[int, Answer],
-        names: list[bytes],
-        timeout_s: float | None,
-        on_progress: Callable[[Progress], None] | None,
-        options: DirectoryOptions | None,
-    ) -> None:
-        """Add each final answer to ``ready``, under its index."""
-        end_s = None if timeout_s is None else time.monotonic() + timeout_s
-        if choose_route(len(names)) == Route.FILE:  # tried first, which saves most calls a ``stat``
-            files = Exchanges(self.connections, names, timeout_s, on_progress)
-            for index, answer in enumerate(files.run()):
-                if answer.usable or not is_directory(names[index]):
-                    ready[index] = answer
-        if rest := [index for index in range(len(names)) if index not in ready]:
-            left_s = time_left_s(end_s, time.monotonic())
-            answers = get_paths(self, [names[each] for each in rest], left_s, on_progress, options)
-            for index, answer in zip(rest, answers, strict=True):
-                ready[index] = answer
 
     def get_all(
         self,
@@ -211,10 +140,10 @@ class Client:
         """
         names = list(paths)
 
-        def answers(report: Callable[[Progress], None] | None) -> Iterator[Answer]:
-            return Exchanges(self.connections, names, timeout_s, report, trees).run()
+        def answers() -> Iterator[Answer]:  # the time runs from the first ``next``
+            yield from get_files(Request(self.connections, names, timeout_s, on_progress), trees)
 
-        return answers_in_time(self.connections, answers, names, timeout_s, on_progress)
+        return answers()
 
     def hold(
         self,
@@ -236,11 +165,11 @@ class Client:
         with IMPORTING:
             from swarmcache.client.holds import HoldRequest
 
-        path, timeout_s = resolve_hub_name(os.fsencode(path), timeout_s, on_progress)
-        request = HoldRequest(self.holder(), path, timeout_s)
+        asked = Request(self.connections, [os.fsencode(path)], timeout_s, on_progress)
+        request = HoldRequest(self.holder(), asked)
         answer = None
         while (hold := request.advance(answer)) is None:
-            answer = self.get(path, request.left_s(), on_progress)
+            answer = self.get(request.name, request.left_s(), on_progress)
         return hold.check() if strict else hold
 
     def holder(self) -> Holder:
@@ -258,35 +187,7 @@ class Client:
 
         Raises DaemonUnavailable, DaemonRefused, BadMessage.
         """
-        connection, _ = self.connections.send(b'{"op":"status"}\n')
-        try:
-            message = parse_answer(connection.receive_line(STATUS_MAX_BYTES))
-        finally:
-            connection.close()
-        if message.get("answer") != "status" or not isinstance(message.get("node"), dict):
-            raise DaemonRefused(f"the daemon refused: {message.get('reason', 'no reason given')}")
-        return message
-
-
-def resolve_hub_name(
-    asked: bytes, timeout_s: float | None, on_progress: Callable[[Progress], None] | None = None
-) -> tuple[bytes, float | None]:
-    """Return the path that a path or ``hf://`` name stands for, and the time that is left.
-
-    Raises SourceUnreadable.
-    """
-    if not is_hub_name(asked):
-        return asked, timeout_s
-    end_s = None if timeout_s is None else time.monotonic() + timeout_s
-    with IMPORTING:
-        from swarmcache.client.hub.get import resolve_one
-
-    try:
-        path = resolve_one(asked, timeout_s, on_progress).path
-    except SourceUnreadable as error:
-        problem = f"{os.fsdecode(asked)!r}: {error.problem}"
-        raise SourceUnreadable(problem, remedy=error.remedy) from error
-    return os.fsencode(path), time_left_s(end_s, time.monotonic())
+        return self.connections.status()
 
 
 def names_of(paths: Iterable[AnyPath]) -> list[bytes]:

@@ -11,32 +11,27 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from binascii import b2a_base64
 from collections import deque
 from contextlib import ExitStack
 from itertools import chain, count
 
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls.threads import GRACE_S, TimedOut, call
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
     Connection,
     Connections,
-    get_line,
     parse_answer,
     path_of,
     release_line,
 )
-from swarmcache.client.files.exchanges import (
-    Answer,
-    check_copy,
-    keep_requested_name,
-    time_left_s,
-)
-from swarmcache.client.files.source import Source, open_source
+from swarmcache.client.files.messages import get_line
+from swarmcache.client.files.source import Source, check_copy, keep_requested_name, open_source
 from swarmcache.client.mirror import DirectoryAnswer
-from swarmcache.client.timeouts import originals
+from swarmcache.client.request import Request, originals
+from swarmcache.client.route import resolve_single
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -88,17 +83,19 @@ class Hold:
 class HoldRequest:
     """The retry logic of ``hold``, shared by the blocking and the asyncio client."""
 
-    def __init__(self, holder: Holder, name: bytes, timeout_s: float | None) -> None:
+    def __init__(self, holder: Holder, request: Request) -> None:
+        """Resolves an ``hf://`` name. Raises SourceUnreadable."""
+        try:
+            (self.name,) = resolve_single(request).paths
+        except SourceUnreadable as error:
+            problem = f"{os.fsdecode(request.paths[0])!r}: {error.problem}"
+            raise SourceUnreadable(problem, remedy=error.remedy) from error
+        self.left_s = request.left_s
         self._holder = holder
-        self._name = name
-        self._timeout_s = timeout_s
-        self._end_s = None if timeout_s is None else time.monotonic() + timeout_s
+        self._timeout_s = request.left_s()
         self._attempts = 0
         self._abandoned = False
         self._taken: Hold | None = None
-
-    def left_s(self) -> float | None:
-        return time_left_s(self._end_s, time.monotonic())
 
     def advance(self, answer: Answer | None) -> Hold | None:
         """Return the result, or None if the caller must ``get`` the path and pass in that
@@ -106,10 +103,10 @@ class HoldRequest:
         if answer is not None and not answer.cached:
             return Hold(answer)
         try:
-            return call(lambda _: self._take(answer), [self._name], self.left_s())
+            return call(lambda _: self._take(answer), [self.name], self.left_s())
         except TimedOut as error:
             self.abandon()
-            return Hold(answer or originals(self._holder.connections, [self._name], error)[0])
+            return Hold(answer or originals(self._holder.connections, [self.name], error)[0])
         except BaseException:
             self.abandon()
             raise
@@ -132,7 +129,7 @@ class HoldRequest:
             if hold.held or self._attempts == ATTEMPTS_MAX:
                 return hold
         self._attempts += 1
-        return self._holder.take(self._name, self._timeout_s)
+        return self._holder.take(self.name, self._timeout_s)
 
 
 class Holder:

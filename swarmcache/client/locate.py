@@ -1,7 +1,7 @@
 """The client side of location queries: which nodes have a file, and at which path.
 
     with Client() as client:
-        for file in locate(client, [b"/nfs/corpus/train.hdf"]):
+        for file in locate(client.connections, [b"/nfs/corpus/train.hdf"]):
             print(file.path, file.replicas)
 
 Directories and bundles are expanded to their files. As with ``get``, the client proves read access
@@ -22,11 +22,10 @@ from pathlib import Path
 from swarmcache.base.locations import default_cache_dir
 from swarmcache.base.path_expansion import user_name
 from swarmcache.client.bundles import NoBundle, read_if_bundle
-from swarmcache.client.connection.local_socket import Connection
-from swarmcache.client.daemon_client import Client, Source, open_source, real_path_of
+from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.directories.get import snapshot_of
 from swarmcache.client.directories.root import Root
-from swarmcache.client.files.source import is_directory
+from swarmcache.client.files.source import Source, is_directory, open_source, real_path_of
 from swarmcache.client.mirror import list_directory
 from swarmcache.core.directories.snapshot import Kind, Segment, Snapshot
 from swarmcache.errors import (
@@ -104,7 +103,7 @@ def ignore(text: str) -> None:
 
 
 def locate(
-    client: Client,
+    connections: Connections,
     paths: Iterable[bytes],
     limit: int | None = None,
     on_notice: Callable[[str], None] = ignore,
@@ -116,10 +115,10 @@ def locate(
     decides. ``on_notice`` is called for nodes that do not respond, whose replicas are omitted.
     Raises DaemonUnavailable, DaemonRefused, BadMessage.
     """
-    ask_packs = partial(_locate_packs, client, limit, on_notice)
-    files = (file for path in paths for file in _targets(client, path, bundle, ask_packs))
+    ask_packs = partial(_locate_packs, connections, limit, on_notice)
+    files = (file for path in paths for file in _targets(connections, path, bundle, ask_packs))
     while batch := list(islice(files, LOCATIONS_FILES_MAX)):
-        yield from _locate_batch(client, batch, limit, on_notice)
+        yield from _locate_batch(connections, batch, limit, on_notice)
 
 
 def rank_hosts(files: Iterable[FileLocations]) -> list[NodeBytes]:
@@ -136,7 +135,7 @@ def rank_hosts(files: Iterable[FileLocations]) -> list[NodeBytes]:
     return sorted(ranked, key=lambda each: (-each.size_bytes, each.node))
 
 
-def local_path(client: Client, path: bytes, config_file: Path | None = None) -> bytes:
+def local_path(connections: Connections, path: bytes, config_file: Path | None = None) -> bytes:
     """Return where the copy of a file is or would be on this node, without copying it.
 
     Without a daemon the path follows from the
@@ -145,7 +144,7 @@ def local_path(client: Client, path: bytes, config_file: Path | None = None) -> 
     if is_directory(path):
         root = Root(path)
         try:
-            return _copy_path(client, DirectoryPathOf(), root.fd)
+            return _copy_path(connections, DirectoryPathOf(), root.fd)
         except DaemonUnavailable:
             return path_by_settings(root.path, config_file)
         except DaemonRefused:  # an older daemon: the first file decides the disk
@@ -153,32 +152,32 @@ def local_path(client: Client, path: bytes, config_file: Path | None = None) -> 
         first = next(iter(listing.names), None)
         if first is None:
             return path_by_settings(listing.root, config_file)
-        of_first = local_path(client, os.path.join(listing.root, first), config_file)
+        of_first = local_path(connections, os.path.join(listing.root, first), config_file)
         return of_first.removesuffix(b"/" + first)
     source = open_source(path)
     try:
-        return _copy_path(client, CopyPathOf(source.real_path), source.fd)
+        return _copy_path(connections, CopyPathOf(source.real_path), source.fd)
     except DaemonUnavailable:
         return path_by_settings(source.real_path, config_file)
     finally:
         source.close()
 
 
-def own_path(client: Client, path: bytes) -> bytes:
+def own_path(connections: Connections, path: bytes) -> bytes:
     """Return the local path for an output file that will later be copied to ``path``.
 
     ``path`` need not exist. The parent directories are created. Raises DaemonUnavailable,
     DaemonRefused, BadMessage.
     """
-    return _copy_path(client, CopyPathOf(real_path_of(path), opened=False))
+    return _copy_path(connections, CopyPathOf(real_path_of(path), opened=False))
 
 
-def room_for(client: Client, fds: Sequence[int]) -> Room:
+def room_for(connections: Connections, fds: Sequence[int]) -> Room:
     """Query the space needed and available for up to ``LOCATIONS_FILES_MAX`` open files.
 
     Raises DaemonUnavailable, DaemonRefused, BadMessage.
     """
-    answer = _ask(client, RoomFor(len(fds)), fds)[-1]
+    answer = _ask(connections, RoomFor(len(fds)), fds)[-1]
     if not isinstance(answer, Room):
         raise BadMessage("the daemon's reply does not state the free space")
     return answer
@@ -251,7 +250,7 @@ def _members(
 
 
 def expand(
-    client: Client,
+    connections: Connections,
     path: bytes,
     bundle: bool | None,
     on_fault: Callable[[bytes, str], None],
@@ -268,7 +267,7 @@ def expand(
         except SourceUnreadable as error:
             on_fault(real_path_of(member), str(error))
             continue
-        if (snapshot := snapshot_of(client.connections, root, copy=copy)) is None:
+        if (snapshot := snapshot_of(connections, root, copy=copy)) is None:
             yield from _listed_files(member, on_fault)
             continue
         for entry in snapshot.originals:
@@ -306,12 +305,12 @@ _AskPacks = Callable[[Root, Sequence[Segment]], list[Locations]]
 
 
 def _targets(
-    client: Client, path: bytes, bundle: bool | None, ask_packs: _AskPacks
+    connections: Connections, path: bytes, bundle: bool | None, ask_packs: _AskPacks
 ) -> Iterator[_Target]:
     """Yield the files of ``expand``, then an entry for each failure."""
     faults: list[FileLocations] = []
     for each in expand(
-        client, path, bundle, lambda *fault: faults.append(_unreadable(*fault)), copy=False
+        connections, path, bundle, lambda *fault: faults.append(_unreadable(*fault)), copy=False
     ):
         yield from _tree_targets(each, ask_packs) if isinstance(each, Tree) else [each]
     yield from faults
@@ -336,14 +335,14 @@ def _tree_targets(tree: Tree, ask_packs: _AskPacks) -> Iterator[_Target]:
 
 
 def _locate_packs(
-    client: Client,
+    connections: Connections,
     limit: int | None,
     on_notice: Callable[[str], None],
     root: Root,
     segments: Sequence[Segment],
 ) -> list[Locations]:
     request = PackLocationsOf([(each.pack_digest, each.pack_bytes) for each in segments], limit)
-    return _locations(_ask(client, request, [root.fd]), len(segments), on_notice)
+    return _locations(_ask(connections, request, [root.fd]), len(segments), on_notice)
 
 
 def _locations(
@@ -366,7 +365,7 @@ def _merged(packed: FileLocations, single: FileLocations, limit: int | None) -> 
 
 
 def _locate_batch(
-    client: Client,
+    connections: Connections,
     paths: Sequence[_Target],
     limit: int | None,
     on_notice: Callable[[str], None],
@@ -387,7 +386,7 @@ def _locate_batch(
             else:
                 stack.callback(asked[number].close)
         fds = [source.fd for source in asked.values()]
-        answers = _ask(client, LocationsOf(len(fds), limit), fds) if fds else []
+        answers = _ask(connections, LocationsOf(len(fds), limit), fds) if fds else []
     locations = _locations(answers, len(asked), on_notice)
     for (number, source), each in zip(asked.items(), locations, strict=True):
         known = bool(each.path)
@@ -411,20 +410,20 @@ def _file_locations(answer: Locations) -> FileLocations:
     return FileLocations(answer.path, answer.size_bytes, replicas, answer.more, answer.reason)
 
 
-def _copy_path(client: Client, request: CopyPathOf | DirectoryPathOf, *fds: int) -> bytes:
-    answer = _ask(client, request, fds)[-1]
+def _copy_path(connections: Connections, request: CopyPathOf | DirectoryPathOf, *fds: int) -> bytes:
+    answer = _ask(connections, request, fds)[-1]
     if not isinstance(answer, CopyPath) or not answer.path.startswith(b"/"):
         raise BadMessage("the daemon's reply has no absolute path")
     return answer.path
 
 
-def _ask(client: Client, request: AboutPlaces, fds: Sequence[int]) -> list[OfPlaces]:
+def _ask(connections: Connections, request: AboutPlaces, fds: Sequence[int]) -> list[OfPlaces]:
     """Send a request and return all replies, including the final one.
 
     Raises DaemonUnavailable, DaemonRefused, BadMessage.
     """
     line = encode_request(request)
-    connection, reused = client.connections.send(line, *fds)
+    connection, reused = connections.send(line, *fds)
     try:
         try:
             answers = _receive(connection)
@@ -432,12 +431,12 @@ def _ask(client: Client, request: AboutPlaces, fds: Sequence[int]) -> list[OfPla
             if not reused:
                 raise
             connection.close()  # the pooled connection's daemon has exited: retry
-            connection, _ = client.connections.send(line, *fds)
+            connection, _ = connections.send(line, *fds)
             answers = _receive(connection)
     except BaseException:
         connection.close()
         raise
-    client.connections.give_back(connection)
+    connections.give_back(connection)
     if isinstance(answers[-1], Failed):
         raise DaemonRefused(answers[-1].reason)
     return answers

@@ -16,12 +16,14 @@ import stat
 from contextlib import suppress
 
 from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls.threads import current_names
-from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.files.exchanges import Answer, reported
+from swarmcache.client.connection.local_socket import Connections, reason_of
+from swarmcache.client.files.exchanges import reported
 from swarmcache.client.files.link_names import replace_link
 from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
+from swarmcache.client.request import Request, get_files
 from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.errors import (
     BadMessage,
@@ -34,24 +36,7 @@ from swarmcache.errors import (
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from typing import Protocol
-
-    from swarmcache.client.connection.local_socket import Connections
-    from swarmcache.client.files.exchanges import Progress
-
-    class Client(Protocol):
-        """The part of ``daemon_client.Client`` that this module uses."""
-
-        connections: Connections
-
-        def get_all(
-            self,
-            paths: Iterable[bytes],
-            timeout_s: float | None = None,
-            on_progress: Callable[[Progress], None] | None = None,
-            trees: Mapping[bytes, bytes] | None = None,
-        ) -> Iterator[Answer]: ...
+    from collections.abc import Iterator
 
 
 LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -109,36 +94,24 @@ class Listing:
         return [*(self.root + b"/" + name for name in self.names), *self.link_targets.values()]
 
 
-def get_everything(
-    client: Client,
-    paths: Iterable[bytes],
-    timeout_s: float | None = None,
-    on_progress: Callable[[Progress], None] | None = None,
-) -> Iterator[Answer]:
-    """As ``Client.get_all``, for files and directories alike."""
-    requests = [_list_if_directory(path) for path in paths]
-    files = [file for request in requests for file in _files_of(request)]
-    trees = {
-        file: request.root
-        for request in requests
-        if isinstance(request, Listing)
-        for file in request.files
-    }
-    answers = client.get_all(files, timeout_s, on_progress, trees)
-    for request in requests:
-        found = [next(answers) for _ in _files_of(request)]
-        if isinstance(request, Listing):
-            yield _answer_directory(client, request, found)
-        elif isinstance(request, Answer):
-            yield request
+def get_everything(request: Request) -> Iterator[Answer]:
+    """As ``get_files``, for files and directories alike."""
+    items = [_list_if_directory(path) for path in request.paths]
+    files = [file for item in items for file in _files_of(item)]
+    trees = {file: item.root for item in items if isinstance(item, Listing) for file in item.files}
+    answers = get_files(request.replace(paths=files), trees)
+    for item in items:
+        found = [next(answers) for _ in _files_of(item)]
+        if isinstance(item, Listing):
+            yield _answer_directory(request.connections, item, found)
         else:
-            yield found[0]
+            yield item if isinstance(item, Answer) else found[0]
 
 
-def _files_of(request: bytes | Listing | Answer) -> list[bytes]:
-    if isinstance(request, Listing):
-        return request.files
-    return [request] if isinstance(request, bytes) else []
+def _files_of(item: bytes | Listing | Answer) -> list[bytes]:
+    if isinstance(item, Listing):
+        return item.files
+    return [item] if isinstance(item, bytes) else []
 
 
 def _list_if_directory(asked: bytes) -> bytes | Listing | Answer:
@@ -152,15 +125,17 @@ def _list_if_directory(asked: bytes) -> bytes | Listing | Answer:
         return Answer(asked, real_path_of(asked), usable=False, reason=str(error))
 
 
-def _answer_directory(client: Client, listing: Listing, files: list[Answer]) -> DirectoryAnswer:
+def _answer_directory(
+    connections: Connections, listing: Listing, files: list[Answer]
+) -> DirectoryAnswer:
     made: list[bytes] = []
     try:
-        path = mirror(client, listing, files, made)
+        path = mirror(connections, listing, files, made)
     except NotMirrored as error:
         answer = DirectoryAnswer(
             listing.asked, listing.root, reason=str(error), reason_code=error.reason_code
         )
-        reported(client.connections, answer)
+        reported(connections, answer)
     else:
         answer = DirectoryAnswer(
             listing.asked,
@@ -241,7 +216,9 @@ def _note_link(listing: Listing, name: bytes) -> None:
 # --- the copy ------------------------------------------------------------------------------------
 
 
-def mirror(client: Client, listing: Listing, answers: list[Answer], made: list[bytes]) -> bytes:
+def mirror(
+    connections: Connections, listing: Listing, answers: list[Answer], made: list[bytes]
+) -> bytes:
     """Complete the cached directory and return its path. Raises NotMirrored.
 
     ``answers``: those for ``listing.files``. New entries are appended to ``made``, even on failure.
@@ -264,7 +241,7 @@ def mirror(client: Client, listing: Listing, answers: list[Answer], made: list[b
         for name in reversed(emptied):  # children first
             _remove_if_empty(os.path.join(root, name))
         if former:  # afterwards, since the daemon removes a directory with its last file
-            _take_out(client, listing, root, former)
+            _take_out(connections, listing, root, former)
         _make_directory(root, made)  # the daemon may just have removed it
         for name in listing.directories:
             _make_directory(os.path.join(root, name), made)
@@ -362,7 +339,7 @@ def _compare(root: bytes, listing: Listing) -> tuple[list[bytes], list[bytes]]:
     return former, emptied
 
 
-def _take_out(client: Client, listing: Listing, root: bytes, former: list[bytes]) -> None:
+def _take_out(connections: Connections, listing: Listing, root: bytes, former: list[bytes]) -> None:
     """Remove the copies of deleted sources, so that jobs do not read them. Raises NotMirrored,
     OSError."""
     from swarmcache.client.connection.cache_client import ask
@@ -381,7 +358,7 @@ def _take_out(client: Client, listing: Listing, root: bytes, former: list[bytes]
             raise NotMirrored(reason, reason_code=ReasonCode.SOURCE_CHANGED)
     copies = [os.path.join(root, name) for name in former]
     try:
-        outcomes = list(ask(client.connections, Rm(copies, spare_held=True)))
+        outcomes = list(ask(connections, Rm(copies, spare_held=True)))
     except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
         raise NotMirrored(f"deleted files could not be removed from the copy: {error}") from error
     failed = [outcome for outcome in outcomes if isinstance(outcome, Outcome) and not outcome.done]

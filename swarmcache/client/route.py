@@ -1,144 +1,126 @@
-"""Chooses the route by which each path of a ``get`` is cached.
+"""The stages of a ``get``, from top to bottom, and the route by which each path is cached.
 
-A file's size does not choose the route, only how it travels on it:
+1. *Resolve* ``hf://`` names to paths.
+2. *Divide* the paths by mount. The later stages can hang, so they run in a call's thread.
+3. *Expand* bundles. Their members may be on any mount, so they begin again at 2.
+4. *Route* each path. A file's size does not choose the route, only how it travels on it:
 
-=============  ==========================  ======================================================
-route          for                         its files travel
-=============  ==========================  ======================================================
-``FILE``       a file, in a short list     up to 16 MiB in a batch with the others; a larger or
-                                           single one in a swarm of its own
-``SELECTION``  a file, in a long list      up to 1 MiB in packs; larger ones as ``FILE``
-``DIRECTORY``  a directory                 up to 1 MiB in packs; larger ones as ``FILE``
-``MIRROR``     a directory, file by file   as ``FILE``
-=============  ==========================  ======================================================
+=========  =========================  ======================================================
+route      for                        its files travel
+=========  =========================  ======================================================
+file       a file, in a short list    up to 16 MiB in a batch with the others; a larger or
+                                      single one in a swarm of its own
+selection  a file, in a long list     up to 1 MiB in packs; larger ones as files
+directory  a directory                up to 1 MiB in packs; larger ones as files
+mirror     a directory, file by file  as files
+=========  =========================  ======================================================
 
-Only ``FILE`` shares a copy among users. What a selection leaves out falls back to ``FILE``. A
-directory falls back to ``MIRROR`` if it is inside the cache, if the daemon is of version 0.2.0, or
+Only the file route shares a copy among users. It also takes what a selection leaves out. A
+directory falls back to a mirror if it is inside the cache, if the daemon is of version 0.2.0, or
 if the client cannot start a thread.
 
-Every cache hit imports this module, so keep its imports light (see ``local_socket.py``).
+Imported on every cache hit: see ``local_socket.py``.
 """
 
 from __future__ import annotations
 
-import time
+import os
 
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.client.files.exchanges import time_left_s
+from swarmcache.client.calls.names import is_hub_name, may_be_bundle
+from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import is_directory
+from swarmcache.client.request import Request, get_files, in_time, originals
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Generator, Iterator
 
-    from swarmcache.client.directories.options import DirectoryOptions
-    from swarmcache.client.files.exchanges import Answer, Progress
-    from swarmcache.client.mirror import Client
+    from swarmcache.client.answers import Answer, OnProgress
 
-    OnProgress = Callable[[Progress], None] | None
-
-# A list is long if it has so many files on one file system.
-SELECTION_FILES_MIN = 1000
+SELECTION_FILES_MIN = 1000  # a list is long if it has so many files on one file system
+DIRECTORIES_IN_FLIGHT = 8  # each has its own threads and pack buffers
 
 
-class Route:
-    """Plain strings, because importing ``enum`` would slow down a cache hit."""
-
-    FILE = "file"
-    SELECTION = "selection"
-    DIRECTORY = "directory"
-    MIRROR = "mirror"
-
-
-def choose_route(
-    listed: int, *, directory: bool = False, selections: bool = True, per_file: bool = False
-) -> str:
-    """The route of one among ``listed`` paths.
-
-    ``selections``: whether a list may be cached as a whole, so that the tracker does not know its
-    files. ``per_file``: the caller needs a result for each file, even of a directory.
-    """
-    if directory:
-        return Route.MIRROR if per_file else Route.DIRECTORY
-    whole = selections and not per_file and listed >= SELECTION_FILES_MIN
-    return Route.SELECTION if whole else Route.FILE
-
-
-def get_paths(
-    client: Client,
-    paths: Sequence[bytes],
-    timeout_s: float | None = None,
-    on_progress: OnProgress = None,
-    options: DirectoryOptions | None = None,
-    *,
-    selections: bool = True,
-    per_file: bool = False,
-) -> Iterator[Answer]:
-    """Like ``Client.get_all``, but each path takes its route; see ``choose_route``."""
-    if choose_route(len(paths), directory=True, per_file=per_file) == Route.MIRROR:
-        with IMPORTING:
-            from swarmcache.client.mirror import get_everything
-
-        return get_everything(client, paths, timeout_s, on_progress)
-    select = choose_route(len(paths), selections=selections) == Route.SELECTION
-    if not select and not any(map(is_directory, paths)):
-        return client.get_all(paths, timeout_s, on_progress)
+def get_answers(request: Request) -> Iterator[Answer]:
+    """Cache the paths, and yield one answer for each, in order."""
+    if not any(map(is_hub_name, request.paths)):
+        return _divide(request)
     with IMPORTING:
-        from swarmcache.client.directories.options import DirectoryOptions
+        from swarmcache.client.hub.get import get_with_hub_names
 
-    return _get_mixed(client, paths, timeout_s, on_progress, options or DirectoryOptions(), select)
+    return get_with_hub_names(request, _divide)
 
 
-def _get_mixed(
-    client: Client,
-    paths: Sequence[bytes],
-    timeout_s: float | None,
-    on_progress: OnProgress,
-    options: DirectoryOptions,
-    select: bool,
-) -> Iterator[Answer]:
-    end_s = None if timeout_s is None else time.monotonic() + timeout_s
+def resolve_single(request: Request) -> Request:
+    """The first stage alone, for one path. Raises SourceUnreadable, which does not name it."""
+    (asked,) = request.paths
+    if not is_hub_name(asked):
+        return request
+    with IMPORTING:
+        from swarmcache.client.hub.get import resolve_one
 
-    def left_s() -> float | None:
-        return time_left_s(end_s, time.monotonic())
+    resolved = resolve_one(asked, request.left_s(), request.on_progress)
+    return request.replace(paths=[os.fsencode(resolved.path)])
 
+
+def needs_lanes(request: Request) -> bool:
+    """Whether one path could take another past the timeout."""
+    return request.end_s is not None and len(request.paths) > 1
+
+
+def _divide(request: Request) -> Iterator[Answer]:
+    if not needs_lanes(request):
+        return _supervise(request)
+    with IMPORTING:
+        from swarmcache.client.lanes import Lane, get_by_mount
+
+    return get_by_mount(request, _supervise, Lane())
+
+
+def _supervise(request: Request) -> Iterator[Answer]:
+    return _get_at_once(request) if request.at_once else in_time(request, _expand)
+
+
+def _expand(request: Request) -> Iterator[Answer]:
+    if not any(may_be_bundle(path, request.bundle) for path in request.paths):
+        return _route(request)
+    with IMPORTING:
+        from swarmcache.client.bundle_get import get_with_bundles
+
+    return get_with_bundles(request, _divide)
+
+
+def _route(request: Request) -> Iterator[Answer]:
+    if request.per_file:
+        return _get_mirrors(request)
+    if _may_select(request) or any(map(is_directory, request.paths)):
+        return _get_mixed(request)
+    return get_files(request)
+
+
+def _may_select(request: Request) -> bool:
+    """The tracker does not know the files of a selection, but callers of ``cf`` locate them."""
+    return len(request.paths) >= SELECTION_FILES_MIN and not request.real_paths
+
+
+def _get_mixed(request: Request) -> Iterator[Answer]:
+    with IMPORTING:
+        from swarmcache.client.directory_options import DirectoryOptions
+
+    request = request.replace(options=request.options or DirectoryOptions())
     selected: dict[int, Answer] = {}
-    if select:
+    if _may_select(request):
         with IMPORTING:
             from swarmcache.client.directories.selections import get_selections
 
-        selected = get_selections(
-            client.connections, paths, options, left_s(), on_progress, SELECTION_FILES_MIN
-        )
-    rest = [index for index in range(len(paths)) if index not in selected]
-    directories = {index for index in rest if is_directory(paths[index])}
-    files = [index for index in rest if index not in directories]
-
-    def get_files() -> Iterator[Answer]:
-        report = on_progress and _renumbering(on_progress, files)
-        yield from client.get_all([paths[index] for index in files], left_s(), report)
-
-    def get_directory(index: int, report: OnProgress) -> Answer:
-        with IMPORTING:
-            from swarmcache.client.directories.get import get_tree
-
-        answer = get_tree(client.connections, paths[index], options, left_s(), report, index)
-        if answer is None:
-            with IMPORTING:
-                from swarmcache.client.mirror import get_everything
-
-            (answer,) = get_everything(client, [paths[index]], left_s(), report)
-        return answer
-
-    file_answers = get_files()
-    directory_answers = (get_directory(index, on_progress) for index in directories)
-    if len(directories) > 1:
-        with IMPORTING:
-            from swarmcache.client.directories.several import get_several
-
-        directory_answers = get_several(get_directory, sorted(directories), on_progress)
+        selected = get_selections(request, SELECTION_FILES_MIN)
+    rest = [index for index in range(len(request.paths)) if index not in selected]
+    directories = {index for index in rest if is_directory(request.paths[index])}
+    file_answers = get_files(request.part([index for index in rest if index not in directories]))
+    directory_answers = _get_directories(request.part(sorted(directories)))
     try:
-        for index in range(len(paths)):
+        for index in range(len(request.paths)):
             if index in selected:
                 yield selected.pop(index)
             else:
@@ -147,13 +129,59 @@ def _get_mixed(
         directory_answers.close()
 
 
-def _renumbering(on_progress: Callable[[Progress], None], indexes: list[int]) -> OnProgress:
+def _get_directories(request: Request) -> Generator[Answer, None, None]:
+    if len(request.paths) > 1:  # side by side, so that a slow one cannot use up the timeout
+        with IMPORTING:
+            from swarmcache.client.branches import Branches
+
+        parts = [([index], _get_directories) for index in range(len(request.paths))]
+        yield from Branches(request, parts, supervises=False).run(DIRECTORIES_IN_FLIGHT)
+        return
     with IMPORTING:
-        from copy import copy
+        from swarmcache.client.directories.get import get_tree
 
-    def report(progress: Progress) -> None:
-        renumbered = copy(progress)
-        renumbered.index = indexes[progress.index]
-        on_progress(renumbered)
+    answer = get_tree(request)
+    yield from _get_mirrors(request) if answer is None else [answer]
 
-    return report
+
+def _get_mirrors(request: Request) -> Iterator[Answer]:
+    with IMPORTING:
+        from swarmcache.client.mirror import get_everything
+
+    return get_everything(request)
+
+
+# --- the shortcut of the Python API --------------------------------------------------------------
+
+
+def tries_files_first(request: Request) -> bool:
+    """Whether all paths are first requested as files, and only the others take the stages.
+
+    That saves most calls a ``stat``, and ``aio.py`` a thread.
+    """
+    return not _may_select(request) and not any(map(is_hub_name, request.paths))
+
+
+def _get_at_once(request: Request) -> Iterator[Answer]:
+    """Unlike ``in_time``, this keeps the answers that come after a late one."""
+    paths, indexes = request.paths, range(len(request.paths))
+    ready: dict[int, Answer] = {}
+
+    def fill(relay: OnProgress) -> None:
+        relayed = request.replace(on_progress=relay) if relay else request
+        if tries_files_first(request):
+            for index, answer in enumerate(relayed.exchanges().run()):
+                if answer.usable or not is_directory(paths[index]):
+                    ready[index] = answer
+        if rest := [index for index in indexes if index not in ready]:
+            ready.update(zip(rest, _route(relayed.part(rest)), strict=True))
+
+    try:
+        call(fill, paths, request.call_timeout_s(), request.on_progress)
+        found = ready
+    except TimedOut as error:
+        found = ready.copy()  # the abandoned thread may still add to it
+        late = [index for index in indexes if index not in found]
+        fallbacks = originals(request.connections, [paths[index] for index in late], error)
+        found.update(zip(late, fallbacks, strict=True))
+    return (found[index] for index in indexes)

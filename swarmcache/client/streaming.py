@@ -17,19 +17,20 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, Self
 
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import is_hub_name
-from swarmcache.client.calls.threads import TimedOut, call, check_cancelled
+from swarmcache.client.calls.threads import TimedOut, call, check_cancelled, deadline_s, time_left_s
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     Connection,
-    get_line,
+    Connections,
     parse_answer,
 )
 from swarmcache.client.daemon_client import AnyPath, Client
-from swarmcache.client.files.exchanges import Answer, time_left_s
+from swarmcache.client.files.messages import get_line
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.holds import Hold, held_copy, silence_limit_s
-from swarmcache.client.timeouts import originals
+from swarmcache.client.request import originals
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, SourceUnreadable
 
 AHEAD_MAX = 64  # each takes a connection and a file descriptor of the daemon
@@ -40,10 +41,10 @@ _HOLD = 1  # the number of a connection's only hold
 _FAILURES = (SourceUnreadable, DaemonUnavailable, BadMessage, OSError)
 
 
-def daemon_is_busy(client: Client) -> bool:
+def daemon_is_busy(connections: Connections) -> bool:
     """Whether a transfer or a sync may be keeping space that will soon be evictable."""
     with suppress(DaemonRefused, *_FAILURES):
-        node = client.status()["node"]
+        node = connections.status()["node"]
         return bool(node["syncing"] or node["uploads"] or node["downloads"])
     return False
 
@@ -105,7 +106,7 @@ class FileStream:
         if not self._coming:
             raise StopIteration
         name, early = self._coming.popleft()
-        end_s = None if self._timeout_s is None else time.monotonic() + self._timeout_s
+        end_s = deadline_s(self._timeout_s)
         answer = None
         try:
             if not is_hub_name(name):
@@ -119,7 +120,7 @@ class FileStream:
         if self._interrupted:
             raise StopIteration
         if answer is None:  # a directory, an hf:// name, an older daemon, or a failure to explain
-            left_s = time_left_s(end_s, time.monotonic())
+            left_s = time_left_s(end_s)
             self._current = self._client.hold(name, left_s, strict=self._strict)
             answer = self._current.answer
         return (answer.check() if self._strict else answer).path
@@ -187,7 +188,7 @@ class FileStream:
         give_up_s = min(time.monotonic() + BUSY_MAX_S, end_s or math.inf)
         idle_attempts = 0
         while True:
-            idle_attempts = 0 if daemon_is_busy(self._client) else idle_attempts + 1
+            idle_attempts = 0 if daemon_is_busy(self._client.connections) else idle_attempts + 1
             answer = self._get(name, end_s)
             hopeless = idle_attempts == IDLE_ATTEMPTS_MAX or time.monotonic() >= give_up_s
             if hopeless or not self._refused:
@@ -200,7 +201,7 @@ class FileStream:
         with suppress(*_FAILURES):
             source = open_source(name)
             try:
-                wait_s = time_left_s(end_s, time.monotonic())
+                wait_s = time_left_s(end_s)
                 self._current = request = _Request(self._client, source, wait_s, progress=True)
                 reply = self._await_reply(request.connection, wait_s)
                 self._refused = reply.get("answer") == "original"

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from swarmcache.client.daemon_client import real_path_of
+from swarmcache.client.files.source import real_path_of
 from swarmcache.commands import BadOption
 from swarmcache.commands.fast_parser import parse_timeout
 

@@ -30,11 +30,11 @@ from fsspec.transaction import Transaction
 from fsspec.utils import isfilelike, stringify_path
 
 from swarmcache.api import Client
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import TimedOut, call
-from swarmcache.client.files.exchanges import Answer
 from swarmcache.client.files.source import HUB_NAME_REFUSED, is_directory
-from swarmcache.client.timeouts import originals
+from swarmcache.client.request import originals
 from swarmcache.errors import CopyFailed
 from swarmcache.filesystem import destinations, patterns, writers
 from swarmcache.filesystem.source_files import STEP_BYTES, Reader, TimedFile, open_raw

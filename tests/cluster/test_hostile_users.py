@@ -17,10 +17,10 @@ import pytest
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     Connection,
-    get_line,
     parse_answer,
     path_of,
 )
+from swarmcache.client.files.messages import get_line
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
 from swarmcache.storage.fs.user_tree import ACL_NAME, User, acl_for
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as

@@ -167,8 +167,10 @@ def _import_everything():
     import uvloop  # noqa: F401
 
     import swarmcache.cli
+    import swarmcache.client.bundle_get
+    import swarmcache.client.directory_options
+    import swarmcache.client.lanes
     import swarmcache.commands.doctor.checks
-    import swarmcache.commands.get.bundles
     import swarmcache.config.running
     import swarmcache.peer
     import swarmcache.runtime.logs

@@ -6,23 +6,27 @@ fill a directory, and removes it if that client does not commit.
 
 from __future__ import annotations
 
-import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.base.clock import now_s
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.archives.streams import ArchiveFile, Limits
 from swarmcache.client.archives.unpack import Unpacker
 from swarmcache.client.archives.variants import SHARED, Variant
 from swarmcache.client.calls import open_files
 from swarmcache.client.calls.threads import check_cancelled
-from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, Connection, reason_of
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.exchanges import Answer, Exchanges, Progress
+from swarmcache.client.connection.local_socket import (
+    REPLY_MAX_BYTES,
+    Connection,
+    Connections,
+    reason_of,
+)
 from swarmcache.client.files.source import Source, is_same
+from swarmcache.client.request import Request
 from swarmcache.client.streaming import BUSY_MAX_S, BUSY_POLL_S, daemon_is_busy
 from swarmcache.errors import (
     ArchiveRefused,
@@ -53,8 +57,6 @@ CHECK_S = 0.01  # for the timeout and a cancellation
 PROGRESS_S = 0.2
 PULSE_S = 0.4
 
-OnProgress = Callable[[Progress], None]
-
 
 class UnpackProgress(Progress):
     """``unpacked_bytes`` of the archive's ``size_bytes`` have given ``done_files`` files."""
@@ -69,21 +71,12 @@ class Extraction:
     """One attempt with one version of the archive."""
 
     def __init__(
-        self,
-        client: Client,
-        asked: bytes,
-        source: Source,
-        end_s: float,
-        on_progress: OnProgress | None,
-        limit_bytes: int | None,
-        variant: Variant,
+        self, request: Request, source: Source, limit_bytes: int | None, variant: Variant
     ) -> None:
+        self._request = request
+        (self._asked,) = request.paths
         self._variant = variant
-        self._client = client
-        self._asked = asked
         self._source = source
-        self._end_s = end_s
-        self._on_progress = on_progress
         usual_bytes = max(LIMIT_MIN_BYTES, RATIO_MAX * source.size_bytes)
         self._limit_bytes = usual_bytes if limit_bytes is None else limit_bytes
         self._reserved = GrowExtraction(source.size_bytes, 1)
@@ -101,7 +94,7 @@ class Extraction:
         try:
             directory = self._receive(replies)
         except DaemonRefused as error:
-            if _is_too_old(self._client):
+            if _is_too_old(self._request.connections):
                 raise DaemonRefused(
                     "the daemon is too old for that", remedy="upgrade it"
                 ) from error
@@ -125,11 +118,7 @@ class Extraction:
         return answer
 
     def _fill(self, directory: str, name: bytes) -> tuple[Answer, Unpacker]:
-        left_s = None if self._end_s == math.inf else max(0.0, self._end_s - now_s())
-        connections = self._client.connections
-        (archive,) = Exchanges(
-            connections, [self._asked], left_s, self._on_progress, stream=True
-        ).run()
+        (archive,) = self._request.exchanges(stream=True).run()
         self._why_original = "" if archive.cached else archive.reason
         try:
             with ExitStack() as stack:
@@ -172,10 +161,10 @@ class Extraction:
                 return
             check_at_s = time_s + CHECK_S
             self._check_time()
-            if self._on_progress is not None and time_s >= show_at_s:
+            if self._request.on_progress is not None and time_s >= show_at_s:
                 progress.unpacked_bytes = min(file.read_bytes, file.size_bytes)
                 progress.done_files = unpacker.files
-                self._on_progress(progress)
+                self._request.on_progress(progress)
                 show_at_s = now_s() + PROGRESS_S
 
         file = ArchiveFile(fd, Limits(self._limit_bytes, on_step))
@@ -192,7 +181,7 @@ class Extraction:
         # An upload or a sync of the archive's copy delays its eviction.
         give_up_s = 0.0
         while True:
-            busy = now_s() < give_up_s and daemon_is_busy(self._client)
+            busy = now_s() < give_up_s and daemon_is_busy(self._request.connections)
             try:
                 return self._grow(size_bytes, inodes)
             except DaemonRefused:
@@ -214,7 +203,7 @@ class Extraction:
 
     def _check_time(self) -> None:
         check_cancelled()
-        if now_s() > self._end_s:
+        if self._request.left_s() == 0:
             raise DaemonUnavailable("it was not unpacked in time")
 
     def _ask(self, request: AboutExtraction, *, timed: bool = True) -> ExtractionAt:
@@ -261,8 +250,8 @@ def _pulsing(connection: Connection) -> Iterator[None]:
             thread.join()
 
 
-def _is_too_old(client: Client) -> bool:
+def _is_too_old(connections: Connections) -> bool:
     """A daemon of 0.2.0 refuses the request like any invalid one."""
     with suppress(SwarmcacheError):
-        return str(client.status()["node"].get("version")).startswith("0.2.")
+        return str(connections.status()["node"].get("version")).startswith("0.2.")
     return False

@@ -9,82 +9,54 @@ import os
 from binascii import b2a_base64
 from itertools import chain
 
-from swarmcache.base.clock import now_s
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.answers import Answer
 from swarmcache.client.archives.variants import SHARED, NoArchive, Variant
-from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, path_of, reason_of
-from swarmcache.client.files.exchanges import ATTEMPTS_MAX, Answer
+from swarmcache.client.files.exchanges import ATTEMPTS_MAX
 from swarmcache.client.files.source import give_up_copies, is_denied, open_source
+from swarmcache.client.route import resolve_single
 from swarmcache.errors import NotCached, SourceChanged, SourceUnreadable, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from swarmcache.client.daemon_client import Client
-    from swarmcache.client.files.exchanges import Progress
+    from swarmcache.client.answers import OnProgress
     from swarmcache.client.files.source import Source
+    from swarmcache.client.request import Request
 
 _COMPLETE_STARTS = b'{"answer":"private_directory","path":"'
 _COMPLETE_ENDS = b'","complete":true}'
 
 
-def get_extracted(
-    client: Client,
-    asked: bytes,
-    timeout_s: float | None = None,
-    on_progress: Callable[[Progress], None] | None = None,
-    limit_bytes: int | None = None,
-    variant: Variant = SHARED,
-) -> Answer:
-    """Return the directory with an archive's content. Raises SourceUnreadable, NotCached."""
+def get_extracted(request: Request, limit_bytes: int | None, variant: Variant = SHARED) -> Answer:
+    """Return the directory with one archive's content. Raises SourceUnreadable, NotCached."""
     try:
-        return extract_archive(client, asked, timeout_s, on_progress, limit_bytes, variant)
+        return extract_archive(request, limit_bytes, variant)
     except (SourceUnreadable, NotCached) as error:
-        raise type(error)(f"{os.fsdecode(asked)!r}: {error}") from error
+        raise type(error)(f"{os.fsdecode(request.paths[0])!r}: {error}") from error
 
 
-def extract_archive(
-    client: Client,
-    asked: bytes,
-    timeout_s: float | None,
-    on_progress: Callable[[Progress], None] | None,
-    limit_bytes: int | None,
-    variant: Variant = SHARED,
-) -> Answer:
+def extract_archive(request: Request, limit_bytes: int | None, variant: Variant) -> Answer:
     """``get_extracted`` for a caller that names the archive in its own message."""
-    end_s = float("inf") if timeout_s is None else now_s() + timeout_s
-    path = asked
-    if is_hub_name(asked):
-        with IMPORTING:
-            from swarmcache.client.hub.get import resolve_one
+    request = resolve_single(request)
 
-        path = os.fsencode(resolve_one(asked, timeout_s, on_progress).path)
-        timeout_s = None if timeout_s is None else max(0.0, end_s - now_s())
-
-    def extract(report: Callable[[Progress], None] | None) -> Answer:
-        return _find_or_extract(client, path, end_s, report, limit_bytes, variant)
+    def extract(relay: OnProgress) -> Answer:
+        return _find_or_extract(request.replace(on_progress=relay), limit_bytes, variant)
 
     try:
-        return call(extract, [path], timeout_s, on_progress)
+        return call(extract, request.paths, request.left_s(), request.on_progress)
     except TimedOut as error:
         raise NotCached(f"cannot extract it: {error}") from error
 
 
-def _find_or_extract(
-    client: Client,
-    asked: bytes,
-    end_s: float,
-    on_progress: Callable[[Progress], None] | None,
-    limit_bytes: int | None,
-    variant: Variant,
-) -> Answer:
+def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant) -> Answer:
+    (asked,) = request.paths
+
     def attempt(source: Source) -> Answer:
         name = variant.name(source)
         line = open_extraction_line(name, source.size_bytes, source.real_path)
-        connection, _ = client.connections.send(line)
+        connection, _ = request.connections.send(line)
         try:
             lines = connection.lines(REPLY_MAX_BYTES)
             first = next(lines)
@@ -94,7 +66,7 @@ def _find_or_extract(
             with IMPORTING:
                 from swarmcache.client.archives.extraction import Extraction
 
-            extraction = Extraction(client, asked, source, end_s, on_progress, limit_bytes, variant)
+            extraction = Extraction(request, source, limit_bytes, variant)
             return extraction.run(connection, name, chain([first], lines))
         finally:
             connection.close()
@@ -109,7 +81,7 @@ def _find_or_extract(
                 source.close()
         except SourceUnreadable as error:
             if is_denied(error):
-                give_up_copies(client.connections, [asked], end_s - now_s())
+                give_up_copies(request.connections, [asked], request.left_s())
             raise
         except NoArchive as error:
             raise NotCached(variant.refusal_of_other_file(asked, error)) from error

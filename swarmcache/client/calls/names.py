@@ -20,6 +20,7 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+BUNDLE_SUFFIX = b".bundle"
 LINKS_MAX = 40  # linux/namei.h: MAXSYMLINKS
 # How long the type of a device is remembered. The kernel reuses the number after an unmount.
 MOUNTS_KEPT_S = 2.0
@@ -188,6 +189,11 @@ def _unescaped(field: bytes) -> bytes:
 def is_hub_name(path: bytes) -> bool:
     """Whether a path is an ``hf://`` name. ``pathlib`` leaves only one of the slashes."""
     return path.startswith(b"hf:/")
+
+
+def may_be_bundle(path: bytes, declared: bool | None) -> bool:
+    """The suffix decides, unless the user has ``declared`` whether the path is a bundle."""
+    return path.lower().endswith(BUNDLE_SUFFIX) if declared is None else declared
 
 
 def absolute(path: bytes) -> bytes:

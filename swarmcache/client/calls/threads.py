@@ -46,7 +46,7 @@ _cancelled: set[Call] = set()  # those whose threads have not ended
 _exiting: list[int] = []  # the kernel's ids of the latest threads whose calls have ended
 
 
-def _note_exit() -> None:
+def note_exit() -> None:
     _exiting.append(_thread.get_native_id())
     del _exiting[:-EXITING_MAX]
 
@@ -79,7 +79,7 @@ class Call:
 
     ``paths``: those that it works on. ``supervises``: its thread is a caller like the main thread,
     so the calls that it makes get threads too. Otherwise they run as part of this call.
-    ``in_branch``: it is one of several that share the descriptors of one request; see ``Branches``.
+    ``in_branch``: it is one of several that share the descriptors of one request.
     ``on_slow``: run once, in a thread, when the call has shown no sign of life for ``SLOW_S``.
     """
 
@@ -103,8 +103,18 @@ class Call:
         self._cancelled = self._ended = False
         self._error: BaseException | None = None
         self._events: list[tuple[Report | None, Any]] = []  # a report, or else a result
-        self._posted = _Wakeup()
-        self._reported = _Wakeup()
+        self._posted = Wakeup()
+        self._reported = Wakeup()
+
+    @classmethod
+    def for_branches(cls, *, supervises: bool) -> Call:
+        """A part of the current call for other threads, which can be cancelled by itself."""
+        part = cls(supervises=supervises)
+        if supervises:
+            part.in_branch = True
+        elif whole := part._parent:  # its timeout names the party that these threads await
+            part.awaiting_daemon, part.nested_paths = whole.awaiting_daemon, whole.nested_paths
+        return part
 
     @property
     def cancelled(self) -> bool:
@@ -140,7 +150,7 @@ class Call:
         self._await_admission(end_s)
         relay = on_progress and (lambda progress: self._relay(on_progress, progress))
         try:
-            if not _start_thread(self._work, lambda: produce(relay)):
+            if not start_thread(self._work, lambda: produce(relay)):
                 self._work(lambda: produce(on_progress))
             yield from self._receive(end_s + GRACE_S)
             # Counted from now, because this process may have been suspended.
@@ -199,7 +209,7 @@ class Call:
             elif self._on_slow and time.monotonic() >= self._alive_s + SLOW_S:
                 # In a thread, because the settings that name the socket may be on that mount too.
                 on_slow, self._on_slow = self._on_slow, None
-                _start_thread(on_slow)
+                start_thread(on_slow)
             self._posted.wait(end_s)
 
     def _abandon(self, cleanup_s: float) -> None:
@@ -218,7 +228,7 @@ class Call:
             self.run_here(self._post_all, produce)
         except BaseException as error:
             self._error = None if self._cancelled else error
-        _note_exit()
+        note_exit()
         self._ended = True
         _cancelled.discard(self)
         self._posted.set()
@@ -245,60 +255,7 @@ class Call:
         check_cancelled()
 
 
-class Branches:
-    """Threads that make calls side by side for one caller. They touch no file server themselves."""
-
-    def __init__(self) -> None:
-        self._call = Call(supervises=True)
-        self._call.in_branch = True
-        self._running: set[object] = set()
-        self._events: list[Any] = []
-        self._posted = _Wakeup()
-
-    def start(self, function: Callable[..., None], *args: Any) -> None:
-        """A branch may start others."""
-        token = object()
-        self._running.add(token)
-        if not _start_thread(self._work, token, function, args):
-            self._work(token, function, args)
-
-    def post(self, event: object) -> None:
-        self._events.append(event)
-        self._posted.set()
-
-    def events(self) -> Generator[Any, None, None]:
-        """Yield what the branches post until all have ended, and raise their exceptions."""
-        while True:
-            ended, events = not self._running, self._events[:]
-            del self._events[: len(events)]
-            for event in events:
-                if isinstance(event, BaseException):
-                    raise event
-                yield event
-            if ended:
-                return
-            check_cancelled()
-            self._posted.wait(_NEVER)
-
-    def close(self) -> None:
-        """Cancel the calls that are left, and give them time to clean up."""
-        self._call.cancel()
-        end_s = time.monotonic() + CLEANUP_S
-        while self._running and time.monotonic() < end_s:
-            self._posted.wait(end_s)
-
-    def _work(self, token: object, function: Callable[..., None], args: tuple[Any, ...]) -> None:
-        try:
-            self._call.run_here(function, *args)
-        except BaseException as error:
-            if not self._call.cancelled:
-                self._events.append(error)
-        _note_exit()
-        self._running.remove(token)
-        self._posted.set()
-
-
-class _Wakeup:
+class Wakeup:
     """An event that resets itself. The import of ``threading`` would slow down a hit."""
 
     def __init__(self) -> None:
@@ -316,7 +273,7 @@ class _Wakeup:
         return self._lock.acquire(True, max(0.0, min(POLL_S, end_s - time.monotonic())))
 
 
-def _start_thread(function: Callable[..., object], *args: object) -> bool:
+def start_thread(function: Callable[..., object], *args: object) -> bool:
     if sys.is_finalizing():  # a new thread would never run
         return False
     try:
@@ -372,10 +329,13 @@ def _is_nested() -> bool:
     return own is not None and not own.supervises
 
 
-def in_this_call(function: Callable[..., Result]) -> Callable[..., Result]:
-    """Wrap a function for another thread, in which it runs as part of the current call."""
-    own = _running.get(_thread.get_ident())
-    return function if own is None else lambda *args: own.run_here(function, *args)
+def deadline_s(timeout_s: float | None) -> float | None:
+    return None if timeout_s is None else time.monotonic() + timeout_s
+
+
+def time_left_s(end_s: float | None) -> float | None:
+    """Return the time until a ``deadline_s``, or None if there is none."""
+    return None if end_s is None else max(0.0, end_s - time.monotonic())
 
 
 def current_names() -> Names:

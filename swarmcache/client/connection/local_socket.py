@@ -14,7 +14,7 @@ import errno
 import os
 import select
 import stat
-import struct
+import sys
 import time
 
 # The C module behind ``socket``: it takes 0.3 ms to import instead of 4 ms.
@@ -31,7 +31,7 @@ from _socket import (
     socket,
 )
 from binascii import Error as Base64Error
-from binascii import a2b_base64, b2a_base64
+from binascii import a2b_base64
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import (
@@ -48,6 +48,7 @@ from swarmcache.client.calls.threads import listen_for_daemon
 from swarmcache.errors import (
     BadMessage,
     ConfigError,
+    DaemonRefused,
     DaemonUnavailable,
     NoDescriptor,
     ReasonCode,
@@ -69,21 +70,25 @@ USE_RUN = "put 'swarmcache run' in front of the job's command"
 # faster, because a busy client reuses each connection immediately.
 IDLE_MAX = 2
 REPLY_MAX_BYTES = 64 * 1024
-FOUND_MAX_BYTES = 2 << 20  # 192 paths of 4 kB at most, in base64
 STATUS_MAX_BYTES = 256 * 1024 * 1024  # a few kB for each of 10,000 nodes
 RECEIVE_BYTES = 64 * 1024
 OVERFLOW_UID = "/proc/sys/kernel/overflowuid"
 
 _CACHED_STARTS = b'{"answer":"cached","path":"'
 _PROGRESS_STARTS = b'{"answer":"progress"'
-_FOUND_STARTS = b'{"answer":"found","paths":['
 _CONSTANTS = {"true": True, "false": False, "null": None}
+_INT_BYTES, _LONG_BYTES = 4, memoryview(bytes(8)).cast("l").itemsize
 _DIGITS_MAX = 19  # of a size in bytes
 
 
 def reason_of(error: OSError | ValueError) -> str:
     """Return an error's message without the errno and the quoted path."""
     return getattr(error, "strerror", None) or str(error)
+
+
+def _packed(size_bytes: int, *numbers: int) -> bytes:
+    """An array of C integers. The import of ``struct`` would slow down a hit."""
+    return b"".join([number.to_bytes(size_bytes, sys.byteorder, signed=True) for number in numbers])
 
 
 class _Socket(socket):
@@ -126,7 +131,7 @@ class Connection:
             self._socket.settimeout(None if wait else 0.0)
             # SO_SNDTIMEO also limits connect(). A non-blocking socket would fail instead of waiting
             # when the daemon's backlog is full.
-            self._socket.setsockopt(SOL_SOCKET, SO_SNDTIMEO, struct.pack("@ll", SEND_MAX_S, 0))
+            self._socket.setsockopt(SOL_SOCKET, SO_SNDTIMEO, _packed(_LONG_BYTES, SEND_MAX_S, 0))
             self._socket.connect(path)
             self.daemon_uid = uid_behind(self._socket)
         except OSError as error:
@@ -168,7 +173,7 @@ class Connection:
         if not fds:
             self._socket.sendall(line)
             return
-        rights = (SOL_SOCKET, SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds))
+        rights = (SOL_SOCKET, SCM_RIGHTS, _packed(_INT_BYTES, *fds))
         sent = self._send_with(line, rights)
         if sent < len(line):
             self._socket.sendall(line[sent:])
@@ -234,8 +239,8 @@ def uid_behind(sock: socket) -> int:
 
 def process_behind(sock: socket) -> tuple[int, int]:
     """Like ``uid_behind``, but return (pid, uid). The pid is 0 outside this PID namespace."""
-    credentials = sock.getsockopt(SOL_SOCKET, SO_PEERCRED, struct.calcsize("3i"))
-    pid, uid, _ = struct.unpack("3i", credentials)
+    credentials = sock.getsockopt(SOL_SOCKET, SO_PEERCRED, 3 * _INT_BYTES)
+    pid, uid, _ = memoryview(credentials).cast("i")
     return pid, uid
 
 
@@ -333,6 +338,17 @@ class Connections:
         """Open a new connection. Raises DaemonUnavailable."""
         return connect(self._socket_path, self._config_file)
 
+    def status(self) -> dict[str, Any]:
+        """See ``Client.status``."""
+        connection, _ = self.send(b'{"op":"status"}\n')
+        try:
+            message = parse_answer(connection.receive_line(STATUS_MAX_BYTES))
+        finally:
+            connection.close()
+        if message.get("answer") != "status" or not isinstance(message.get("node"), dict):
+            raise DaemonRefused(f"the daemon refused: {message.get('reason', 'no reason given')}")
+        return message
+
     def report_fallbacks(self, reason_codes: Sequence[str]) -> None:
         """Have the daemon count fallbacks that the client has decided on: one per code.
 
@@ -367,28 +383,6 @@ class Connections:
 # --- lines ---------------------------------------------------------------------------------------
 
 
-def get_line(
-    real_path: bytes,
-    wait_s: float | None,
-    tree: bytes | None = None,
-    hold: int | None = None,
-    progress: bool = True,
-    stream: bool = False,
-) -> bytes:
-    """Encode a ``Get`` request."""
-    more = _wait(wait_s)
-    if tree is not None:
-        more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
-    if hold is not None:
-        more += b',"hold":%d' % hold
-    if stream:
-        more += b',"stream":true'
-    if progress:
-        more += b',"progress":true'
-    path = b2a_base64(real_path, newline=False)
-    return b'{"op":"get","path":"%s"%s}\n' % (path, more)
-
-
 def release_line(hold: int) -> bytes:
     """Encode a ``Release`` request."""
     return b'{"op":"release","hold":%d}\n' % hold
@@ -399,42 +393,6 @@ def fell_back_line(reason_codes: Sequence[str]) -> bytes:
     known = [known_reason_code(code) for code in reason_codes]
     counts = ",".join(f'"{code}":{known.count(code)}' for code in sorted(set(known)))
     return b'{"op":"fell_back","counts":{%s}}\n' % counts.encode()
-
-
-def look_up_line(
-    count: int, wait_s: float | None, tree: bytes | None, *, group: bool = False
-) -> bytes:
-    """Encode a ``LookUp`` request that also fetches missing files."""
-    more = _wait(wait_s) + (b',"group":true' if group else b"")
-    if tree is not None:
-        more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
-    return b'{"op":"look_up","count":%d,"fetch":true%s}\n' % (count, more)
-
-
-def _wait(wait_s: float | None) -> bytes:
-    """Encode the ``wait_s`` field. Infinity is omitted, because JSON cannot express it."""
-    return b"" if wait_s is None or wait_s == float("inf") else b',"wait_s":%.3f' % wait_s
-
-
-def parse_found(line: bytes, count: int) -> tuple[list[bytes | None], dict[str, Any]]:
-    """Decode a ``Found`` reply: the copies, and its other fields. Raises BadMessage."""
-    paths, found, rest = line.removeprefix(_FOUND_STARTS).partition(b"]")
-    if not found or not line.startswith(_FOUND_STARTS):
-        raise BadMessage("not a reply to a lookup")
-    items = paths.split(b",")
-    if len(items) != count:
-        raise BadMessage(f"{len(items)} copies of {count} files")
-    fields: dict[str, Any] = {}
-    for name in ("fetched", "read"):  # without ``json``, whose import needs file descriptors
-        start = b',"%s":[' % name.encode()
-        if rest.startswith(start):
-            numbers, _, rest = rest.removeprefix(start).partition(b"]")
-            if not numbers.replace(b",", b"").isdigit():
-                raise BadMessage("an index that is not a number")
-            fields[name] = [int(number) for number in numbers.split(b",") if number]
-    if rest != b"}":
-        fields |= parse_answer(b"{" + rest[1:])
-    return [None if item == b"null" else path_of(item[1:-1]) for item in items], fields
 
 
 def path_of(text: bytes | str) -> bytes:
@@ -481,11 +439,6 @@ def _parse_flat(line: bytes) -> dict[str, Any] | None:
         else:
             return None
     return message
-
-
-def is_failure(line: bytes) -> bool:
-    """Whether a line is a ``Failed`` reply, without parsing it."""
-    return line.startswith(b'{"answer":"failed"')
 
 
 def is_progress(line: bytes) -> bool:

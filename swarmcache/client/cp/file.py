@@ -44,7 +44,7 @@ from swarmcache.client.cp.temp_files import (
     remove_own_left_over,
     sync_directory,
 )
-from swarmcache.client.daemon_client import Source, open_source
+from swarmcache.client.files.source import Source, open_source
 from swarmcache.errors import (
     CopyFailed,
     SourceUnreadable,

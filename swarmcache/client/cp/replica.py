@@ -12,8 +12,8 @@ from swarmcache.client.calls import open_files
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.cp.run import CopyOutcome, Run
-from swarmcache.client.daemon_client import open_source
 from swarmcache.client.files.exchanges import SMALL_MAX_BYTES
+from swarmcache.client.files.source import open_source
 from swarmcache.errors import (
     BadMessage,
     CopyFailed,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
-from swarmcache.client.daemon_client import open_source
+from swarmcache.client.files.source import open_source
 from swarmcache.errors import SourceUnreadable
 
 MARKER_MAX_BYTES = 4096

@@ -12,8 +12,7 @@ from swarmcache.chunks import TIME_STEP_NS_MAX
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.cp.run import copy_errors
 from swarmcache.client.cp.temp_files import LIST
-from swarmcache.client.daemon_client import Source
-from swarmcache.client.files.source import link_target_of, real_path_of
+from swarmcache.client.files.source import Source, link_target_of, real_path_of
 from swarmcache.errors import (
     CopyFailed,
 )

@@ -11,13 +11,14 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
 from swarmcache.base.clock import now_s
+from swarmcache.client.answers import Progress
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.directories.packs import Pack, read_pack
 from swarmcache.client.directories.root import FILE, Root, matches
 from swarmcache.client.directories.scan import scan_directory, scan_selection
 from swarmcache.client.directories.workers import Workers
-from swarmcache.client.files.exchanges import Exchanges, Progress
+from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT, Entry, decode_segment
 from swarmcache.errors import (
     LeaseExpired,

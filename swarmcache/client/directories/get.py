@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Callable
 
-from swarmcache.base.clock import now_s
+from swarmcache.client.answers import Answer
 from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import DaemonLost, Session
-from swarmcache.client.files.exchanges import ATTEMPTS_MAX, Answer, Progress, reported
+from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.files.exchanges import ATTEMPTS_MAX, reported
 from swarmcache.client.files.source import fallback_path, give_up_copies, is_denied, real_path_of
+from swarmcache.client.request import Request
 from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.errors import (
     BadMessage,
@@ -46,17 +45,11 @@ class DirectoryAnswer(Answer):
         return [*super().complaints(), *lines]
 
 
-def get_tree(
-    connections: Connections,
-    asked: bytes,
-    options: DirectoryOptions,
-    timeout_s: float | None = None,
-    on_progress: Callable[[Progress], None] | None = None,
-    index: int = 0,
-) -> Answer | None:
-    """Cache a directory. Returns None if its files must be requested one by one."""
-    end_s = math.inf if timeout_s is None else now_s() + timeout_s
-    progress = None if on_progress is None else (index, asked, on_progress)
+def get_tree(request: Request) -> Answer | None:
+    """Cache one directory. Returns None if its files must be requested one by one."""
+    (asked,) = request.paths
+    connections, options = request.connections, request.options or DirectoryOptions()
+    progress = None if request.on_progress is None else (0, asked, request.on_progress)
     failure: SwarmcacheError | None = None
 
     def original(path: bytes, reason: object, reason_code: str) -> Answer:
@@ -71,10 +64,11 @@ def get_tree(
             root = Root(asked)
             if fault := options.daemon_fault:
                 return fall_back(root.path, fault, fault.reason_code)
-            result, _ = Session(connections, root, ()).run(options.request(end_s), progress)
+            opening = options.request(request.left_s())
+            result, _ = Session(connections, root, ()).run(opening, progress)
         except SourceUnreadable as error:
             if is_denied(error) and not options.daemon_fault:
-                options.daemon_fault = give_up_copies(connections, [asked], end_s - now_s())
+                options.daemon_fault = give_up_copies(connections, [asked], request.left_s())
             return Answer(asked, real_path_of(asked), usable=False, reason=str(error))
         except DaemonLost as error:
             failure = error
@@ -102,7 +96,7 @@ def snapshot_of(connections: Connections, root: Root, *, copy: bool) -> Snapshot
 
     Raises DaemonUnavailable, BadMessage.
     """
-    request = DirectoryOptions().request(math.inf)
+    request = DirectoryOptions().request(None)
     request.listing, request.copy = True, copy
     result, data = Session(connections, root, ()).run(request, None)
     return None if isinstance(result, Fallback) else Snapshot(data)

@@ -6,23 +6,21 @@ and, like those of a directory, have no records of their own at the tracker.
 
 from __future__ import annotations
 
-import math
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
 
 from blake3 import blake3
 
-from swarmcache.base.clock import now_s
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls.threads import current_names
-from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.directories.options import DirectoryOptions
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.client.files.exchanges import Answer, Progress
+from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.request import Request
 from swarmcache.core.directories.snapshot import Kind, Snapshot, is_safe_name
 from swarmcache.errors import BadMessage, DaemonUnavailable, SourceUnreadable
 from swarmcache.protocol.directories import Done
@@ -30,19 +28,12 @@ from swarmcache.protocol.directories import Done
 RESOLVING_THREADS = 16
 
 
-def get_selections(
-    connections: Connections,
-    paths: Sequence[bytes],
-    options: DirectoryOptions,
-    timeout_s: float | None,
-    on_progress: Callable[[Progress], None] | None,
-    files_min: int,
-) -> dict[int, Answer]:
+def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
     """Return the answers for the small regular files, by index. The caller requests the rest.
 
     A file system with fewer than ``files_min`` of the paths gets no selection.
     """
-    end_s = math.inf if timeout_s is None else now_s() + timeout_s
+    paths, options = request.paths, request.options or DirectoryOptions()
     answers: dict[int, Answer] = {}
     for indexes in _by_file_system(paths):
         if len(indexes) < files_min or options.daemon_fault:
@@ -50,12 +41,12 @@ def get_selections(
         top = os.path.commonpath({os.path.dirname(path) for path in indexes})
         start = len(os.path.join(top, b""))
         names = sorted(path[start:] for path in indexes)
-        request = options.request(end_s, blake3(b"\0".join(names)).digest())
+        opening = options.request(request.left_s(), blake3(b"\0".join(names)).digest())
         first = next(iter(indexes.values()))[0]
-        progress = None if on_progress is None else (first, top, on_progress)
+        progress = None if request.on_progress is None else (first, top, request.on_progress)
         try:
             root = Root(top)
-            done, data = Session(connections, root, names).run(request, progress)
+            done, data = Session(request.connections, root, names).run(opening, progress)
             if not isinstance(done, Done) or not root.is_at(top) or not _is_usable(done):
                 continue
             for name, size_bytes in _files(Snapshot(data)):

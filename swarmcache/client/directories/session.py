@@ -18,6 +18,7 @@ import msgspec
 
 from swarmcache.base.clock import now_s
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.answers import Progress
 from swarmcache.client.calls.threads import GRACE_S, listen_for_daemon
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
@@ -26,7 +27,6 @@ from swarmcache.client.connection.local_socket import (
     reason_of,
 )
 from swarmcache.client.directories.root import Root
-from swarmcache.client.files.exchanges import Progress
 from swarmcache.errors import BadMessage, DaemonUnavailable, NoDescriptor, ReasonCode, RequestUnread
 from swarmcache.protocol.directories import (
     HEADER,

@@ -7,21 +7,38 @@ its prefix, so it loads everything from the local disk.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
+from swarmcache.client.answers import Answer
 from swarmcache.client.archives.get import get_extracted
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.daemon_client import Client
 from swarmcache.client.environments import packed
 from swarmcache.client.environments.installed import is_missing, remove_added_packages
 from swarmcache.client.environments.layer import Layer
+from swarmcache.client.environments.parts import get_part
 from swarmcache.client.environments.plan import plan_directory
 from swarmcache.client.environments.venvs import NO_ENVIRONMENT, Get, Getters, is_environment
-from swarmcache.client.files.exchanges import Answer, Progress
 from swarmcache.client.files.source import real_path_of
+from swarmcache.client.request import Request
 from swarmcache.errors import NotCached, ReasonCode
 from swarmcache.protocol.layers import LAYER_NAME
+
+
+def get_with_parts(request: Request, max_stale_s: float | None, *, is_archive: bool) -> Answer:
+    """Cache one environment and all that it needs; see ``Client.env``."""
+    parts: list[Answer] = []
+
+    def get(part: bytes, unneeded: list[bytes]) -> Answer:
+        parts.append(get_part(request.replace(paths=[part]), unneeded, max_stale_s))
+        return parts[-1]
+
+    if is_archive:
+        return get_packed_environment(request, get)
+    answer = get_environment(request.paths[0], get)
+    if answer.reason_code and all(part.cached for part in parts):  # or else ``get`` counted it
+        request.connections.report_fallbacks([answer.reason_code])
+    return answer
 
 
 def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> Answer:
@@ -54,16 +71,10 @@ def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> A
     return _answer(copy, layer, warnings, removed, f"in {os.fsdecode(source)!r}")
 
 
-def get_packed_environment(
-    client: Client,
-    asked: bytes,
-    get: Get,
-    timeout_s: float | None,
-    on_progress: Callable[[Progress], None] | None,
-) -> Answer:
+def get_packed_environment(request: Request, get: Get) -> Answer:
     """``get_environment`` for an archive. Raises SourceUnreadable, NotCached."""
-    variant = packed.PackedEnvironment()
-    extraction = get_extracted(client, asked, timeout_s, on_progress, variant=variant)
+    (asked,) = request.paths
+    extraction = get_extracted(request, None, packed.PackedEnvironment())
     try:
         layer = packed.layer_of(os.fsencode(extraction))
         removed = remove_added_packages(layer, partial(packed.is_added, layer.copy))

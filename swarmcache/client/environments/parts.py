@@ -5,31 +5,28 @@ from __future__ import annotations
 import glob
 import os
 import time
-from collections.abc import Callable
 
 from swarmcache.client import prefetched
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import absolute
-from swarmcache.client.directories.options import DirectoryOptions
-from swarmcache.client.files.exchanges import Answer
+from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.files.source import real_path_of
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
 from swarmcache.runtime.server_stat import refresh_attributes
 
 # pip, uv and conda change one of these directories whenever they install or remove a package.
 _INSTALLED_INTO = (b"bin", b"conda-meta", b"lib/*/site-packages")
 
 
-def get_part(
-    path: bytes,
-    unneeded: list[bytes],
-    max_stale_s: float | None,
-    get: Callable[[DirectoryOptions], Answer],
-) -> Answer:
-    """``get`` caches ``path`` with these options. Raises ValueError, TypeError."""
+def get_part(request: Request, unneeded: list[bytes], max_stale_s: float | None) -> Answer:
+    """Cache the one path of a request. Raises ValueError, TypeError."""
+    (path,) = request.paths
 
     def get_within(stale_s: float | None) -> Answer:
         options = DirectoryOptions(stale_s)
         options.unneeded = unneeded
-        return get(options)
+        return next(get_answers(request.replace(options=options, at_once=True)))
 
     if max_stale_s is None and prefetched.VARIABLE in os.environ:
         source = real_path_of(path)

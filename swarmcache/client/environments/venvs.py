@@ -9,10 +9,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarmcache.client.answers import Answer
 from swarmcache.client.directories.scan import SYSTEM_PREFIXES
 from swarmcache.client.environments.layer import Derived, Layer, Link, Text, read
 from swarmcache.client.environments.prefixes import Relocation
-from swarmcache.client.files.exchanges import Answer
 from swarmcache.client.files.source import lexists, real_path_of
 from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import NotCached, SourceUnreadable

@@ -7,10 +7,6 @@ the calling thread, ``aio.py`` in an event loop.
 Files are looked up in batches, and the daemon fetches the missing ones of a batch together. Files
 that are still missing, such as large ones, are requested one by one.
 
-A daemon or tracker up to 0.3.0 fetches only small files together, and only from peers. So if many
-are still missing, each client shuffles its remaining files: nodes that start together each read a
-different part, and fetch the rest from each other.
-
 Imported on every cache hit: see ``local_socket.py``.
 
 Invariant: a path with ``cached`` set was named by a daemon of this user or of root, exists, is
@@ -23,40 +19,34 @@ from __future__ import annotations
 import errno
 import os
 import select
-import stat
 import time
-from itertools import chain
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.threads import (
     GRACE_S,
     AwakeClock,
     await_daemon,
     current_names,
+    deadline_s,
     is_in_branch,
+    time_left_s,
 )
 from swarmcache.client.connection.local_socket import (
-    FOUND_MAX_BYTES,
     SILENCE_MAX_S,
     Connection,
     Connections,
-    get_line,
-    is_failure,
-    is_progress,
-    look_up_line,
-    parse_answer,
-    parse_found,
-    path_of,
     reason_of,
 )
+from swarmcache.client.files.messages import Exchange, Found, LookUp, get_line, look_up_line
 from swarmcache.client.files.source import (
     Source,
-    fallback_path,
+    check_copy,
     give_up_copies,
     is_denied,
     is_same,
+    keep_requested_name,
     open_source,
-    real_path_of,
     requested_path,
 )
 from swarmcache.errors import (
@@ -65,7 +55,6 @@ from swarmcache.errors import (
     DaemonRefused,
     DaemonUnavailable,
     NoDescriptor,
-    NotCached,
     ReasonCode,
     RequestUnread,
     SourceUnreadable,
@@ -74,7 +63,6 @@ from swarmcache.errors import (
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
-    from typing import Any
 
 REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of small files
 ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
@@ -93,264 +81,37 @@ SPARE_FDS = 3  # left free when file descriptors run out: for a connection, and 
 CLOCK_TICK_MAX_NS = 10_000_000  # file timestamps lag the clock by up to one tick
 
 
-class Answer(str):
-    """The absolute path to use for one file or directory, with details of how it was obtained.
-
-    The string is the path of the verified copy if ``cached``, and otherwise that of the source. For
-    a symbolic link to a file it ends in the link's name. Pickling gives a plain string.
-
-    * ``asked``: the requested path.
-    * ``usable``: False if the source does not exist or cannot be read.
-    * ``hit``: the copy existed before the call.
-    * ``reason``: why the file is not cached, or a warning about a cached one.
-    * ``reason_code``: for a fallback, one word that classifies the reason; otherwise empty.
-    * ``size_bytes``, ``from_peers_bytes``, ``from_file_server_bytes``: the size, and where the
-      transferred bytes came from.
-    * ``copy_path``: where the copy is stored, under the source's real path.
-    * ``replaced``: the call replaced the user's copy of another version.
-    """
-
-    __slots__ = (
-        "asked",
-        "cached",
-        "copy_path",
-        "from_file_server_bytes",
-        "from_peers_bytes",
-        "hit",
-        "reason",
-        "reason_code",
-        "replaced",
-        "size_bytes",
-        "usable",
-    )
-
-    asked: str
-    cached: bool
-    copy_path: bytes
-    hit: bool
-    replaced: bool
-    usable: bool
-    reason: str
-    reason_code: str
-    size_bytes: int
-    from_peers_bytes: int
-    from_file_server_bytes: int
-
-    def __new__(
-        cls,
-        asked: bytes,
-        path: bytes,
-        *,
-        cached: bool = False,
-        hit: bool = False,
-        usable: bool = True,
-        reason: str = "",
-        reason_code: str = "",
-        size_bytes: int = 0,
-        from_peers_bytes: int = 0,
-        from_file_server_bytes: int = 0,
-    ) -> Answer:
-        self = super().__new__(cls, os.fsdecode(path))
-        self.asked = os.fsdecode(asked)
-        self.cached = cached
-        self.copy_path = path if cached else b""
-        self.hit = hit
-        self.replaced = False
-        self.usable = usable
-        self.reason = reason
-        self.reason_code = reason_code
-        self.size_bytes = size_bytes
-        self.from_peers_bytes = from_peers_bytes
-        self.from_file_server_bytes = from_file_server_bytes
-        return self
-
-    def at(self, path: bytes) -> Answer:
-        """Return the same answer with another path that leads to the same file."""
-        other = Answer(b"", path)
-        for name in Answer.__slots__:
-            setattr(other, name, getattr(self, name))
-        return other
-
-    @property
-    def path(self) -> str:
-        """The path as a plain ``str``, which ``yaml.safe_dump`` and ``torch.load`` need."""
-        return str(self)
-
-    def __str__(self) -> str:
-        return self[:]  # a slice of a subclass is a plain string
-
-    def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        return str, (self[:],)
-
-    def complaints(self) -> list[str]:
-        """Return the warnings for the user, one line each."""
-        if self.usable and self.cached and not self.reason:
-            return []
-        rest = "; using the original path" if self.usable and not self.cached else ""
-        return [f"{self.asked!r}: {self.reason}{rest}"]
-
-    def __repr__(self) -> str:
-        state = "hit" if self.hit else "cached" if self.cached else self.reason
-        return f"<Answer {self[:]!r}: {state}>"
-
-    def check(self) -> Answer:
-        """Return this answer if it is a copy. Raises SourceUnreadable, NotCached."""
-        if not self.usable:
-            raise SourceUnreadable(f"{self.asked!r}: {self.reason}")
-        if not self.cached:
-            raise NotCached(f"{self.asked!r} is not cached: {self.reason}")
-        return self
-
-
-class Progress:
-    """The progress of one file.
-
-    ``index``: its position among the files of the call. ``joined``: the daemon was already fetching
-    it for another request. ``waiting_for_slot``: what ``waiting_for`` describes is a file server's
-    queue.
-    """
-
-    __slots__ = (
-        "asked",
-        "from_file_server_bytes",
-        "from_peers_bytes",
-        "index",
-        "joined",
-        "peers",
-        "recovered_bytes",
-        "size_bytes",
-        "waiting_for",
-        "waiting_for_slot",
-    )
-
-    def __init__(self, index: int, asked: bytes, message: dict[str, Any]) -> None:
-        """Raises KeyError, TypeError or ValueError for a malformed message."""
-        self.index = index
-        self.asked = os.fsdecode(asked)
-        self.size_bytes = int(message["size_bytes"])
-        self.from_peers_bytes = int(message["from_peers_bytes"])
-        self.from_file_server_bytes = int(message["from_file_server_bytes"])
-        self.recovered_bytes = int(message["recovered_bytes"])
-        self.peers = int(message["peers"])
-        self.waiting_for = str(message.get("waiting_for", ""))
-        queued = message.get("waiting_for_slot")
-        if queued is None:  # version 0.2.0 sends only the text
-            queued = self.waiting_for.startswith("a slot")
-        self.waiting_for_slot = bool(queued)
-        self.joined = message.get("joined") is True
-
-    def complete(self, answer: Answer) -> None:
-        """Take the final byte counts from the answer."""
-        self.size_bytes = answer.size_bytes
-        self.from_peers_bytes = answer.from_peers_bytes
-        self.from_file_server_bytes = answer.from_file_server_bytes
-        fetched_bytes = answer.from_peers_bytes + answer.from_file_server_bytes
-        self.recovered_bytes = max(0, answer.size_bytes - fetched_bytes)
-        self.waiting_for, self.waiting_for_slot = "", False
-
-
-def time_left_s(end_s: float | None, now_s: float) -> float | None:
-    """Return the time until a deadline, or None if there is no deadline."""
-    return None if end_s is None else max(0.0, end_s - now_s)
-
-
 def reported(connections: Connections, fallback: Answer) -> Answer:
     """Have the daemon count a fallback that the client has decided on, and return it."""
     connections.report_fallbacks([fallback.reason_code])
     return fallback
 
 
-def check_copy(path: bytes, source: Source) -> str:
-    """Return why this copy of ``source`` cannot be used, or an empty string."""
-    try:
-        found = os.stat(path)
-    except OSError as error:
-        return f"the copy cannot be reached: {reason_of(error)}"
-    if not stat.S_ISREG(found.st_mode) or found.st_size != source.size_bytes:
-        return "the copy does not have the size of the source"
-    if not os.access(path, os.R_OK):
-        return "you have no permission to read the copy"
-    source.linked_ns = found.st_ctime_ns
-    return ""
+class Backlog:
+    """The paths of a call that are not open yet, and the size of the next batch.
 
-
-def keep_requested_name(answer: Answer, source: Source) -> Answer:
-    """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
-    if not source.is_link:
-        return answer
-    link, copy = requested_path(os.fsencode(answer.asked)), os.fsencode(answer)
-    user_dir = copy.removesuffix(source.real_path)
-    if user_dir == copy or link == source.real_path:
-        return answer
-    if link.startswith(user_dir + b"/"):  # the caller passed a path that ``get`` had printed
-        return answer.at(link) if real_path_of(link) == real_path_of(copy) else answer
-    try:
-        with IMPORTING:
-            from swarmcache.client.files.link_names import make_alias
-        alias, retargeted = make_alias(link, source.fd, copy, user_dir)
-    except OSError as error:  # for example, a container mounts the cache read-only
-        answer.reason = f"cannot give the copy the name of the link: {reason_of(error)}"
-        return answer
-    answer.replaced |= retargeted
-    return answer.at(alias)
-
-
-# --- requests ------------------------------------------------------------------------------------
-
-
-class Exchange:
-    """The state of one file of a call.
-
-    ``reused``: the request went over a pooled connection, and the daemon has not replied yet.
+    A daemon or tracker up to 0.3.0 fetches only small files together, and only from peers. So if
+    many are still missing, each client shuffles its remaining files: nodes that start together each
+    read a different part, and fetch the rest from each other.
     """
 
-    __slots__ = (
-        "asked",
-        "attempts",
-        "connection",
-        "index",
-        "progress",
-        "reused",
-        "silent_at_s",
-        "source",
-    )
+    def __init__(self, paths: Iterable[bytes]) -> None:
+        self.paths = list(enumerate(paths))[::-1]  # a stack
+        self.batch_files = FEW_FILES
+        self._batch_files_max = FEW_FILES if is_in_branch() else LOOK_UP_FILES  # descriptors
+        self._shuffled = False
 
-    def __init__(self, index: int, asked: bytes, source: Source) -> None:
-        self.index = index
-        self.asked = asked
-        self.source = source
-        self.attempts = 0
-        self.connection: Connection | None = None
-        self.progress: Progress | None = None
-        self.reused = False
-        self.silent_at_s = 0.0
+    def limit_batches(self, files: int) -> None:
+        self.batch_files = self._batch_files_max = max(files, FEW_FILES)
 
-
-class LookUp:
-    """A batch of files whose copies are looked up in one request."""
-
-    __slots__ = ("connection", "files", "group", "silent_at_s")
-
-    def __init__(self, files: list[Exchange]) -> None:
-        self.files = files
-        self.connection: Connection | None = None
-        self.group = False
-        self.silent_at_s = 0.0
-
-
-class Found:
-    """The reply to a lookup; see ``protocol/local.py``."""
-
-    __slots__ = ("copies", "fetched", "read", "reason", "reason_code", "timed_out")
-
-    def __init__(self, line: bytes, count: int) -> None:
-        """Raises BadMessage, TypeError."""
-        self.copies, fields = parse_found(line, count)
-        self.fetched = set(fields.get("fetched", ()))
-        self.read = set(fields.get("read", ()))
-        self.timed_out = set(fields.get("timed_out", ()))
-        self.reason = str(fields.get("reason", ""))
-        self.reason_code = str(fields.get("reason_code", ReasonCode.OTHER))
+    def adapt(self, *, scarce: bool) -> None:
+        """``scarce``: most files of the latest batch are small, and still missing."""
+        self.batch_files = FEW_FILES if scarce else self._batch_files_max
+        if scarce and not self._shuffled:
+            self._shuffled, rest = True, self.paths[::-1]
+            parts = [rest[start : start + FEW_FILES] for start in range(0, len(rest), FEW_FILES)]
+            parts.sort(key=lambda _: os.urandom(8))  # importing ``random`` would take longer
+            self.paths = [item for part in parts for item in part][::-1]
 
 
 class Exchanges:
@@ -376,15 +137,11 @@ class Exchanges:
         self._trees = trees or {}
         self._names = current_names()
         self.links = self._names.links
-        self._waiting: Iterator[tuple[int, bytes]] = enumerate(paths)
+        self._backlog = Backlog(paths)
         self._began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
         self._checked: set[tuple[str, bool]] = set()  # see ``_check_neighbours``
-        self._shuffled = False
-        self._look_up_files = FEW_FILES
-        self._look_up_files_max = FEW_FILES if is_in_branch() else LOOK_UP_FILES  # descriptors
-        self._deferred: list[tuple[int, bytes]] = []
         self._on_progress = on_progress
-        self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
+        self._deadline_s = deadline_s(timeout_s)
         self._awake = AwakeClock()  # of each ``silent_at_s``
         self._sources: set[Source] = set()  # all open sources, so that ``close`` finds them
         self._missed: list[Exchange] = []  # open, not cached, not yet requested
@@ -479,7 +236,8 @@ class Exchanges:
             # arrived since then were on time, so poll again.
             self._poll(0.0)
             for each, fault in self._timed_out():
-                self._time_out(each, fault)
+                self._forget(each).close()
+                self._give_up(each.files if isinstance(each, LookUp) else [each], fault)
 
     def _poll(self, wait_s: float) -> None:
         arrivals = select.poll()  # unlike epoll, gevent provides a cooperative poll
@@ -502,10 +260,6 @@ class Exchanges:
         now_s = self._awake.now_s()
         return [(each, fault) for each in self._unanswered() if now_s >= each.silent_at_s]
 
-    def _has_connection(self) -> bool:
-        """Whether a connection is idle or will become idle."""
-        return self._connections.has_idle or bool(self._unanswered())
-
     def _unanswered(self) -> list[Exchange | LookUp]:
         return [*self._in_flight.values(), *self._look_ups.values()]
 
@@ -516,17 +270,17 @@ class Exchanges:
         opened: list[Exchange] = []
         denied: list[bytes] = []
         settled = False
-        while len(opened) < self._look_up_files and (item := self._next_path()) is not None:
-            index, asked = item
+        while len(opened) < self._backlog.batch_files and self._backlog.paths:
+            index, asked = item = self._backlog.paths.pop()
             if opened and self._trees.get(asked) != self._trees.get(opened[0].asked):
-                self._deferred.append(item)  # all files of a request belong to one tree
+                self._backlog.paths.append(item)  # all files of a request belong to one tree
                 break
             try:
                 opened.append(Exchange(index, asked, self._open(asked)))
             except SourceUnreadable as error:
                 short = _is_out_of_fds(error)
                 if short and (opened or self._in_flight or self._look_ups):
-                    self._deferred.append(item)  # retried when other sources are closed
+                    self._backlog.paths.append(item)  # retried when other sources are closed
                     if len(opened) > SPARE_FDS:
                         self._put_back(opened[-SPARE_FDS:])
                         del opened[-SPARE_FDS:]
@@ -557,16 +311,11 @@ class Exchanges:
         while opened:
             exchange = opened.pop()
             self._close(exchange.source)
-            self._deferred.append((exchange.index, exchange.asked))
-
-    def _next_path(self) -> tuple[int, bytes] | None:
-        if self._deferred:
-            return self._deferred.pop()
-        return next(self._waiting, None)
+            self._backlog.paths.append((exchange.index, exchange.asked))
 
     def _wait_s(self) -> float | None:
         """Return the timeout to send to the daemon."""
-        return None if self._deadline_s is None else max(0.0, self._deadline_s - time.monotonic())
+        return time_left_s(self._deadline_s)
 
     # --- looking up -----------------------------------------------------------------------------
 
@@ -593,7 +342,7 @@ class Exchanges:
         assert look_up.connection is not None
         reports: list[Progress] = []
         try:
-            found = _read_found(look_up, reports if self._on_progress else None)
+            found = look_up.read(reports if self._on_progress else None)
         except DaemonBusy:
             self._forget(look_up).close()
             self._shrink(look_up.files)
@@ -620,7 +369,7 @@ class Exchanges:
 
     def _shrink(self, refused: list[Exchange]) -> None:
         """Ask for the files of a batch that a busy daemon has refused in halves, or singly."""
-        self._look_up_files = self._look_up_files_max = max(len(refused) // 2, FEW_FILES)
+        self._backlog.limit_batches(len(refused) // 2)
         if len(refused) > FEW_FILES:
             self._put_back(refused)
         else:
@@ -629,10 +378,7 @@ class Exchanges:
     def _take_found(self, files: list[Exchange], found: Found) -> None:
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
         small = [each for each in missing if each.source.size_bytes <= SMALL_MAX_BYTES]
-        scarce = 2 * len(small) >= len(files)
-        self._look_up_files = FEW_FILES if scarce else self._look_up_files_max
-        if scarce and not self._shuffled:
-            self._shuffle()
+        self._backlog.adapt(scarce=2 * len(small) >= len(files))
         for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
             if place in found.timed_out:
                 self._fall_back(exchange, found.reason, found.reason_code)
@@ -646,14 +392,6 @@ class Exchanges:
                 self._settle_fetched(exchange, copy, read=place in found.read)
             else:
                 self._missed.append(exchange)
-
-    def _shuffle(self) -> None:
-        """Put the remaining files into a random order of batches."""
-        self._shuffled = True
-        rest = list(self._waiting)
-        parts = [rest[start : start + FEW_FILES] for start in range(0, len(rest), FEW_FILES)]
-        # Importing ``random`` would take longer than this sort.
-        self._waiting = chain.from_iterable(sorted(parts, key=lambda _: os.urandom(8)))
 
     def _settle_fetched(self, exchange: Exchange, copy: bytes, *, read: bool) -> None:
         size_bytes = exchange.source.size_bytes
@@ -706,7 +444,7 @@ class Exchanges:
         """Retry on a connection of this call, or else after a pause, in which the user's other
         processes may finish their requests."""
         exchange.attempts -= 1
-        if self._has_connection():
+        if self._connections.has_idle or self._unanswered():  # one is idle, or will be
             self._exhausted = not self._connections.has_idle
         else:
             now_s = time.monotonic()
@@ -717,10 +455,6 @@ class Exchanges:
             self._resume_at_s = now_s + BUSY_PAUSE_S
         self._missed.append(exchange)
 
-    def _time_out(self, late: Exchange | LookUp, fault: DaemonUnavailable) -> None:
-        self._forget(late).close()
-        self._give_up(late.files if isinstance(late, LookUp) else [late], fault)
-
     def _give_up(self, exchanges: list[Exchange], fault: DaemonUnavailable) -> None:
         """Fall back for these files, and for all that are not requested yet."""
         self._fault = fault.with_traceback(None)  # whose frames would keep this object alive
@@ -729,7 +463,7 @@ class Exchanges:
 
     def _receive(self, exchange: Exchange) -> None:
         try:
-            progress, answer, retry = _read_lines(exchange, self._on_progress is not None)
+            progress, answer, retry = exchange.read(self._on_progress is not None)
         except DaemonUnavailable as error:
             self._forget(exchange).close()
             if exchange.reused:  # the pooled connection's daemon had already exited
@@ -762,19 +496,12 @@ class Exchanges:
 
     def _finish(self, exchange: Exchange, answer: Answer, retry: bool) -> None:
         """Accept the daemon's final reply, or retry if the source has changed."""
-        if answer.cached:
-            fault = check_copy(os.fsencode(answer.path), exchange.source)
-            if fault:
-                self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
-                return
-            # A hit was validated a moment ago, but a transfer may have taken hours.
-            if answer.hit:
-                self._settle(exchange, answer)
-                return
-        elif not retry:
+        if answer.cached and (fault := check_copy(answer.copy_path, exchange.source)):
+            self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
+        elif answer.hit or not (answer.cached or retry):
             self._settle(exchange, answer)
-            return
-        self._recheck_source(exchange, answer)
+        else:  # a hit was validated a moment ago, but a transfer may have taken hours
+            self._recheck_source(exchange, answer)
 
     def _recheck_source(self, exchange: Exchange, answer: Answer) -> None:
         """Reopen the source: finish if it is unchanged, and otherwise retry."""
@@ -803,7 +530,7 @@ class Exchanges:
     def _fall_back(self, exchange: Exchange, reason: str, reason_code: str) -> None:
         """Decide on the original path. The daemon itself counts those that it decides on."""
         self._note_fallback(exchange.asked, reason_code)
-        self._settle(exchange, _original(exchange, reason, reason_code))
+        self._settle(exchange, exchange.original(reason, reason_code))
 
     def _note_fallback(self, asked: bytes, reason_code: str) -> None:
         if asked not in self._trees:  # a directory counts as a whole
@@ -870,77 +597,3 @@ def _is_out_of_fds(error: SourceUnreadable) -> bool:
 
 def _not_opened(asked: bytes, error: SourceUnreadable, *, usable: bool = False) -> Answer:
     return Answer(asked, requested_path(asked), usable=usable, reason=str(error))
-
-
-def _original(exchange: Exchange, reason: str, reason_code: str) -> Answer:
-    """Return the fallback: the path of the source, under the requested name."""
-    source = exchange.source
-    path = requested_path(exchange.asked) if source.is_link else source.real_path
-    path = fallback_path(exchange.asked, path, reason_code)
-    return Answer(
-        exchange.asked, path, reason=reason, reason_code=reason_code, size_bytes=source.size_bytes
-    )
-
-
-def _read_found(look_up: LookUp, reports: list[Progress] | None) -> Found | None:
-    """Return the reply to a lookup, if it has arrived. Its progress is added to ``reports``.
-
-    Raises as ``_read_lines`` does, and IndexError.
-    """
-    assert look_up.connection is not None
-    for line in look_up.connection.receive(FOUND_MAX_BYTES):
-        if is_failure(line):
-            busy = parse_answer(line).get("busy") is True
-            raise (DaemonBusy if busy else DaemonRefused)("the daemon has refused a lookup")
-        if not is_progress(line):
-            return Found(line, len(look_up.files))
-        if reports is not None:
-            message = parse_answer(line)
-            exchange = look_up.files[message["index"]]
-            reports.append(Progress(exchange.index, exchange.asked, message))
-    return None
-
-
-def _read_lines(
-    exchange: Exchange, progress_wanted: bool
-) -> tuple[Progress | None, Answer | None, bool]:
-    """Return the latest progress, the final answer and the retry flag, as far as received.
-
-    Raises DaemonUnavailable, DaemonRefused, and BadMessage, KeyError, TypeError or ValueError for
-    a malformed reply.
-    """
-    assert exchange.connection is not None
-    progress = None
-    for line in exchange.connection.receive():
-        if not progress_wanted and is_progress(line):
-            continue
-        message = parse_answer(line)
-        if message["answer"] != "progress":
-            return progress, _read_answer(exchange, message), message.get("retry") is True
-        progress = Progress(exchange.index, exchange.asked, message)
-    return progress, None, False
-
-
-def _read_answer(exchange: Exchange, message: dict[str, Any]) -> Answer:
-    """Convert the daemon's final reply. Raises DaemonBusy, and as ``_read_lines`` does."""
-    source = exchange.source
-    if message["answer"] != "cached":
-        reason = message["reason"]
-        if message.get("busy") is True:
-            raise DaemonBusy(reason)
-        if message["answer"] not in ("original", "failed") or not isinstance(reason, str):
-            raise ValueError(f"answer {message['answer']!r}")
-        if message["answer"] == "failed":
-            raise DaemonRefused(reason)
-        return _original(exchange, reason, str(message.get("reason_code", ReasonCode.OTHER)))
-    answer = Answer(
-        exchange.asked,
-        path_of(message["path"]),
-        cached=True,
-        hit=message["hit"] is True,
-        size_bytes=source.size_bytes,
-        from_peers_bytes=int(message.get("from_peers_bytes", 0)),
-        from_file_server_bytes=int(message.get("from_file_server_bytes", 0)),
-    )
-    answer.replaced = message.get("replaced") is True
-    return answer

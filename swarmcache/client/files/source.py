@@ -1,4 +1,4 @@
-"""Opens source files with the caller's rights, and resolves their paths.
+"""Opens source files with the caller's rights, resolves their paths, and matches copies to them.
 
 Imported on every cache hit: see ``local_socket.py``.
 """
@@ -10,6 +10,7 @@ import os
 import stat
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.answers import Answer
 from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
 from swarmcache.client.calls.threads import check_cancelled, current_names
@@ -208,3 +209,38 @@ def requested_path(asked: bytes) -> bytes:
         return os.path.realpath(asked) if asked else asked
     except (OSError, ValueError):  # no current directory; a NUL in the name
         return asked
+
+
+def check_copy(path: bytes, source: Source) -> str:
+    """Return why this copy of ``source`` cannot be used, or an empty string."""
+    try:
+        found = os.stat(path)
+    except OSError as error:
+        return f"the copy cannot be reached: {reason_of(error)}"
+    if not stat.S_ISREG(found.st_mode) or found.st_size != source.size_bytes:
+        return "the copy does not have the size of the source"
+    if not os.access(path, os.R_OK):
+        return "you have no permission to read the copy"
+    source.linked_ns = found.st_ctime_ns
+    return ""
+
+
+def keep_requested_name(answer: Answer, source: Source) -> Answer:
+    """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
+    if not source.is_link:
+        return answer
+    link, copy = requested_path(os.fsencode(answer.asked)), os.fsencode(answer)
+    user_dir = copy.removesuffix(source.real_path)
+    if user_dir == copy or link == source.real_path:
+        return answer
+    if link.startswith(user_dir + b"/"):  # the caller passed a path that ``get`` had printed
+        return answer.at(link) if real_path_of(link) == real_path_of(copy) else answer
+    try:
+        with IMPORTING:
+            from swarmcache.client.files.link_names import make_alias
+        alias, retargeted = make_alias(link, source.fd, copy, user_dir)
+    except OSError as error:  # for example, a container mounts the cache read-only
+        answer.reason = f"cannot give the copy the name of the link: {reason_of(error)}"
+        return answer
+    answer.replaced |= retargeted
+    return answer.at(alias)

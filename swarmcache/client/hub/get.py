@@ -3,61 +3,57 @@
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from copy import copy
 from functools import partial
+from typing import TYPE_CHECKING
 
 from swarmcache.base.units import rounded_size
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
-from swarmcache.client.calls.threads import TimedOut, call, stream
-from swarmcache.client.files.exchanges import Answer, Progress, time_left_s
+from swarmcache.client.calls.threads import TimedOut, call, deadline_s, stream, time_left_s
 from swarmcache.client.hub.name import HubName, parse
 from swarmcache.client.hub.resolver import Resolved, Resolver
 from swarmcache.client.hub.variables import Variables
 from swarmcache.errors import ReasonCode, SourceUnreadable
 
-OnProgress = Callable[[Progress], None] | None
-Get = Callable[[list[bytes], float | None, OnProgress], Iterable[Answer]]
+if TYPE_CHECKING:
+    from swarmcache.client.answers import OnProgress
+    from swarmcache.client.request import Request, Stage
+
 Results = dict[int, Resolved | SourceUnreadable]  # by index in the request
 
 
-def get_with_hub_names(
-    get: Get, asked: list[bytes], timeout_s: float | None, on_progress: OnProgress
-) -> Iterator[Answer]:
-    """Call ``get`` with a path in place of each name. A name that has none is not ``usable``."""
-    end_s = None if timeout_s is None else time.monotonic() + timeout_s
-
-    def answers(indexes: Sequence[int], *, thorough: bool) -> Iterator[Answer]:
-        names = {index: asked[index] for index in indexes if is_hub_name(asked[index])}
-        results = _resolve(names, end_s, on_progress, thorough=thorough)
-        paths = {index: asked[index] for index in indexes if index not in results}
-        paths |= {i: os.fsencode(r.path) for i, r in results.items() if isinstance(r, Resolved)}
-        order = sorted(paths)
-        report = on_progress and partial(_report_as_asked, on_progress, asked, order)
-        left_s = time_left_s(end_s, time.monotonic())
-        found = iter(get([paths[index] for index in order], left_s, report))
-        for index in indexes:
-            if isinstance(result := results.get(index), SourceUnreadable):
-                yield Answer(asked[index], asked[index], usable=False, reason=str(result))
-                continue
-            answer = next(found)
-            if result is not None:
-                if not thorough and _has_lost_files(result, answer, end_s):
-                    (answer,) = answers([index], thorough=True)
-                else:
-                    answer.asked = os.fsdecode(asked[index])
-                    answer.reason = "; ".join(filter(None, [result.warning, answer.reason]))
-            yield answer
-
-    return answers(range(len(asked)), thorough=False)
+def get_with_hub_names(request: Request, stage: Stage, thorough: bool = False) -> Iterator[Answer]:
+    """Run a stage with a path in place of each name. A name that has none is not ``usable``."""
+    names = {index: asked for index, asked in enumerate(request.paths) if is_hub_name(asked)}
+    results = _resolve(names, request.end_s, request.on_progress, thorough=thorough)
+    paths = {i: os.fsencode(r.path) for i, r in results.items() if isinstance(r, Resolved)}
+    resolved = request.replace(
+        paths=[paths.get(index, asked) for index, asked in enumerate(request.paths)],
+        on_progress=request.on_progress and partial(_report_as_asked, request.on_progress, names),
+        end_s=deadline_s(request.left_s()),  # the Hub may have used up the time of grace
+    )
+    failed = names.keys() - paths.keys()
+    found = stage(resolved.part([i for i in range(len(request.paths)) if i not in failed]))
+    for index, asked in enumerate(request.paths):
+        if isinstance(result := results.get(index), SourceUnreadable):
+            yield Answer(asked, asked, usable=False, reason=str(result))
+            continue
+        answer = next(found)
+        if result and not thorough and _has_lost_files(result, answer, request.left_s()):
+            (answer,) = get_with_hub_names(request.part([index]), stage, thorough=True)
+        elif result:
+            answer.asked = os.fsdecode(asked)
+            answer.reason = "; ".join(filter(None, [result.warning, answer.reason]))
+        yield answer
 
 
 def resolve_one(
     asked: bytes, timeout_s: float | None = None, on_progress: OnProgress = None
 ) -> Resolved:
     """Resolve one name. Raises SourceUnreadable, whose message does not repeat the name."""
-    end_s = None if timeout_s is None else time.monotonic() + timeout_s
+    end_s = deadline_s(timeout_s)
     result = _resolve({0: asked}, end_s, on_progress, thorough=True)[0]
     if isinstance(result, SourceUnreadable):
         raise result
@@ -84,7 +80,7 @@ def _resolve(
             resolver = Resolver(list(group.values()), variables, end_s, show, thorough=thorough)
             yield dict(zip(group, resolver.resolve(), strict=True))
 
-    left_s = time_left_s(end_s, time.monotonic())
+    left_s = time_left_s(end_s)
     try:
         for some in stream(produce, [os.fsencode(variables.cache)], left_s, on_progress):
             results |= some
@@ -93,11 +89,10 @@ def _resolve(
     return results
 
 
-def _has_lost_files(resolved: Resolved, answer: Answer, end_s: float | None) -> bool:
+def _has_lost_files(resolved: Resolved, answer: Answer, left_s: float | None) -> bool:
     """Whether a blob was deleted or cut short, as cleaners of scratch file systems do."""
     if answer.reason_code in (ReasonCode.TIMEOUT, ReasonCode.FILE_SERVER_HANGS):
         return False
-    left_s = time_left_s(end_s, time.monotonic())
     try:
         return not call(lambda _: resolved.is_whole_at(answer.path), [os.fsencode(answer)], left_s)
     except TimedOut:
@@ -105,14 +100,11 @@ def _has_lost_files(resolved: Resolved, answer: Answer, end_s: float | None) -> 
 
 
 def _report_as_asked(
-    on_progress: Callable[[Progress], None], asked: list[bytes], order: list[int], found: Progress
+    report: Callable[[Progress], None], names: dict[int, bytes], progress: Progress
 ) -> None:
-    progress = copy(found)
-    lap, place = divmod(found.index, len(order))  # see ``Lane.renumbering``
-    progress.index = lap * len(asked) + order[place]
-    if not lap and is_hub_name(asked[order[place]]):
-        progress.asked = os.fsdecode(asked[order[place]])
-    on_progress(progress)
+    progress = copy(progress)
+    progress.asked = os.fsdecode(names.get(progress.index, progress.asked))
+    report(progress)
 
 
 def _report_download(

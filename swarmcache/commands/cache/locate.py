@@ -129,7 +129,7 @@ def show_locations(
     errors = _Errors()
     with printing(), ExitStack() as stack:
         array = stack.enter_context(JsonArray()) if as_json else None
-        for file in errors.files(locate(client, paths, limit, report, bundle)):
+        for file in errors.files(locate(client.connections, paths, limit, report, bundle)):
             if array is not None:
                 array.add(_fields(file))
                 continue
@@ -143,7 +143,7 @@ def show_hosts(
 ) -> int:
     """Print the nodes, ranked by their cached bytes, and return the exit code."""
     errors = _Errors()
-    nodes = rank_hosts(errors.files(locate(client, paths, None, report, bundle)))
+    nodes = rank_hosts(errors.files(locate(client.connections, paths, None, report, bundle)))
     with printing(), ExitStack() as stack:
         array = stack.enter_context(JsonArray()) if as_json else None
         for each in nodes[:limit]:
@@ -173,7 +173,7 @@ def show_paths(
                 continue
             for each in members:
                 try:
-                    copy = local_path(client, each, config_file)
+                    copy = local_path(client.connections, each, config_file)
                 except (SourceUnreadable, DaemonRefused, DirectoryUnusable) as error:
                     errors.fail(str(error), each)
                 else:

@@ -14,9 +14,11 @@ import msgspec
 import typer
 
 from swarmcache.base.units import rounded_size
+from swarmcache.client.answers import Progress
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection import reply_stream
-from swarmcache.client.daemon_client import Client, Progress, Source, open_source
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.locate import Tree, expand
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, report
 from swarmcache.commands.options import (
@@ -216,7 +218,9 @@ class _Run:
         """Send the small files of each directory, and yield the files that travel singly."""
         directories: set[bytes] = set()
         for path in self._resolved(paths):
-            for each in expand(self._client, path, bundle, self._cannot_read, copy=True):
+            for each in expand(
+                self._client.connections, path, bundle, self._cannot_read, copy=True
+            ):
                 if isinstance(each, bytes):
                     yield each
                 elif each.root.path not in directories:

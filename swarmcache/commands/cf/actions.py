@@ -8,18 +8,22 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarmcache.base.locations import OUTPUTS_DIRECTORY, default_output_dir
+from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.bundle_get import BundleAnswer
 from swarmcache.client.bundles import NoBundle
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
-from swarmcache.client.daemon_client import Answer, Client, Progress, real_path_of
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.source import real_path_of
 from swarmcache.client.locate import FileLocations, locate, own_path, path_by_settings
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
 from swarmcache.commands import (
     EXIT_FAILED,
     print_stderr,
 )
 from swarmcache.commands.cf.config import CfConfig
 from swarmcache.commands.cf.output import TransferLog, log_not_connected, print_result
-from swarmcache.commands.get.bundles import BundleAnswer, get_with_bundles
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,
@@ -49,7 +53,11 @@ def show_locations(
             continue
         try:
             for file in locate(
-                client, [real_path], limit, lambda text: print_stderr(f"WARN: {text}"), bundle
+                client.connections,
+                [real_path],
+                limit,
+                lambda text: print_stderr(f"WARN: {text}"),
+                bundle,
             ):
                 complete &= _show_replicas(file)
                 found += len(file.replicas)
@@ -155,13 +163,9 @@ def get_bundle(client: Client, real_path: bytes, *, bundle: bool | None, conjunc
     def update(progress: Progress) -> None:
         logs.setdefault(progress.asked, TransferLog(progress.asked)).update(progress)
 
-    (answer,) = get_with_bundles(
-        client,
-        [real_path],
-        on_progress=update,
-        bundle=bundle,
-        all_or_nothing=conjunct,
-        real_paths=True,
+    request = Request(client.connections, [real_path], None, update)
+    (answer,) = get_answers(
+        request.replace(bundle=bundle, all_or_nothing=conjunct, real_paths=True)
     )
     if not isinstance(answer, BundleAnswer):
         logs.setdefault(answer.asked, TransferLog(answer.asked)).end(answer)
@@ -208,7 +212,7 @@ def _output_path(client: Client, real_path: bytes, config: CfConfig) -> bytes:
     if base is None:
         outputs = b"/" + os.fsencode(OUTPUTS_DIRECTORY)
         try:
-            return own_path(client, outputs + real_path)
+            return own_path(client.connections, outputs + real_path)
         except DaemonUnavailable:
             # Use the layout and mode of the daemon, so that it accepts them when it starts.
             base, mode = os.fsdecode(path_by_settings(outputs)), 0o711

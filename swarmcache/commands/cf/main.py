@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import os
 
+from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.connection.local_socket import connect
-from swarmcache.client.daemon_client import Client, real_path_of
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.source import real_path_of
 from swarmcache.commands import (
     EXIT_FAILED,
     EXIT_NOT_CACHED,
@@ -42,9 +44,7 @@ from swarmcache.errors import DaemonUnavailable, UsageError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from swarmcache.client.daemon_client import Answer
-
-BUNDLE_SUFFIX = b".bundle"  # duplicated because client/bundles.py is slow to import
+    from swarmcache.client.answers import Answer
 
 
 def run_cf(words: list[str]) -> int:
@@ -128,7 +128,7 @@ def get_file(client: Client, asked: bytes, arguments: Arguments, config: CfConfi
 
 
 def _get(client: Client, real_path: bytes, bundle: bool | None, conjunct: bool) -> Answer:
-    if bundle or (bundle is None and real_path.lower().endswith(BUNDLE_SUFFIX)):
+    if may_be_bundle(real_path, bundle):
         from swarmcache.commands.cf.actions import get_bundle
 
         return get_bundle(client, real_path, bundle=bundle, conjunct=conjunct)

@@ -13,7 +13,7 @@ from swarmcache.errors import ReasonCode
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from swarmcache.client.daemon_client import Answer, Progress
+    from swarmcache.client.answers import Answer, Progress
 
 
 def log_not_connected(reason: str) -> None:

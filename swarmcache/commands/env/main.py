@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from swarmcache.api import Client
-from swarmcache.client.files.exchanges import Answer, Progress
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.get.main import directory_options, print_answers
 from swarmcache.errors import NotCached, SourceUnreadable

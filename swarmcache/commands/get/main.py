@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 
+from swarmcache.client.answers import Answer
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.exchanges import Answer, time_left_s
-from swarmcache.client.lanes import answers_by_mount
-from swarmcache.client.route import get_paths
-from swarmcache.client.timeouts import answers_in_time
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, BadOption, abandon_stdout, report
 from swarmcache.errors import NotCached, SourceUnreadable
 
@@ -22,8 +20,9 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from swarmcache.client.daemon_client import AnyPath, Progress
-    from swarmcache.client.directories.options import DirectoryOptions
+    from swarmcache.client.answers import OnProgress, Progress
+    from swarmcache.client.daemon_client import AnyPath
+    from swarmcache.client.directory_options import DirectoryOptions
     from swarmcache.commands.terminal.meter import Meter
     from swarmcache.commands.terminal.tally import GetTally
 
@@ -54,27 +53,17 @@ def prepare_get(
         raise BadOption("--extract-limit", "needs --extract")
     if extract and (bundle or all_or_nothing or max_stale is not None):
         raise BadOption("--extract", "is not for bundles or directories")
-    client, end = Client(socket, config_file), b"\0" if nul else b"\n"
-    options = directory_options(max_stale, writable)
-    if extract:
-        limit_bytes, globs = extract_limit_bytes(extract_limit), options.writable if options else []
-        return lambda: print_answers(
-            lambda on_progress: _extracted(client, files, timeout, limit_bytes, globs, on_progress),
-            strict=strict,
-            progress=progress,
-            end=end,
-        )
-    return lambda: run_get(
-        files,
-        client=client,
-        strict=strict,
-        timeout_s=timeout,
-        progress=progress,
-        end=end,
-        bundle=bundle,
-        all_or_nothing=all_or_nothing,
-        options=options,
-    )
+    paths, options = list(map(os.fsencode, files)), directory_options(max_stale, writable)
+    limit_bytes = extract_limit_bytes(extract_limit)
+
+    def answers(on_progress: OnProgress) -> Iterator[Answer]:
+        with Client(socket, config_file) as client:
+            request = Request(client.connections, paths, timeout, on_progress)
+            request = request.replace(options=options, bundle=bundle, all_or_nothing=all_or_nothing)
+            yield from _extracted(request, limit_bytes) if extract else get_answers(request)
+
+    end = b"\0" if nul else b"\n"
+    return lambda: print_answers(answers, strict=strict, progress=progress, end=end)
 
 
 def directory_options(max_stale: str | None, writable: list[str] | None) -> DirectoryOptions | None:
@@ -82,7 +71,7 @@ def directory_options(max_stale: str | None, writable: list[str] | None) -> Dire
     if max_stale is None and not writable:
         return None
     from swarmcache.base.quantities import parse_duration
-    from swarmcache.client.directories.options import DirectoryOptions
+    from swarmcache.client.directory_options import DirectoryOptions
 
     try:
         max_stale_s = None if max_stale is None else parse_duration(max_stale)
@@ -106,51 +95,8 @@ def extract_limit_bytes(text: str | None) -> int | None:
         raise BadOption("--extract-limit", f"expected {error}") from error
 
 
-def run_get(
-    names: list[str],
-    *,
-    client: Client,
-    strict: bool = False,
-    timeout_s: float | None = None,
-    progress: bool = True,
-    end: bytes = b"\n",
-    bundle: bool | None = None,
-    all_or_nothing: bool = False,
-    options: DirectoryOptions | None = None,
-) -> int:
-    """Print one path per FILE, and nothing else, to stdout. Return the exit code."""
-    paths = [os.fsencode(name) for name in names]
-
-    def answers(show: Callable[[Progress], None] | None) -> Iterator[Answer]:
-        return get_answers(client, paths, show, timeout_s, bundle, all_or_nothing, options)
-
-    return print_answers(answers, strict=strict, progress=progress, end=end)
-
-
-def get_answers(
-    client: Client,
-    paths: list[bytes],
-    on_progress: Callable[[Progress], None] | None,
-    timeout_s: float | None = None,
-    bundle: bool | None = None,
-    all_or_nothing: bool = False,
-    options: DirectoryOptions | None = None,
-) -> Iterator[Answer]:
-    """One answer per path. ``bundle`` says whether they are bundles; None decides by name."""
-
-    def get(
-        some: list[bytes], left_s: float | None, show: Callable[[Progress], None] | None
-    ) -> Iterator[Answer]:
-        def produce(relay: Callable[[Progress], None] | None) -> Iterator[Answer]:
-            return _answers(client, some, left_s, relay, bundle, all_or_nothing, options)
-
-        return answers_in_time(client.connections, produce, some, left_s, show)
-
-    return answers_by_mount(client.connections, get, paths, timeout_s, on_progress)
-
-
 def print_answers(
-    answers: Callable[[Callable[[Progress], None] | None], Iterable[Answer]],
+    answers: Callable[[OnProgress], Iterable[Answer]],
     *,
     strict: bool,
     progress: bool,
@@ -181,49 +127,15 @@ def print_answers(
     return EXIT_NOT_CACHED if strict and not_cached else 0
 
 
-def _answers(
-    client: Client,
-    paths: list[bytes],
-    timeout_s: float | None,
-    on_progress: Callable[[Progress], None] | None,
-    bundle: bool | None,
-    all_or_nothing: bool,
-    options: DirectoryOptions | None,
-) -> Iterator[Answer]:
-    named = any(path.lower().endswith(b".bundle") for path in paths)
-    if bundle or (named and bundle is None):
-        end_s = None if timeout_s is None else time.monotonic() + timeout_s
-        from swarmcache.commands.get.bundles import get_with_bundles
-
-        return get_with_bundles(
-            client,
-            paths,
-            None if end_s is None else end_s - time.monotonic(),  # the import can take seconds
-            on_progress,
-            bundle=bundle,
-            all_or_nothing=all_or_nothing,
-            options=options,
-        )
-    return get_paths(client, paths, timeout_s, on_progress, options)
-
-
-def _extracted(
-    client: Client,
-    names: list[str],
-    timeout_s: float | None,
-    limit_bytes: int | None,
-    writable: list[bytes],
-    on_progress: Callable[[Progress], None] | None,
-) -> Iterator[Answer]:
+def _extracted(request: Request, limit_bytes: int | None) -> Iterator[Answer]:
     from swarmcache.client.archives.get import extract_archive
     from swarmcache.client.archives.variants import SHARED, Writable
 
-    end_s = None if timeout_s is None else time.monotonic() + timeout_s
-    for asked in map(os.fsencode, names):
-        left_s = time_left_s(end_s, time.monotonic())
+    writable = request.options.writable if request.options else []
+    for asked in request.paths:
         variant = Writable(writable) if writable else SHARED
         try:
-            yield extract_archive(client, asked, left_s, on_progress, limit_bytes, variant)
+            yield extract_archive(request.replace(paths=[asked]), limit_bytes, variant)
         except (NotCached, SourceUnreadable) as error:
             yield Answer(asked, asked, usable=False, reason=str(error))
 

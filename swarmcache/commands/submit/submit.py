@@ -142,7 +142,9 @@ def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Ranking
         lambda _: {path: list(files_of(path, None, _report_unreadable)) for path in paths}, ()
     )
     files = list(dict.fromkeys(file for some in members.values() for file in some))
-    located = call(lambda _: list(locate(client, files, on_notice=report, bundle=False)), ())
+    located = call(
+        lambda _: list(locate(client.connections, files, on_notice=report, bundle=False)), ()
+    )
     found = dict(zip(files, located, strict=True))
     nodes = scheduler.nodes()
 

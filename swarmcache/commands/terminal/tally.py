@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from swarmcache.base.quantities import rounded_size
 
 if TYPE_CHECKING:
+    from swarmcache.client.answers import Progress
     from swarmcache.client.cp.copy import CopyProgress
-    from swarmcache.client.files.exchanges import Progress
 
 NAME_COLUMNS_MAX = 28
 

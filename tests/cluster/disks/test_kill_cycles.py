@@ -18,7 +18,8 @@ from random import Random
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.client.daemon_client import Answer, Client
+from swarmcache.client.answers import Answer
+from swarmcache.client.daemon_client import Client
 from swarmcache.storage.fs.user_tree import User
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.disk_helpers import open_cache

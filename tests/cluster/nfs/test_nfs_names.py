@@ -34,11 +34,12 @@ PUBLISH = """
 """
 LOOK = """
 import asyncio, json, os, sys, swarmcache
-from swarmcache.commands.get.bundles import get_with_bundles
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
 
 client = swarmcache.Client()
 read = lambda path: open(path).read().strip() if os.path.exists(path) else "missing"
-(bundle,) = get_with_bundles(client, [b"bundle/list.bundle"])
+(bundle,) = get_answers(Request(client.connections, [b"bundle/list.bundle"]).replace(bundle=None))
 copies = {
     "file": client.get(os.path.abspath("file/x/sub/f")),
     "directory": client.get("directory/x") + "/sub/f",

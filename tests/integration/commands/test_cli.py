@@ -23,7 +23,7 @@ from rich.console import Console
 
 import swarmcache
 from swarmcache.cli import plain_get, put_pythonpath_last
-from swarmcache.client.daemon_client import Progress
+from swarmcache.client.answers import Progress
 from swarmcache.commands.app import COMMANDS, GROUPS, build_app
 from swarmcache.commands.terminal.progress import TransferDisplay
 from swarmcache.commands.terminal.tally import GetTally
@@ -345,6 +345,7 @@ def test_a_get_imports_no_slow_module(
     modules = {line.rpartition("|")[2].strip() for line in imports.splitlines()}
     assert "not cached" not in imports
     assert "swarmcache.client.daemon_client" in modules
+    assert not {"swarmcache.client.lanes", "swarmcache.client.branches"} & modules
     heavy = {"typer", "rich", "msgspec", "asyncio", "json", "socket", "logging", "argparse"}
     assert heavy & modules == set()
 

@@ -68,7 +68,7 @@ class Cluster:
     def located(self, asker: str, file: Path, limit: int | None = None) -> set[str]:
         """The names of the nodes that a node lists as holders."""
         with client_of(self.nodes[asker]) as client:
-            [found] = locate(client, [os.fsencode(file)], limit)
+            [found] = locate(client.connections, [os.fsencode(file)], limit)
         return {self.name_of(replica) for replica in found.replicas}
 
     def name_of(self, replica: Replica) -> str:
@@ -101,7 +101,7 @@ def test_every_replica_is_listed_once_with_the_users_path_there(cluster: Cluster
     name = os.path.basename(user)
 
     with client_of(cluster.nodes["b"]) as client:
-        [found] = locate(client, [os.fsencode(file)])
+        [found] = locate(client.connections, [os.fsencode(file)])
 
     assert (found.path, found.size_bytes) == (os.fsencode(file), SIZE_BYTES)
     assert (found.more, found.reason, found.readable) == (0, "", True)
@@ -139,8 +139,8 @@ def test_replicas_beyond_the_limit_are_only_counted(cluster: Cluster) -> None:
     file = cluster.put("limited")
     cluster.cache("abc", file)
     with client_of(cluster.nodes["b"]) as client:
-        [one] = locate(client, [os.fsencode(file)], 1)
-        [two] = locate(client, [os.fsencode(file)], 2)
+        [one] = locate(client.connections, [os.fsencode(file)], 1)
+        [two] = locate(client.connections, [os.fsencode(file)], 2)
     assert [cluster.name_of(replica) for replica in one.replicas] == ["b"]
     assert (one.more, len(two.replicas), two.more) == (2, 2, 1)
 
@@ -153,7 +153,7 @@ def test_files_directories_and_bundles_in_one_call(cluster: Cluster) -> None:
     asked = [cluster.sources / name for name in ("tree/y/z", "lists/x.bundle", "nothing")]
 
     with client_of(cluster.nodes["a"]) as client:
-        found = list(locate(client, map(os.fsencode, asked)))
+        found = list(locate(client.connections, map(os.fsencode, asked)))
 
     names = [os.path.relpath(os.fsdecode(each.path), cluster.sources) for each in found]
     assert names[:2] == ["tree/y/z", "tree/x"]
@@ -168,7 +168,7 @@ def test_more_files_than_fit_into_a_request_keep_their_order(cluster: Cluster) -
     files = [cluster.put(f"many/{number}", b"%d" % number) for number in range(40)]
     cluster.cache("a", *files)
     with client_of(cluster.nodes["b"]) as client:
-        found = list(locate(client, [*map(os.fsencode, files), os.fsencode(files[0])]))
+        found = list(locate(client.connections, [*map(os.fsencode, files), os.fsencode(files[0])]))
     assert [os.fsdecode(each.path) for each in found] == [*map(str, files), str(files[0])]
     assert all(len(each.replicas) == 1 for each in found)
     assert rank_hosts(found) == [NodeBytes(HERE, sum(file.stat().st_size for file in files))]
@@ -181,7 +181,7 @@ def test_a_node_that_hangs_is_left_out_and_named(cluster: Cluster) -> None:
     cluster.nodes["b"].process.send_signal(signal.SIGSTOP)
     try:
         with client_of(cluster.nodes["a"]) as client:
-            [found] = locate(client, [os.fsencode(file)], None, notices.append)
+            [found] = locate(client.connections, [os.fsencode(file)], None, notices.append)
     finally:
         cluster.nodes["b"].process.send_signal(signal.SIGCONT)
     assert {cluster.name_of(replica) for replica in found.replicas} == {"a", "c"}
@@ -255,13 +255,17 @@ def test_an_invalid_bundle_is_reported_and_the_rest_is_listed(
 def test_path_predicts_the_location_of_the_copy(cluster: Cluster) -> None:
     file, other = cluster.put("to come"), cluster.put("tree of one/file")
     with client_of(cluster.nodes["a"]) as client:
-        path = local_path(client, os.fsencode(file))
-        tree = local_path(client, os.fsencode(other.parent))
+        path = local_path(client.connections, os.fsencode(file))
+        tree = local_path(client.connections, os.fsencode(other.parent))
         assert not os.path.lexists(path) and not os.path.lexists(tree), "nothing is copied"
-        assert os.fsencode(client.get(file).path) == path == local_path(client, os.fsencode(file))
+        assert (
+            os.fsencode(client.get(file).path)
+            == path
+            == local_path(client.connections, os.fsencode(file))
+        )
         assert os.fsencode(client.get(other).path) == tree + b"/file"
         with pytest.raises(SourceUnreadable):
-            local_path(client, os.fsencode(cluster.sources / "missing"))
+            local_path(client.connections, os.fsencode(cluster.sources / "missing"))
 
 
 def test_a_bundle_has_a_path_for_each_of_its_files(cluster: Cluster) -> None:
@@ -269,7 +273,7 @@ def test_a_bundle_has_a_path_for_each_of_its_files(cluster: Cluster) -> None:
     cluster.put("paths.bundle", b"p1\nmissing\np2\n")
     done = cluster.nodes["a"].run("path", "-0", cluster.sources / "paths.bundle")
     with client_of(cluster.nodes["a"]) as client:
-        expected = [local_path(client, os.fsencode(file)) for file in files]
+        expected = [local_path(client.connections, os.fsencode(file)) for file in files]
     assert done.stdout == b"".join(path + b"\0" for path in expected)
     assert done.returncode == 1 and done.stderr.count(b"missing': No such file") == 1
 
@@ -277,7 +281,7 @@ def test_a_bundle_has_a_path_for_each_of_its_files(cluster: Cluster) -> None:
 def test_a_users_own_file_has_a_path_beside_the_copies(cluster: Cluster) -> None:
     wanted = os.fsencode(cluster.sources / "results" / "of a job")
     with client_of(cluster.nodes["a"]) as client:
-        place = own_path(client, wanted)
+        place = own_path(client.connections, wanted)
         assert place.endswith(wanted) and os.path.isdir(os.path.dirname(place))
         Path(os.fsdecode(place)).write_bytes(b"results")
         source = cluster.put("results/input")
@@ -302,16 +306,16 @@ def test_without_a_daemon_another_users_cache_directory_is_refused(
     """Any user can create /var/tmp/swarmcache-UID first and plant files in it."""
     file, config = without_daemon
     with Client() as client:
-        planted = local_path(client, os.fsencode(file), config)
+        planted = local_path(client.connections, os.fsencode(file), config)
         os.makedirs(os.path.dirname(planted))
         Path(os.fsdecode(planted)).write_bytes(b"something else")
         os.chown(tmp_path / "one", 6003, -1)
         with pytest.raises(DirectoryUnusable, match="one belongs to uid 6003"):
-            local_path(client, os.fsencode(file), config)
+            local_path(client.connections, os.fsencode(file), config)
         copy = planted.replace(b"/one/", b"/two/", 1)
         os.makedirs(os.path.dirname(copy))
         Path(os.fsdecode(copy)).write_bytes(b"x")
-        assert local_path(client, os.fsencode(file), config) == copy
+        assert local_path(client.connections, os.fsencode(file), config) == copy
 
 
 def test_without_a_daemon_the_path_follows_the_settings(
@@ -319,17 +323,17 @@ def test_without_a_daemon_the_path_follows_the_settings(
 ) -> None:
     file, config = without_daemon
     with Client() as client:
-        by_settings = local_path(client, os.fsencode(file), config)
+        by_settings = local_path(client.connections, os.fsencode(file), config)
         user = by_settings.removeprefix(b"%b/one/" % bytes(tmp_path)).partition(b"/")[0]
         assert by_settings == b"%b/one/%b%b" % (bytes(tmp_path), user, bytes(file))
         copy = b"%b/two/%b%b" % (bytes(tmp_path), user, bytes(file))
         os.makedirs(os.path.dirname(copy))
         Path(os.fsdecode(copy)).write_bytes(b"x")
-        assert local_path(client, os.fsencode(file), config) == copy, "where it is"
+        assert local_path(client.connections, os.fsencode(file), config) == copy, "where it is"
         with pytest.raises(DaemonUnavailable):
-            own_path(client, os.fsencode(tmp_path / "new" / "file"))
+            own_path(client.connections, os.fsencode(tmp_path / "new" / "file"))
         with pytest.raises(DaemonUnavailable):
-            list(locate(client, [os.fsencode(file)]))
+            list(locate(client.connections, [os.fsencode(file)]))
 
 
 # --- ranking -------------------------------------------------------------------------------------

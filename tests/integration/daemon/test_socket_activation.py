@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.daemon_client import Answer, Client, Progress
+from swarmcache.client.daemon_client import Client
 from swarmcache.daemon.local import socket_activation as module
 from swarmcache.daemon.local.socket_activation import check_passed, passed_socket
 from swarmcache.errors import LocalError

@@ -10,12 +10,14 @@ from typing import Any
 
 import pytest
 
+from swarmcache.client import mirror, route
+from swarmcache.client.answers import Answer
+from swarmcache.client.bundle_get import REPORTED_MAX, BundleAnswer
 from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.daemon_client import Answer, Client
-from swarmcache.client.route import get_paths
-from swarmcache.commands.get import bundles as bundle_get
-from swarmcache.commands.get.bundles import REPORTED_MAX, BundleAnswer, get_with_bundles
-from swarmcache.commands.get.main import run_get
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.request import Request, get_files
+from swarmcache.client.route import get_answers
+from swarmcache.commands.get.main import prepare_get
 from swarmcache.protocol.local import Ls, Pin
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.local_daemons import COMMAND, LocalDaemons, LocalNode
@@ -56,14 +58,13 @@ class Sources:
         all_or_nothing: bool = False,
     ) -> tuple[list[Path], str]:
         """Run the command in this process and return its output."""
-        with Client(os.fsencode(self.node.socket)) as client:
-            found = run_get(
-                list(map(str, files)),
-                client=client,
-                strict=strict,
-                bundle=bundle,
-                all_or_nothing=all_or_nothing,
-            )
+        found = prepare_get(
+            list(map(str, files)),
+            socket=self.node.socket,
+            strict=strict,
+            bundle=bundle,
+            all_or_nothing=all_or_nothing,
+        )()
         printed = self._printed.readouterr()
         assert found == code, printed.err
         return [Path(os.fsdecode(line)) for line in printed.out.splitlines()], printed.err.decode()
@@ -71,8 +72,8 @@ class Sources:
     def answer(self, bundle: Path, *, all_or_nothing: bool = False) -> BundleAnswer:
         """Return the result that the command receives."""
         with Client(os.fsencode(self.node.socket)) as client:
-            paths = [os.fsencode(bundle)]
-            [answer] = get_with_bundles(client, paths, all_or_nothing=all_or_nothing)
+            request = Request(client.connections, [os.fsencode(bundle)])
+            [answer] = get_answers(request.replace(bundle=None, all_or_nothing=all_or_nothing))
         assert isinstance(answer, BundleAnswer)
         return answer
 
@@ -236,12 +237,13 @@ def test_a_copy_evicted_by_a_later_member_is_not_listed(
     [a, b] = sources.put("a", "b")
 
     def get_and_lose(*arguments: Any, **options) -> Iterator[Answer]:
-        for number, answer in enumerate(get_paths(*arguments, **options)):
+        for number, answer in enumerate(get_files(*arguments, **options)):
             if number == 0:
                 os.unlink(answer.path)
             yield answer
 
-    monkeypatch.setattr(bundle_get, "get_paths", get_and_lose)
+    for module in (route, mirror):
+        monkeypatch.setattr(module, "get_files", get_and_lose)
     [path], said = sources.get(sources.bundle("x.bundle", a, b))
     assert lines_of(path) == [a, sources.copy_of(b)]
     assert f"'{a}': its copy was evicted" in said

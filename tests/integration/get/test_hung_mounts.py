@@ -24,12 +24,14 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client import timeouts
+from swarmcache.client import request as requests
 from swarmcache.client.calls import names
 from swarmcache.client.calls import threads as calls
 from swarmcache.client.cp import copy
-from swarmcache.client.lanes import answers_by_mount
-from swarmcache.commands.get.main import get_answers, run_get
+from swarmcache.client.lanes import Lane, get_by_mount
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
+from swarmcache.commands.get.main import prepare_get
 from swarmcache.filesystem import SwarmcacheFileSystem
 from tests.support import hung_paths
 from tests.support.box import wait_until
@@ -64,7 +66,7 @@ def mount(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def hung(mount: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HungPaths]:
-    for module in (calls, timeouts):
+    for module in (calls, requests):
         monkeypatch.setattr(module, "GRACE_S", 0.0)
     monkeypatch.setattr(copy, "CLEANUP_S", calls.CLEANUP_S)
     hung = HungPaths(mount, monkeypatch.setattr)
@@ -381,10 +383,11 @@ async def test_only_the_paths_on_the_hung_mount_fall_back(node, client, mixed, k
 
 
 @pytest.mark.parametrize("bundle", [False, True])
-def test_get_prints_the_copies_of_the_healthy_paths(node, client, home, mixed, capfd, bundle):
+def test_get_prints_the_copies_of_the_healthy_paths(node, home, mixed, capfd, bundle):
     (home / "list.bundle").write_text("\n".join(mixed))
 
-    code = run_get([f"{home}/list.bundle"] if bundle else mixed, client=client, timeout_s=LONG_S)
+    files = [f"{home}/list.bundle"] if bundle else mixed
+    code = prepare_get(files, socket=node.socket, timeout=LONG_S)()
 
     printed, said = capfd.readouterr()
     lines = (Path(printed.strip()).read_text() if bundle else printed).splitlines()
@@ -396,23 +399,25 @@ def test_the_server_of_a_bundle_is_not_blamed_for_that_of_its_members(client, mo
     client.get_many(mixed[1::2])  # so that the time passes once a call is stuck
     (home / "list.bundle").write_text(str(mount / "file"))
 
-    (answer,) = get_answers(client, [os.fsencode(home / "list.bundle")], None, LONG_S)
+    request = Request(client.connections, [bytes(home / "list.bundle")], LONG_S)
+    (answer,) = get_answers(request.replace(bundle=None))
 
     assert [NAMED in line for line in answer.complaints()] == [True]
 
 
 def test_an_exception_in_a_callback_cancels_the_calls_on_all_mounts(client, mount, home, hung):
-    def get(paths, left_s, report):
-        if paths == [bytes(home)]:
+    def get(part):
+        if part.paths == [bytes(home)]:
             wait_until(lambda: hung.stuck, PATIENCE_S, "the other call to hang")
-            report(SimpleNamespace(index=0))
-        return client.get_many(paths, left_s)
+            part.on_progress(SimpleNamespace(index=0))
+        return client.get_many(part.paths, part.left_s())
 
     def fail(progress) -> None:
         raise KeyError(progress.index, threading.get_ident())
 
+    request = Request(client.connections, [bytes(mount), bytes(home)], LONG_S, fail)
     with pytest.raises(KeyError) as raised:
-        list(answers_by_mount(client.connections, get, [bytes(mount), bytes(home)], LONG_S, fail))
+        list(get_by_mount(request, get, Lane()))
 
     assert raised.value.args == (1, threading.get_ident())
     assert [calls._running[thread].cancelled for thread in hung.stuck] == [True]

@@ -23,11 +23,12 @@ import pytest
 
 from swarmcache.client import daemon_client as client_module
 from swarmcache.client import holds as held
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.connection import local_socket
 from swarmcache.client.connection.local_socket import Connection, Connections
-from swarmcache.client.daemon_client import REQUESTS_MAX, Answer, Client, Progress
+from swarmcache.client.daemon_client import Client
 from swarmcache.client.files import exchanges
-from swarmcache.client.files.exchanges import Exchanges
+from swarmcache.client.files.exchanges import REQUESTS_MAX, Exchanges
 from swarmcache.client.files.source import open_source
 from swarmcache.core.node import batches
 from swarmcache.errors import DaemonRefused, DaemonUnavailable

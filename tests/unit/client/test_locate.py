@@ -47,10 +47,10 @@ def test_replies_may_include_notices_and_keepalives(tmp_path: Path, file: bytes)
     answers = (Working(), Notice("n2 is silent"), Working(), found, End())
     notices: list[str] = []
     with daemon_that_answers(tmp_path, *answers) as daemon, Client(bytes(daemon.path)) as client:
-        assert list(locate(client, [file], 7, notices.append)) == [
+        assert list(locate(client.connections, [file], 7, notices.append)) == [
             FileLocations(file, 5, (Replica("n1", b"/c/\xff", 5, False),), 3, "why")
         ]
-        list(locate(client, [file]))
+        list(locate(client.connections, [file]))
         assert [each.request for each in daemon.asked] == [LocationsOf(1, 7), LocationsOf(1)]
         assert daemon.connections == 1, "kept for the next question"
     assert notices == ["n2 is silent"]
@@ -64,9 +64,9 @@ def test_an_unreadable_file_keeps_its_position_and_is_not_queried(
         Client(bytes(daemon.path)) as client,
     ):
         missing = file + b"missing"
-        answers = list(locate(client, [missing, file, missing]))
+        answers = list(locate(client.connections, [missing, file, missing]))
         assert [answer.readable for answer in answers] == [False, True, False]
-        assert next(locate(client, [missing])).path == missing
+        assert next(locate(client.connections, [missing])).path == missing
         assert [each.request for each in daemon.asked] == [LocationsOf(1)]
 
 
@@ -107,7 +107,7 @@ def test_inaccessible_entries_are_reported_and_the_rest_is_located(
 def test_a_directory_that_may_not_be_listed_is_named_with_the_reason(root: Path) -> None:
     root.mkdir(mode=0o700)
     with as_stranger(), Client(b"/nowhere/daemon.sock") as client:
-        assert list(locate(client, [bytes(root)])) == [
+        assert list(locate(client.connections, [bytes(root)])) == [
             FileLocations(bytes(root), reason="Permission denied", readable=False)
         ]
 
@@ -119,7 +119,7 @@ def test_a_file_rejected_by_the_daemon_is_reported_as_unreadable(
         daemon_that_answers(tmp_path, Locations(reason="mounted for you alone"), End()) as daemon,
         Client(bytes(daemon.path)) as client,
     ):
-        [found] = locate(client, [file])
+        [found] = locate(client.connections, [file])
     assert found == FileLocations(file, reason="mounted for you alone", readable=False)
 
 
@@ -142,7 +142,7 @@ def test_an_incomplete_reply_is_an_error(
         Client(bytes(daemon.path)) as client,
         pytest.raises(error),
     ):
-        list(locate(client, [file]))
+        list(locate(client.connections, [file]))
 
 
 def test_a_daemon_that_was_restarted_is_asked_again(tmp_path: Path, file: bytes) -> None:
@@ -150,7 +150,7 @@ def test_a_daemon_that_was_restarted_is_asked_again(tmp_path: Path, file: bytes)
     with Client(bytes(tmp_path / "daemon.sock")) as client:
         for _ in range(2):
             with daemon_that_answers(tmp_path, answer) as daemon:
-                assert local_path(client, file) == answer.path
+                assert local_path(client.connections, file) == answer.path
                 assert len(daemon.asked) == 1
             daemon.path.unlink()
 
@@ -166,10 +166,14 @@ def test_a_broken_pooled_connection_is_retried_once(tmp_path: Path, file: bytes)
         ScriptedDaemon(tmp_path, lambda asked: next(tries)) as daemon,
         Client(bytes(daemon.path)) as client,
     ):
-        assert local_path(client, file) == local_path(client, file) == answer.path
+        assert (
+            local_path(client.connections, file)
+            == local_path(client.connections, file)
+            == answer.path
+        )
         assert list(map(type, (each.request for each in daemon.asked))) == [CopyPathOf] * 3
         with pytest.raises(DaemonUnavailable):
-            room_for(client, [0])
+            room_for(client.connections, [0])
 
 
 def test_a_file_that_the_daemon_refuses_does_not_cost_the_paths_of_the_others(
@@ -197,7 +201,7 @@ def test_a_reply_without_an_absolute_path_is_rejected(
         Client(bytes(daemon.path)) as client,
         pytest.raises(BadMessage),
     ):
-        own_path(client, file)
+        own_path(client.connections, file)
 
 
 def test_the_connection_is_reused_for_other_requests(tmp_path: Path, file: bytes) -> None:
@@ -209,6 +213,6 @@ def test_the_connection_is_reused_for_other_requests(tmp_path: Path, file: bytes
     tmp_path.chmod(0o700)
     with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
         with open(file, "rb") as source:
-            assert room_for(client, [source.fileno()] * 3) == Room(1, 2)
+            assert room_for(client.connections, [source.fileno()] * 3) == Room(1, 2)
         assert client.get(file.decode()).hit
         assert daemon.connections == 1

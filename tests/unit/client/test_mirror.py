@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.daemon_client import Answer, Client
+from swarmcache.client.answers import Answer
+from swarmcache.client.daemon_client import Client
 from swarmcache.client.mirror import get_everything
+from swarmcache.client.request import Request
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import Original
 from tests.support.disk_helpers import as_stranger, needs_root
@@ -47,7 +49,7 @@ def write(directory: Path, *names: str) -> None:
 
 def get(daemon: ScriptedDaemon, *paths: Path) -> list[Answer]:
     with Client(bytes(daemon.path)) as client:
-        return list(get_everything(client, [bytes(path) for path in paths]))
+        return list(get_everything(Request(client.connections, [bytes(path) for path in paths])))
 
 
 def get_one(daemon: ScriptedDaemon, path: Path) -> Answer:
@@ -273,7 +275,7 @@ def test_a_link_into_another_users_private_home_gives_the_original(root: Path, p
     (tree / place / "link").symlink_to(home / "file")
 
     with as_stranger(), Client(b"/nowhere/daemon.sock") as client:
-        (answer,) = get_everything(client, [bytes(tree)])
+        (answer,) = get_everything(Request(client.connections, [bytes(tree)]))
 
     assert_original(answer, tree, f"{os.path.join(place, 'link')!r} in it: Permission denied")
 

@@ -1,20 +1,52 @@
 """Which route a path takes."""
 
+import os
+
 import pytest
 
-from swarmcache.client.route import SELECTION_FILES_MIN, Route, choose_route
+from swarmcache.client import mirror, route
+from swarmcache.client.answers import Answer
+from swarmcache.client.connection.local_socket import Connections
+from swarmcache.client.directories import get, selections
+from swarmcache.client.request import Request
+
+LONG = ["f"] * route.SELECTION_FILES_MIN
+
+
+def by(name, request):
+    return (Answer(path, path, reason=name) for path in request.paths)
 
 
 @pytest.mark.parametrize(
-    ("listed", "conditions", "route"),
+    ("names", "options", "routes"),
     [
-        (SELECTION_FILES_MIN - 1, {}, Route.FILE),
-        (SELECTION_FILES_MIN, {}, Route.SELECTION),
-        (SELECTION_FILES_MIN, {"selections": False}, Route.FILE),
-        (SELECTION_FILES_MIN, {"per_file": True}, Route.FILE),
-        (SELECTION_FILES_MIN, {"directory": True}, Route.DIRECTORY),
-        (1, {"directory": True, "per_file": True}, Route.MIRROR),
+        (LONG[1:], {}, {"file"}),
+        (LONG, {}, {"selection"}),
+        (LONG, {"real_paths": True}, {"file"}),
+        (LONG, {"per_file": True}, {"mirror"}),
+        ([*LONG, "."], {}, {"selection", "directory"}),
+        ([".", "f", "."], {}, {"file", "directory"}),
+        (["."], {"per_file": True}, {"mirror"}),
+        (["."], {"bundle": None, "all_or_nothing": True}, {"directory"}),
+        (["a.bundle"], {}, {"file"}),
+        (["a.bundle"], {"bundle": None}, {"file", "directory"}),
     ],
 )
-def test_the_route_follows_from_the_kind_of_path_and_the_list(listed, conditions, route):
-    assert choose_route(listed, **conditions) == route
+def test_the_route_follows_from_the_kind_of_path_and_the_list(
+    tmp_path, monkeypatch, names, options, routes
+):
+    def select(request, _):
+        return {index: each for index, each in enumerate(by("selection", request)) if each == "f"}
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.bundle").write_text("f\n.\n")
+    monkeypatch.setattr(route, "get_files", lambda request: by("file", request))
+    monkeypatch.setattr(mirror, "get_everything", lambda request: by("mirror", request))
+    monkeypatch.setattr(get, "get_tree", lambda request: next(by("directory", request)))
+    monkeypatch.setattr(selections, "get_selections", select)
+    request = Request(Connections(bytes(tmp_path / "socket")), list(map(os.fsencode, names)))
+
+    answers = list(route.get_answers(request.replace(**options)))
+
+    assert [each.asked for each in answers] == names
+    assert {each.reason for one in answers for each in getattr(one, "members", [one])} == routes

@@ -14,9 +14,9 @@ import typer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarmcache.client import directory_options as options
 from swarmcache.client.archives.get import open_extraction_line, parse_complete
 from swarmcache.client.connection.local_socket import parse_answer, plain_socket_setting
-from swarmcache.client.directories import options
 from swarmcache.commands import app
 from swarmcache.commands.app import build_app
 from swarmcache.commands.fast_parser import COMMANDS, parse

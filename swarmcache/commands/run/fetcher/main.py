@@ -19,10 +19,11 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.api import Client
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.directories.options import DirectoryOptions
-from swarmcache.client.files.exchanges import Answer, Progress
-from swarmcache.commands.get.main import get_answers
+from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.processes import allow_descriptors, die_with
 from swarmcache.commands.run.reports import send, send_problem
@@ -137,10 +138,10 @@ class _Fetcher:
     ) -> Iterable[Answer]:
         options = self._order.options
         stale_s = options.max_stale_s + time.monotonic() - self._began_s
+        request = Request(client.connections, paths, None, note)
         if first.kind is Kind.DATA:
-            return get_answers(
-                client, paths, note, options=DirectoryOptions(stale_s, options.writable)
-            )
+            request.options = DirectoryOptions(stale_s, options.writable)
+            return get_answers(request.replace(bundle=None))
         if first.is_environment:
             return [client.env(first.path, None, note, max_stale_s=stale_s)]
         from swarmcache.client.archives.get import get_extracted
@@ -148,7 +149,8 @@ class _Fetcher:
 
         globs = [b"*"] if self._order.editable else options.writable
         variant = Writable(globs, shared=not options.writable) if globs else SHARED
-        return [get_extracted(client, first.path, None, note, options.extract_limit_bytes, variant)]
+        request.paths = [first.path]
+        return [get_extracted(request, options.extract_limit_bytes, variant)]
 
     def _take(self, index: int, answers: Sequence[Answer]) -> None:
         """``answers``: several for a prefix."""

@@ -133,7 +133,7 @@ class Files:
         path.write_bytes(bytes(size_bytes))
         self._holders[bytes(path)] = list(nodes)
 
-    def locate(self, client: Client, paths: list[bytes], **_: object) -> Iterator[FileLocations]:
+    def locate(self, _pool: object, paths: list[bytes], **_: object) -> Iterator[FileLocations]:
         for path in paths:
             size_bytes = os.path.getsize(path)
             replicas = [Replica(node, path, size_bytes, True) for node in self._holders[path]]

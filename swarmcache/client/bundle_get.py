@@ -11,30 +11,23 @@ checked before the first download, and new copies are removed again if a member 
 from __future__ import annotations
 
 import os
-import time
 from contextlib import ExitStack, suppress
 from itertools import islice
 
+from swarmcache.client.answers import Answer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
 from swarmcache.client.calls.threads import GRACE_S
-from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.daemon_client import Answer, open_source, real_path_of
-from swarmcache.client.directories.options import DirectoryOptions
+from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.files.exchanges import reported
-from swarmcache.client.files.source import lexists, requested_path
-from swarmcache.client.lanes import answers_by_mount
+from swarmcache.client.files.source import lexists, open_source, real_path_of, requested_path
 from swarmcache.client.mirror import DirectoryAnswer
-from swarmcache.client.route import get_paths
-from swarmcache.client.timeouts import answers_in_time
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from swarmcache.client.calls.threads import Report
-    from swarmcache.client.daemon_client import Client, Progress
-    from swarmcache.client.lanes import Get
+    from swarmcache.client.request import Request, Stage
 
 REPORTED_MAX = 10  # uncached members that are reported by name, per bundle
 # Members on a hung mount are given up so much before the call is, to leave time to write the list.
@@ -80,50 +73,26 @@ class Bundle:
         return [] if self.error_text else list(dict.fromkeys(filter(is_member, self.lines)))
 
 
-def get_with_bundles(
-    client: Client,
-    paths: Iterable[bytes],
-    timeout_s: float | None = None,
-    on_progress: Callable[[Progress], None] | None = None,
-    *,
-    bundle: bool | None = None,
-    all_or_nothing: bool = False,
-    real_paths: bool = False,
-    options: DirectoryOptions | None = None,
-) -> Iterator[Answer]:
-    """Like ``Client.get_all``, but also for directories and for bundles (``BundleAnswer``).
-
-    ``bundle`` says whether the files are bundles; None decides by their names. ``real_paths`` lists
-    members that are symbolic links under the names of their targets, as CacheManager does.
-    """
-    end_s = None if timeout_s is None else time.monotonic() + timeout_s - _WRITING_S
-    requests = [_read(client, path, bundle) for path in paths]
-    for request in requests:
-        if real_paths and isinstance(request, Bundle):
-            request.lines = [_resolved(line) for line in request.lines]
-        if all_or_nothing and isinstance(request, Bundle):
-            request.error_text, request.reason_code = _precheck(client, request)
-    wanted = [path for request in requests for path in _paths_of(request)]
-
-    def get(some: list[bytes], left_s: float | None, report: Report | None) -> Iterator[Answer]:
-        return get_paths(
-            client,
-            some,
-            left_s,
-            report,
-            options,
-            selections=not real_paths,  # callers of ``cf`` locate the members one by one
-            per_file=all_or_nothing,  # a rollback must know which files were there before
-        )
-
-    answers = _in_lanes(client, get, wanted, end_s, on_progress)
+def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
+    """Run a stage with its members in place of each bundle, whose answer is a ``BundleAnswer``."""
+    connections, all_or_nothing = request.connections, request.all_or_nothing
+    items = [_read(connections, path, request.bundle) for path in request.paths]
+    for item in items:
+        if request.real_paths and isinstance(item, Bundle):
+            item.lines = [_resolved(line) for line in item.lines]
+        if all_or_nothing and isinstance(item, Bundle):
+            item.error_text, item.reason_code = _precheck(connections, item)
+    paths = [path for item in items for path in _paths_of(item)]
+    members = request.replace(paths=paths, bundle=False, spare_s=_WRITING_S)
+    members.per_file = all_or_nothing  # a rollback must know which files were there before
+    answers = stage(members)
     returned: set[bytes] = set()  # copies in earlier results, which a rollback must keep
-    for request in requests:
-        found = [next(answers) for _ in _paths_of(request)]
+    for item in items:
+        found = [next(answers) for _ in _paths_of(item)]
         new = _new_copies(found) if all_or_nothing else []
-        if not isinstance(request, Bundle):
+        if not isinstance(item, Bundle):
             returned.update(new)
-            yield request if isinstance(request, Answer) else found[0]
+            yield item if isinstance(item, Answer) else found[0]
             continue
         usable = [_unless_multiline(_unless_evicted(answer)) for answer in found]
         lost = [
@@ -131,33 +100,16 @@ def get_with_bundles(
             for before, after in zip(found, usable, strict=True)
             if before.cached > after.cached
         ]
-        client.connections.report_fallbacks([answer.reason_code for answer in lost])
+        connections.report_fallbacks([answer.reason_code for answer in lost])
         if all_or_nothing and not all(answer.cached for answer in usable):
-            request.error_text = "not all of its files can be cached"
+            item.error_text = "not all of its files can be cached"
             if not any(answer.reason_code for answer in usable):  # a member is missing
-                request.reason_code = ReasonCode.UNCACHEABLE
+                item.reason_code = ReasonCode.UNCACHEABLE
             _remove_links(found)
-            _remove_copies(client, [copy for copy in new if copy not in returned])
+            _remove_copies(connections, [copy for copy in new if copy not in returned])
         else:
             returned.update(new)
-        yield _answer(client, request, usable)
-
-
-def _in_lanes(
-    client: Client, get: Get, paths: list[bytes], end_s: float | None, on_progress: Report | None
-) -> Iterator[Answer]:
-    """Call ``get`` for each mount. ``end_s`` is ``_WRITING_S`` before the timeout."""
-    if end_s is None:
-        return iter(get(paths, None, on_progress))
-
-    def in_time(some: list[bytes], left_s: float | None, report: Report | None) -> Iterator[Answer]:
-        def produce(relay: Report | None) -> Iterable[Answer]:
-            return get(some, end_s + _WRITING_S - time.monotonic(), relay)
-
-        return answers_in_time(client.connections, produce, some, left_s, report)
-
-    left_s = end_s - time.monotonic()
-    return answers_by_mount(client.connections, in_time, paths, left_s, on_progress)
+        yield _answer(connections, item, usable)
 
 
 def _resolved(line: bytes) -> bytes:
@@ -166,13 +118,13 @@ def _resolved(line: bytes) -> bytes:
     return line if b"\n" in real_path else real_path
 
 
-def _paths_of(request: bytes | Bundle | Answer) -> list[bytes]:
-    if isinstance(request, Bundle):
-        return request.members
-    return [request] if isinstance(request, bytes) else []
+def _paths_of(item: bytes | Bundle | Answer) -> list[bytes]:
+    if isinstance(item, Bundle):
+        return item.members
+    return [item] if isinstance(item, bytes) else []
 
 
-def _read(client: Client, path: bytes, bundle: bool | None) -> bytes | Bundle | Answer:
+def _read(connections: Connections, path: bytes, bundle: bool | None) -> bytes | Bundle | Answer:
     """Return a parsed bundle, the path of a file or directory, or the result for a read error."""
     try:
         lines = read_lines_if_bundle(path, bundle)
@@ -181,7 +133,7 @@ def _read(client: Client, path: bytes, bundle: bool | None) -> bytes | Bundle | 
     except NoBundle as error:
         code = ReasonCode.UNCACHEABLE
         return reported(
-            client.connections,
+            connections,
             Answer(path, requested_path(path), reason=str(error), reason_code=code),
         )
     return path if lines is None else Bundle(path, lines)
@@ -208,7 +160,7 @@ def _unless_multiline(answer: Answer) -> Answer:
     return Answer(asked, asked, usable=answer.usable, reason=reason, reason_code=code)
 
 
-def _answer(client: Client, bundle: Bundle, answers: list[Answer]) -> BundleAnswer:
+def _answer(connections: Connections, bundle: Bundle, answers: list[Answer]) -> BundleAnswer:
     """Write the list of copies, or fall back to the bundle itself."""
     original = requested_path(bundle.asked)
     cached = [answer for answer in answers if answer.cached]
@@ -224,7 +176,7 @@ def _answer(client: Client, bundle: Bundle, answers: list[Answer]) -> BundleAnsw
             error_text = f"the list of its copies cannot be written: {reason_of(error)}"
             bundle.reason_code = ReasonCode.COPY_UNUSABLE
     if bundle.reason_code:
-        client.connections.report_fallbacks([bundle.reason_code])
+        connections.report_fallbacks([bundle.reason_code])
     answer = BundleAnswer(
         bundle.asked,
         path,
@@ -252,7 +204,7 @@ def _directory_of(cached: Sequence[Answer]) -> bytes:
 # --- all or nothing ------------------------------------------------------------------------------
 
 
-def _precheck(client: Client, bundle: Bundle) -> tuple[str, str]:
+def _precheck(connections: Connections, bundle: Bundle) -> tuple[str, str]:
     """Check before downloading that all members can be cached.
 
     Return the obstacle and its reason code, or empty strings.
@@ -280,7 +232,7 @@ def _precheck(client: Client, bundle: Bundle) -> tuple[str, str]:
                     return f"{os.fsdecode(path)!r} in it: {error}", error.reason_code
                 stack.callback(sources[-1].close)
             try:
-                room = room_for(client, [source.fd for source in sources])
+                room = room_for(connections, [source.fd for source in sources])
             except SwarmcacheError as error:
                 return str(error), error.reason_code
         needed_bytes += room.needed_bytes
@@ -324,11 +276,11 @@ def _remove_links(answers: Iterable[Answer]) -> None:
                 os.rmdir(path)
 
 
-def _remove_copies(client: Client, copies: list[bytes]) -> None:
+def _remove_copies(connections: Connections, copies: list[bytes]) -> None:
     """Remove these copies of the user from the cache."""
     from swarmcache.client.connection.cache_client import ask
     from swarmcache.protocol.local import Rm
 
     with suppress(SwarmcacheError):  # best effort: the daemon may have exited
-        for _ in ask(client.connections, Rm(copies, spare_held=True)) if copies else ():
+        for _ in ask(connections, Rm(copies, spare_held=True)) if copies else ():
             pass

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from swarmcache.errors import SwarmcacheError
     from swarmcache.protocol.directories import Open
 
-WRITABLE_MAX = 64  # as in ``protocol/trees.py``, which is slow to import
+WRITABLE_MAX = 64  # as in ``protocol/directories.py``, which is slow to import
 
 
 class DirectoryOptions:
@@ -40,12 +40,12 @@ class DirectoryOptions:
         if len(self.writable) > WRITABLE_MAX:
             raise ValueError(f"writable: at most {WRITABLE_MAX} patterns are allowed")
 
-    def request(self, end_s: float, selection: bytes = b"") -> Open:
+    def request(self, left_s: float | None, selection: bytes = b"") -> Open:
         with IMPORTING:
             from swarmcache.protocol.directories import Open
 
         at_s = now_s()
-        wait_s = None if end_s == float("inf") else max(0.0, end_s - at_s)
+        wait_s = None if left_s == float("inf") else left_s
         request = Open(
             at_s, at_s - self.began_s, self.max_stale_s, wait_s, self.writable, selection
         )

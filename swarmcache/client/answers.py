@@ -1,0 +1,173 @@
+"""What a caller of ``get`` receives: progress reports, and an answer for each path.
+
+Imported on every cache hit: see ``local_socket.py``.
+"""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.errors import NotCached, SourceUnreadable
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+    OnProgress = Callable[["Progress"], None] | None
+
+
+class Answer(str):
+    """The absolute path to use for one file or directory, with details of how it was obtained.
+
+    The string is the path of the verified copy if ``cached``, and otherwise that of the source. For
+    a symbolic link to a file it ends in the link's name. Pickling gives a plain string.
+
+    * ``asked``: the requested path.
+    * ``usable``: False if the source does not exist or cannot be read.
+    * ``hit``: the copy existed before the call.
+    * ``reason``: why the file is not cached, or a warning about a cached one.
+    * ``reason_code``: for a fallback, one word that classifies the reason; otherwise empty.
+    * ``size_bytes``, ``from_peers_bytes``, ``from_file_server_bytes``: the size, and where the
+      transferred bytes came from.
+    * ``copy_path``: where the copy is stored, under the source's real path.
+    * ``replaced``: the call replaced the user's copy of another version.
+    """
+
+    __slots__ = (
+        "asked",
+        "cached",
+        "copy_path",
+        "from_file_server_bytes",
+        "from_peers_bytes",
+        "hit",
+        "reason",
+        "reason_code",
+        "replaced",
+        "size_bytes",
+        "usable",
+    )
+
+    asked: str
+    cached: bool
+    copy_path: bytes
+    hit: bool
+    replaced: bool
+    usable: bool
+    reason: str
+    reason_code: str
+    size_bytes: int
+    from_peers_bytes: int
+    from_file_server_bytes: int
+
+    def __new__(
+        cls,
+        asked: bytes,
+        path: bytes,
+        *,
+        cached: bool = False,
+        hit: bool = False,
+        usable: bool = True,
+        reason: str = "",
+        reason_code: str = "",
+        size_bytes: int = 0,
+        from_peers_bytes: int = 0,
+        from_file_server_bytes: int = 0,
+    ) -> Answer:
+        self = super().__new__(cls, os.fsdecode(path))
+        self.asked = os.fsdecode(asked)
+        self.cached = cached
+        self.copy_path = path if cached else b""
+        self.hit = hit
+        self.replaced = False
+        self.usable = usable
+        self.reason = reason
+        self.reason_code = reason_code
+        self.size_bytes = size_bytes
+        self.from_peers_bytes = from_peers_bytes
+        self.from_file_server_bytes = from_file_server_bytes
+        return self
+
+    def at(self, path: bytes) -> Answer:
+        """Return the same answer with another path that leads to the same file."""
+        other = Answer(b"", path)
+        for name in Answer.__slots__:
+            setattr(other, name, getattr(self, name))
+        return other
+
+    @property
+    def path(self) -> str:
+        """The path as a plain ``str``, which ``yaml.safe_dump`` and ``torch.load`` need."""
+        return str(self)
+
+    def __str__(self) -> str:
+        return self[:]  # a slice of a subclass is a plain string
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        return str, (self[:],)
+
+    def complaints(self) -> list[str]:
+        """Return the warnings for the user, one line each."""
+        if self.usable and self.cached and not self.reason:
+            return []
+        rest = "; using the original path" if self.usable and not self.cached else ""
+        return [f"{self.asked!r}: {self.reason}{rest}"]
+
+    def __repr__(self) -> str:
+        state = "hit" if self.hit else "cached" if self.cached else self.reason
+        return f"<Answer {self[:]!r}: {state}>"
+
+    def check(self) -> Answer:
+        """Return this answer if it is a copy. Raises SourceUnreadable, NotCached."""
+        if not self.usable:
+            raise SourceUnreadable(f"{self.asked!r}: {self.reason}")
+        if not self.cached:
+            raise NotCached(f"{self.asked!r} is not cached: {self.reason}")
+        return self
+
+
+class Progress:
+    """The progress of one file.
+
+    ``index``: its position among the files of the call. ``joined``: the daemon was already fetching
+    it for another request. ``waiting_for_slot``: what ``waiting_for`` describes is a file server's
+    queue.
+    """
+
+    __slots__ = (
+        "asked",
+        "from_file_server_bytes",
+        "from_peers_bytes",
+        "index",
+        "joined",
+        "peers",
+        "recovered_bytes",
+        "size_bytes",
+        "waiting_for",
+        "waiting_for_slot",
+    )
+
+    def __init__(self, index: int, asked: bytes, message: dict[str, Any]) -> None:
+        """Raises KeyError, TypeError or ValueError for a malformed message."""
+        self.index = index
+        self.asked = os.fsdecode(asked)
+        self.size_bytes = int(message["size_bytes"])
+        self.from_peers_bytes = int(message["from_peers_bytes"])
+        self.from_file_server_bytes = int(message["from_file_server_bytes"])
+        self.recovered_bytes = int(message["recovered_bytes"])
+        self.peers = int(message["peers"])
+        self.waiting_for = str(message.get("waiting_for", ""))
+        queued = message.get("waiting_for_slot")
+        if queued is None:  # version 0.2.0 sends only the text
+            queued = self.waiting_for.startswith("a slot")
+        self.waiting_for_slot = bool(queued)
+        self.joined = message.get("joined") is True
+
+    def complete(self, answer: Answer) -> None:
+        """Take the final byte counts from the answer."""
+        self.size_bytes = answer.size_bytes
+        self.from_peers_bytes = answer.from_peers_bytes
+        self.from_file_server_bytes = answer.from_file_server_bytes
+        fetched_bytes = answer.from_peers_bytes + answer.from_file_server_bytes
+        self.recovered_bytes = max(0, answer.size_bytes - fetched_bytes)
+        self.waiting_for, self.waiting_for_slot = "", False

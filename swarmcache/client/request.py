@@ -1,0 +1,138 @@
+"""One ``get``, as it passes through the stages of ``route.py``.
+
+Imported on every cache hit: see ``local_socket.py``.
+"""
+
+from __future__ import annotations
+
+import time
+
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.calls.names import absolute
+from swarmcache.client.calls.threads import (
+    CLEANUP_S,
+    GRACE_S,
+    Call,
+    TimedOut,
+    deadline_s,
+    stream,
+    time_left_s,
+)
+from swarmcache.client.files.exchanges import Exchanges
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from swarmcache.client.answers import OnProgress
+    from swarmcache.client.connection.local_socket import Connections
+    from swarmcache.client.directory_options import DirectoryOptions
+
+    Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
+
+
+class Request:
+    """The paths of a ``get`` and its options, which ``replace`` sets. Its time runs from now."""
+
+    options: DirectoryOptions | None = None
+    bundle: bool | None = False  # whether the paths are bundles; None decides by their names
+    all_or_nothing = False  # for each bundle
+    real_paths = False  # list members that are links under their targets' names, as ``cf`` does
+    per_file = False  # the caller needs an answer for each file, even of a directory
+    at_once = False  # the caller has no use for an answer before it has all
+    spare_s = 0.0  # a stage that hangs is abandoned so much earlier
+
+    def __init__(
+        self,
+        connections: Connections,
+        paths: list[bytes],
+        timeout_s: float | None = None,
+        on_progress: OnProgress = None,
+    ) -> None:
+        self.connections = connections
+        self.paths = paths
+        self.end_s = deadline_s(timeout_s)
+        self.on_progress = on_progress
+
+    def replace(self, **changes: object) -> Request:
+        """Like ``dataclasses.replace``, whose import would slow down a hit."""
+        assert all(hasattr(self, name) for name in changes), changes
+        other = Request(self.connections, self.paths)
+        vars(other).update(vars(self), **changes)
+        return other
+
+    def part(self, indexes: Sequence[int]) -> Request:
+        """Some of the paths, in order. Their progress keeps the indexes of this request."""
+        part, report = self.replace(paths=[self.paths[i] for i in indexes]), self.on_progress
+        if report is None or len(indexes) in (0, len(self.paths)):
+            return part
+        with IMPORTING:
+            from copy import copy
+
+        def renumber(progress: Progress) -> None:
+            progress = copy(progress)
+            # The members of a bundle are numbered beyond the paths. They stay distinct.
+            lap, place = divmod(progress.index, len(indexes))
+            progress.index = lap * len(self.paths) + indexes[place]
+            report(progress)
+
+        return part.replace(on_progress=renumber)
+
+    def left_s(self) -> float | None:
+        """The timeout for the daemon."""
+        return time_left_s(self.end_s)
+
+    def call_timeout_s(self) -> float | None:
+        """The timeout for a call's thread. It goes negative, so that stages share one grace."""
+        return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
+
+    def exchanges(
+        self, trees: Mapping[bytes, bytes] | None = None, stream: bool = False
+    ) -> Exchanges:
+        return Exchanges(
+            self.connections, self.paths, self.left_s(), self.on_progress, trees, stream=stream
+        )
+
+
+def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
+    """Request each path as a file. ``trees``: see ``Client.get_all``."""
+    return in_time(request, lambda relayed: relayed.exchanges(trees).run())
+
+
+def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
+    """Run a stage in a call's thread. The answers that are late are the original paths."""
+    done = 0
+    answers = stream(
+        lambda relay: stage(request.replace(on_progress=relay)),
+        request.paths,
+        request.call_timeout_s(),
+        request.on_progress,
+        on_slow=request.connections.report_slow_file_server,
+    )
+    try:
+        for answer in answers:
+            done += 1
+            yield answer
+    except TimedOut as error:
+        yield from originals(request.connections, request.paths[done:], error)
+    finally:
+        answers.close()
+
+
+def originals(connections: Connections, paths: Sequence[bytes], error: TimedOut) -> list[Answer]:
+    """Fall back to these paths, unresolved, and have the daemon count that."""
+
+    def report(_: object) -> tuple[()]:
+        connections.report_fallbacks([error.reason_code] * len(paths))
+        return ()
+
+    # In a thread, because the settings that name the socket may be on the hung mount too.
+    try:  # noqa: SIM105 (a hit does not import contextlib)
+        list(Call().results(report, -GRACE_S, None, CLEANUP_S))
+    except TimedOut:
+        pass
+    return [
+        Answer(path, absolute(path), reason=str(error), reason_code=error.reason_code)
+        for path in paths
+    ]
