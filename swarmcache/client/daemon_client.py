@@ -1,4 +1,4 @@
-"""The blocking client of this node's daemon, used by ``swarmcache get`` and the Python API.
+"""The blocking client of this node's daemon, used by the commands and the Python API.
 
     with Client() as client:
         path = client.get("/nfs/corpus/train.hdf")
@@ -10,7 +10,7 @@ A cache failure raises an exception only with ``strict``. Otherwise a missing da
 a daemon that dies during a request all give the path of the source, and ``Answer.reason`` has the
 cause.
 
-Imported on every cache hit: see ``local_socket.py``.
+Imported on every cache hit of ``cf``: see ``local_socket.py``.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Paths that are all on one mount take no extra lane.
 
 from __future__ import annotations
 
-from swarmcache.client.branches import Branches
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.calls.names import Mounts
 from swarmcache.client.calls.threads import TimedOut, stream
 from swarmcache.client.request import Request, originals
@@ -67,6 +67,9 @@ def get_by_mount(request: Request, stage: Stage, lane: Lane) -> Iterator[Answer]
     except TimedOut as error:
         return iter(originals(request.connections, request.paths, error))
     if len(parts) > 1:
+        with IMPORTING:
+            from swarmcache.client.branches import Branches
+
         return Branches(request, parts, supervises=True).run(len(parts))
     ((_, only),) = parts
     return only(request)

@@ -167,6 +167,7 @@ def _import_everything():
     import uvloop  # noqa: F401
 
     import swarmcache.cli
+    import swarmcache.client.branches
     import swarmcache.client.bundle_get
     import swarmcache.client.directory_options
     import swarmcache.client.lanes

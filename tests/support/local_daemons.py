@@ -42,7 +42,7 @@ COMMAND_AS = [
     f"import contextlib, io, os, sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main\n"
     "from swarmcache.commands.app import run\n"
-    "from swarmcache.client import bundle_get, directory_options, lanes\n"
+    "from swarmcache.client import branches, bundle_get, directory_options, lanes\n"
     "from swarmcache.commands.doctor import checks\n"
     "import encodings.idna\n"
     "with contextlib.redirect_stdout(io.StringIO()): run(['--help']); run(['ls', '--help'])\n"

@@ -10,7 +10,7 @@ import os
 import sys
 
 from swarmcache.client.answers import Answer
-from swarmcache.client.daemon_client import Client
+from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, BadOption, abandon_stdout, report
@@ -55,12 +55,12 @@ def prepare_get(
         raise BadOption("--extract", "is not for bundles or directories")
     paths, options = list(map(os.fsencode, files)), directory_options(max_stale, writable)
     limit_bytes = extract_limit_bytes(extract_limit)
+    connections = Connections(*(os.fsencode(it) if it else None for it in (socket, config_file)))
 
     def answers(on_progress: OnProgress) -> Iterator[Answer]:
-        with Client(socket, config_file) as client:
-            request = Request(client.connections, paths, timeout, on_progress)
-            request = request.replace(options=options, bundle=bundle, all_or_nothing=all_or_nothing)
-            yield from _extracted(request, limit_bytes) if extract else get_answers(request)
+        request = Request(connections, paths, timeout, on_progress)
+        request = request.replace(options=options, bundle=bundle, all_or_nothing=all_or_nothing)
+        return _extracted(request, limit_bytes) if extract else get_answers(request)
 
     end = b"\0" if nul else b"\n"
     return lambda: print_answers(answers, strict=strict, progress=progress, end=end)

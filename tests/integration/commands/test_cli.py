@@ -344,7 +344,7 @@ def test_a_get_imports_no_slow_module(
 
     modules = {line.rpartition("|")[2].strip() for line in imports.splitlines()}
     assert "not cached" not in imports
-    assert "swarmcache.client.daemon_client" in modules
+    assert "swarmcache.client.route" in modules
     assert not {"swarmcache.client.lanes", "swarmcache.client.branches"} & modules
     heavy = {"typer", "rich", "msgspec", "asyncio", "json", "socket", "logging", "argparse"}
     assert heavy & modules == set()
