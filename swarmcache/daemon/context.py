@@ -131,7 +131,7 @@ class Context:
         self, uid: int, fd: int, function: Callable[..., Result], *args: object
     ) -> Result:
         """Call a function that may block on the mount of ``fd``, in a thread of that user."""
-        return await self.threads.examine.run(uid, self.examiner.place(fd), function, *args)
+        return await self.threads.examine.run(uid, self.examiner.mount_of(fd), function, *args)
 
     async def on_directory(
         self, uid: int, root: bytes, function: Callable[..., Result], *args: object

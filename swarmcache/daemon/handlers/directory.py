@@ -81,7 +81,7 @@ class DirectoryHandler:
             file.retain()
             examining = self._context.threads.examine.submit(
                 user.uid,
-                self._context.examiner.place(file.fd),
+                self._context.examiner.mount_of(file.fd),
                 self._context.examiner.examine_directory,
                 file.fd,
                 user.uid,

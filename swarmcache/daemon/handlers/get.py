@@ -107,7 +107,7 @@ class GetHandler:
         (fd,) = fds
         examine = partial(self._examine, connection, get, fd)
         then = partial(self._examined, connection, get, fd)
-        mount = self.context.examiner.place(fd)
+        mount = self.context.examiner.mount_of(fd)
         limit_s, failure = examine_limit(get.wait_s)
         self.context.source_waits.watch(
             connection, limit_s, lambda: _original(failure()), EXAMINING if get.progress else None

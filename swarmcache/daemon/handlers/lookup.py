@@ -96,7 +96,7 @@ class Lookup:
             self._connection, limit_s, lambda: Found([None] * len(self._fds))
         )
         uid = self._connection.user.uid
-        mount = self._context.examiner.place(self._fds[0]) if self._fds else None
+        mount = self._context.examiner.mount_of(self._fds[0]) if self._fds else None
         try:
             self._context.threads.examine.submit(uid, mount, function, then=on_done)
         except NoThread:

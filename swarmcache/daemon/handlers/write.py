@@ -167,7 +167,7 @@ class WriteHandler:
     ) -> None:
         file, copy = map(connection.share, fds)
         try:
-            uid, mount = connection.user.uid, self._context.examiner.place(file.fd)
+            uid, mount = connection.user.uid, self._context.examiner.mount_of(file.fd)
             version = await _keeping_open(
                 partial(self._context.threads.examine.submit, uid, mount),
                 partial(self._examine, connection.credentials),

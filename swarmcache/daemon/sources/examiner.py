@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 WITHOUT_SIZES = frozenset({"cgroup", "cgroup2", "configfs", "debugfs", "proc", "sysfs", "tracefs"})
 # Manifests and the index store times as 64-bit nanoseconds.
 TIME_NS_MAX = 2**63 - 1
-PLACES_MAX = 4096
+DIRECTORIES_MAX = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +65,11 @@ class SourceDirectory:
 
 @dataclass(frozen=True, slots=True)
 class _View:
-    """What is derived from one mount table. ``places`` caches ``_place`` by directory."""
+    """What is derived from one mount table. ``storage`` caches ``_storage_of`` by directory."""
 
     mounts: dict[bytes, Mount]
     identities: Identities
-    places: dict[bytes, tuple[str, FileSystem]]
+    storage: dict[bytes, tuple[str, FileSystem]]
 
 
 class SourceExaminer:
@@ -95,7 +95,7 @@ class SourceExaminer:
         seen_s = time.monotonic()
         with acting_as(client):
             path, status = _stat_source(fd, view.mounts, client)
-        file_server, file_system = self._place(path, view)
+        file_server, file_system = self._storage_of(path, view)
         origin = view.identities.origin(file_system, status)
         return SourceFile(_version(path, status, origin), file_server, seen_s)
 
@@ -109,7 +109,7 @@ class SourceExaminer:
             view = self._latest = _View(mounts, Identities(self._config, self._boot_id), {})
         return view
 
-    def place(self, fd: int) -> bytes | None:
+    def mount_of(self, fd: int) -> bytes | None:
         """The mount point of an open file, which is the bulkhead for calls on it. Never blocks.
 
         None if the descriptor is not a file.
@@ -121,7 +121,7 @@ class SourceExaminer:
             return None
 
     def mount_point(self, path: bytes) -> bytes | None:
-        """``place`` for a real path."""
+        """``mount_of`` for a real path."""
         try:
             return find_mount(self._mounts.current(), path).point
         except (OSError, SourceUnreadable) as error:
@@ -155,7 +155,7 @@ class SourceExaminer:
             raise SourceUnreadable("not a directory")
         view = self._view()
         check_name(fd, path, status, view.mounts, client)
-        return self._place(path, view)[0]
+        return self._storage_of(path, view)[0]
 
     def examine_directory(
         self, fd: int, uid: int, client: Credentials | None = None
@@ -166,7 +166,7 @@ class SourceExaminer:
             raise SourceUnreadable("the descriptor is not a directory that is open for reading")
         view = self._view()
         check_name(fd, path, status, view.mounts, client)
-        file_server, file_system = self._place(path, view)
+        file_server, file_system = self._storage_of(path, view)
         identity = view.identities.of_directory(file_system, status)
         prefixes = tuple(os.path.join(bytes(each), b"") for each in self._config.get.immutable)
         return SourceDirectory(
@@ -199,28 +199,28 @@ class SourceExaminer:
         """The file server of an earlier source, or None if it is unmounted. Does not access the
         source."""
         try:
-            file_server, file_system = self._place(version.path, self._view())
+            file_server, file_system = self._storage_of(version.path, self._view())
         except SourceUnreadable:
             return None
         return file_server if version.home == file_system.home else None
 
-    def _place(self, path: bytes, view: _View) -> tuple[str, FileSystem]:
+    def _storage_of(self, path: bytes, view: _View) -> tuple[str, FileSystem]:
         """The file server and the file system of a real path. Raises SourceUnreadable."""
         # The entries of a directory agree in both, except mount points and configured prefixes.
         special = path in view.mounts or path in self._prefixes
         key = path if special else path.rpartition(b"/")[0] + b"/."
-        place = view.places.get(key)
-        if place is None:
+        found = view.storage.get(key)
+        if found is None:
             mount = find_mount(view.mounts, path)
             if mount.fs_type in WITHOUT_SIZES:
                 raise SourceUnreadable(
                     f"files of {mount.fs_type} are generated on read and cannot be cached"
                 )
-            place = self._file_server(path, mount), view.identities.file_system(path, mount)
-            if len(view.places) >= PLACES_MAX:
-                view.places.clear()
-            view.places[key] = place
-        return place
+            found = self._file_server(path, mount), view.identities.file_system(path, mount)
+            if len(view.storage) >= DIRECTORIES_MAX:
+                view.storage.clear()
+            view.storage[key] = found
+        return found
 
     def _file_server(self, path: bytes, mount: Mount) -> str:
         """The name under which the tracker counts the slots for a real path."""

@@ -89,7 +89,7 @@ class Daemon:
     def pack_of(self, version, user):
         return None
 
-    def place(self, fd: int) -> bytes:
+    def mount_of(self, fd: int) -> bytes:
         return b"/nfs"
 
     def examine(self, fd: int, client: object) -> SourceFile:
