@@ -40,7 +40,6 @@ from swarmcache.daemon.context import (
     Traffic,
 )
 from swarmcache.daemon.directories.driver import Directories
-from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.handlers.prefetch import SETTLED_S
 from swarmcache.daemon.handlers.routes import build_dispatcher, redirect_waiting_clients
@@ -53,12 +52,14 @@ from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.sources.mounts import misplaced_cache
 from swarmcache.daemon.sources.reader import SourceReader
 from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO
-from swarmcache.daemon.transfers.files import DiskEffect, Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers
-from swarmcache.daemon.transfers.peers import PeerEffect, PeerLinks
+from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.daemon.transfers.peers import PeerLinks
+from swarmcache.daemon.transfers.router import TransferRouter
 from swarmcache.daemon.upkeep.announce import ANNOUNCE_AGAIN_S, ANNOUNCED_AT_ONCE, Announcer
 from swarmcache.daemon.upkeep.maintenance import Maintenance
-from swarmcache.disk import Cache, ChunkSource, UserLimits, together
+from swarmcache.disk import Cache, UserLimits, together
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.http import serving_on
 from swarmcache.net.link import client_session
@@ -160,12 +161,9 @@ class Daemon:
             for each in self._groups.member_ids(version_id):
                 loop.call_soon_threadsafe(self._maintenance.check_unreadable, each)
 
-        def open_source(version_id: bytes) -> ChunkSource | None:
-            return self._groups.open_source(version_id) or self._packs.open_source(version_id)
-
         self._chunk_server = ChunkServer(
             self._keyring,
-            open_source,
+            lambda version_id: self._router.serving(version_id).open_source(version_id),
             read_files=cache.read_files,
             uploads_max=transfer.uploads_max,
             upload_rate_max_bytes_per_s=transfer.upload_rate_max_bytes_per_s,
@@ -210,12 +208,13 @@ class Daemon:
 
     def _build_parts(self, reader: SourceReader, stack: AsyncExitStack) -> None:
         context = self._context
-        self._transfers = Transfers(context)
-        self._maintenance = Maintenance(context, self._transfers)
-        self._io = ChunkIO(context, self._transfers, reader)
-        self._packs = PackTransfers(context, self._io)
-        self._groups = GroupTransfers(context, self._transfers, self._io, reader)
-        stack.push_async_callback(asyncio.to_thread, self._io.close)
+        io = ChunkIO(context, reader)
+        self._files = FileTransfers(context, io)
+        self._groups = GroupTransfers(context, self._files, io)
+        self._packs = PackTransfers(context, self._files, io)
+        self._router = TransferRouter(self._files, self._groups, self._packs)
+        self._maintenance = Maintenance(context, self._files)
+        stack.push_async_callback(asyncio.to_thread, io.close)
         stack.callback(context.state.stop_reading)
         stack.callback(self._driver.stop)
         self._peers = PeerLinks(context)
@@ -226,7 +225,7 @@ class Daemon:
         self._announcer = Announcer(context, self._tracker)
         self._status = StatusHandler(
             context,
-            self._transfers,
+            self._files,
             self._maintenance,
             self._tracker,
             self._chunk_server,
@@ -259,9 +258,9 @@ class Daemon:
         self, listener: socket.socket, udp_socket: socket.socket | None, stack: AsyncExitStack
     ) -> None:
         context = self._context
-        directories = Directories(context, SnapshotTransfers(context, self._transfers), self._packs)
+        directories = Directories(context, SnapshotTransfers(context, self._files), self._packs)
         dispatcher = build_dispatcher(
-            context, self._transfers, self._maintenance, self._status, directories, self._groups
+            context, self._files, self._maintenance, self._status, directories, self._groups
         )
         await stack.enter_async_context(serving_on(listener, context.rpc.application, 1024))
         stack.push_async_callback(self._peers.close)
@@ -278,7 +277,7 @@ class Daemon:
         self._tracker.start()
         self._maintenance.start()
         stack.push_async_callback(asyncio.to_thread, self._maintenance.stop)
-        stack.callback(self._transfers.stop)
+        stack.callback(self._files.stop)
 
     async def _start_gossip(self, sock: socket.socket, stack: AsyncExitStack) -> None:
         context, directories = self._context, self._maintenance.directories
@@ -332,20 +331,14 @@ class Daemon:
         match effect:
             case events.WarnUnreachable(lost=True) if self.shared is not None:
                 pass  # the peer's job has ended
-            case _ if isinstance(effect, PeerEffect):
+            case _ if isinstance(effect, events.PeerEffect):
                 self._peers.carry_out(effect)
             case events.SendToTracker():
                 self._tracker.send(effect.message)
-            case _ if self._groups.carry_out(effect) or self._packs.carry_out(effect):
-                pass
-            case events.FetchChunk():
-                self._io.fetch_chunk(effect)
-            case events.ReadRange():
-                self._io.read_range(effect)
+            case _ if isinstance(effect, events.TransferEffect):
+                self._router.carry_out(effect)
             case events.FetchFiles():
-                self._io.fetch_files(effect)
-            case _ if isinstance(effect, DiskEffect):
-                self._transfers.carry_out(effect)
+                self._files.fetch_batch(effect)
             case events.DetachReader():
                 self._groups.detach(effect)
             case events.KeepGroup():

@@ -12,19 +12,6 @@ from swarmcache.disk import User
 from swarmcache.protocol.control import Holders
 from swarmcache.protocol.status import Cluster
 
-Reply = (
-    events.AnswerCached
-    | events.AnswerOriginal
-    | events.AnswerFiles
-    | events.AnswerStatus
-    | events.AnswerHolders
-    | events.AnswerScan
-    | events.AnswerSlot
-    | events.AnswerNoSlot
-    | events.AddReplica
-    | events.RefuseReplica
-)
-
 
 class PendingRequests:
     """The requests of one daemon that its state machine may still reply to."""
@@ -52,7 +39,7 @@ class PendingRequests:
         _, user = self._waiters.get(number, (None, None))
         return [] if user is None else [user]
 
-    def deliver(self, reply: Reply) -> None:
+    def deliver(self, reply: events.Reply) -> None:
         """Pass a reply to its waiter. A reply to a request that has ended is dropped."""
         if reply.request in self._waiters:
             self._waiters[reply.request][0](reply)
@@ -62,9 +49,9 @@ class PendingRequests:
 
         Cancellation withdraws the request; ``cancel`` is passed on in that ``RequestGone``.
         """
-        future: asyncio.Future[Reply] = asyncio.Future()
+        future: asyncio.Future[events.Reply] = asyncio.Future()
 
-        def on_reply(reply: Reply) -> None:
+        def on_reply(reply: events.Reply) -> None:
             self.remove(number)
             if not future.done():
                 future.set_result(reply)

@@ -861,34 +861,32 @@ class WarnHung:
     file_server: str
 
 
-NodeEffect: TypeAlias = (
-    SendToTracker
-    | SendToPeer
-    | DialPeer
-    | HangUp
-    | ReserveSpace
-    | FetchChunk
-    | FetchFiles
-    | ReadRange
-    | PublishFile
-    | DropPartial
-    | LoadManifest
-    | AddReplica
-    | RefuseReplica
-    | CheckCopy
-    | AnnounceReplicas
-    | AnswerCached
+PeerEffect: TypeAlias = SendToPeer | DialPeer | HangUp | DistrustPeer | WarnUnreachable
+TransferEffect: TypeAlias = (
+    FetchChunk | ReadRange | ReserveSpace | PublishFile | DropPartial | LoadManifest
+)
+Reply: TypeAlias = (
+    AnswerCached
     | AnswerOriginal
-    | AnswerSlot
-    | AnswerNoSlot
+    | AnswerFiles
     | AnswerStatus
     | AnswerHolders
     | AnswerScan
-    | AnswerFiles
+    | AnswerSlot
+    | AnswerNoSlot
+    | AddReplica
+    | RefuseReplica
+)
+NodeEffect: TypeAlias = (
+    PeerEffect
+    | TransferEffect
+    | Reply
+    | SendToTracker
+    | FetchFiles
+    | CheckCopy
+    | AnnounceReplicas
     | DetachReader
     | KeepGroup
     | ForgetGroup
-    | DistrustPeer
-    | WarnUnreachable
     | WarnHung
 )

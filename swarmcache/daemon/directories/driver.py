@@ -32,10 +32,10 @@ from swarmcache.core.directories.snapshot import (
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.filler import Filler
-from swarmcache.daemon.directories.packs import PackTransfers
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.sources.identity import LOCAL_FILE_SYSTEMS
+from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.disk import User
 from swarmcache.errors import (
     BadMessage,

@@ -17,7 +17,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.events import Origin, SegmentFilled
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.daemon.directories.channel import Channel
-from swarmcache.daemon.directories.packs import PackTransfers
+from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
 from swarmcache.storage.directories.store import Build
 

@@ -25,7 +25,7 @@ from swarmcache.core.node.events import (
     ScanWanted,
 )
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.errors import LocalError, NotCached
 from swarmcache.protocol.control import SnapshotId
 from swarmcache.storage.fs.disk_calls import disk_errors
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 class SnapshotTransfers:
     """The scans and snapshots of one daemon."""
 
-    def __init__(self, context: Context, transfers: Transfers) -> None:
+    def __init__(self, context: Context, transfers: FileTransfers) -> None:
         self._context = context
         self._cache = context.cache
         self._transfers = transfers

@@ -23,7 +23,7 @@ from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.stored.files import Verifier
 from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, Stored
 from swarmcache.daemon.stored.selection import Selection
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import User
 from swarmcache.errors import LocalError
@@ -49,7 +49,9 @@ PINNED_ENOUGH = "users may pin at most half of the cache"
 class CacheHandler:
     """Handles ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify``."""
 
-    def __init__(self, context: Context, transfers: Transfers, maintenance: Maintenance) -> None:
+    def __init__(
+        self, context: Context, transfers: FileTransfers, maintenance: Maintenance
+    ) -> None:
         self._context = context
         self._cache = context.cache
         self._state = context.state

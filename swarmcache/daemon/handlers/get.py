@@ -29,7 +29,7 @@ from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit, file_server, late, no_response
 from swarmcache.daemon.sources.adoption import adopted_version
 from swarmcache.daemon.sources.examiner import SourceFile, is_current, same_version
-from swarmcache.daemon.transfers.files import Transfer, Transfers
+from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.transfers.rereads import REREADS_MAX, Histories, Reread
 from swarmcache.disk import Cache, User
 from swarmcache.errors import (
@@ -80,7 +80,7 @@ class Miss:
 class GetHandler:
     """Handles ``Get`` and ``Release``."""
 
-    def __init__(self, context: Context, transfers: Transfers) -> None:
+    def __init__(self, context: Context, transfers: FileTransfers) -> None:
         self.context = context
         self.transfers = transfers
         self.holds = Holds(context.cache)
@@ -328,7 +328,7 @@ class WaitingGet:
         else:
             self._end(Original(reply.reason, reply.source_changed, reply.reason_code))
 
-    async def _hand_out(self, transfer: Transfer) -> None:
+    async def _hand_out(self, transfer: FileTransfer) -> None:
         if self._ended():
             return
         version = self._source.version

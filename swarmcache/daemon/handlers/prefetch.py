@@ -33,7 +33,7 @@ from swarmcache.daemon.handlers.status import done_bytes
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.sources.examiner import SourceFile
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import User
 from swarmcache.errors import (
     BadMessage,
@@ -102,7 +102,9 @@ class WantedFile:
 class PrefetchHandler:
     """Handles the local request and serves the ``prefetch`` RPC."""
 
-    def __init__(self, context: Context, transfers: Transfers, directories: Directories) -> None:
+    def __init__(
+        self, context: Context, transfers: FileTransfers, directories: Directories
+    ) -> None:
         self._placer = DirectoryPlacer(directories)
         self._context = context
         self._cache = context.cache

@@ -17,7 +17,7 @@ from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.local.ipc import LocalServer
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.errors import ReasonCode
@@ -26,7 +26,7 @@ from swarmcache.protocol import local
 
 def build_dispatcher(
     context: Context,
-    transfers: Transfers,
+    transfers: FileTransfers,
     maintenance: Maintenance,
     status: StatusHandler,
     directories: Directories,

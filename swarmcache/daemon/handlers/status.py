@@ -18,7 +18,7 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.local.source_waits import file_server
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import together
 from swarmcache.errors import LocalError
@@ -33,7 +33,7 @@ class StatusHandler:
     def __init__(
         self,
         context: Context,
-        transfers: Transfers,
+        transfers: FileTransfers,
         maintenance: Maintenance,
         tracker: TrackerClient,
         chunk_server: ChunkServer,

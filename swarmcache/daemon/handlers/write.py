@@ -45,7 +45,7 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile, Credentials, acting_as
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import no_response
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.replica_copy import ReplicaCopy, Waits, is_replica
 from swarmcache.disk import User
 from swarmcache.errors import (
@@ -88,7 +88,7 @@ class Offer:
 class WriteHandler:
     """Handles ``WriteSlot``, ``SlotHeard`` and ``OfferReplica``."""
 
-    def __init__(self, context: Context, transfers: Transfers) -> None:
+    def __init__(self, context: Context, transfers: FileTransfers) -> None:
         self._context = context
         self._cache = context.cache
         self._submit = context.submit

@@ -167,14 +167,14 @@ class SourceReader:
 
     def __init__(self, config: Config) -> None:
         self._mounts = MountTable()
-        self._threads = stream_threads()
+        self.threads = stream_threads()
         self.window = lru_cache(WINDOWS_MAX)(
             lambda name, _version_id: ReadWindow(config.file_server_settings(name).streams_max)
         )
 
     def close(self) -> None:
         """Close the mount table, and let the idle threads end."""
-        self._threads.close(0.0)
+        self.threads.close(0.0)
         self._mounts.close()
 
     def is_remote(self, path: bytes) -> bool:
@@ -184,37 +184,6 @@ class SourceReader:
             return find_mount(self._mounts.current(), path).remote
         except SourceUnreadable:  # unmounted since it was opened
             return False
-
-    def access(
-        self, lease_valid: Callable[[], bool], progressed: Callable[[], bool]
-    ) -> SourceAccess:
-        return SourceAccess(self._threads, lease_valid, progressed)
-
-    def read_range(
-        self,
-        file_server: str,
-        fd: int,
-        version: FileVersion,
-        layout: ChunkLayout,
-        first: int,
-        count: int,
-        sink: RangeSink,
-        client: Credentials | None = None,
-    ) -> int:
-        """See the function ``read_range``. Thread-safe."""
-        direct = self.is_remote(version.path)
-        return read_range(
-            fd,
-            version,
-            layout,
-            first,
-            count,
-            sink,
-            window=self.window(file_server, version.version_id),
-            direct=direct,
-            client=client if direct else None,
-            threads=self._threads,
-        )
 
 
 def stream_threads() -> BulkheadPool:

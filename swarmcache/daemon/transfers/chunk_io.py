@@ -8,23 +8,19 @@ from __future__ import annotations
 
 import logging
 import os
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from functools import lru_cache
 from functools import partial as bind
 
 from swarmcache import errors
-from swarmcache.base.clock import now_s
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile, chunk_digests
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, SmallFile
 from swarmcache.core.node import events
+from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.credentials import ClientFile
-from swarmcache.daemon.sources.reader import RangeSink, SourceReader
-from swarmcache.daemon.transfers.files import Transfers
-from swarmcache.daemon.transfers.predecessors import Predecessors
-from swarmcache.disk import Partial, User
+from swarmcache.daemon.sources.reader import SourceReader
+from swarmcache.disk import User
 from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
 from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, Timing, threads_per_stream
 from swarmcache.net.link import address_of
@@ -37,6 +33,8 @@ log = logging.getLogger(__name__)
 
 BATCH_THREADS = 2  # one receives while the other writes; more would only contend for the GIL
 SOURCE_ERRORS = errors.SourceChanged | errors.SourceFailed | errors.LeaseExpired
+
+OnStored = Callable[[Sequence[bytes]], None]  # gets the version ids of a batch's new replicas
 
 
 @lru_cache(1024)  # parsing an address for every chunk shows in profiles
@@ -56,13 +54,12 @@ def read_failure(effect: events.ReadRange, error: BaseException) -> events.Range
 
 
 class ChunkIO:
-    """Carries out ``FetchChunk``, ``ReadRange`` and ``FetchFiles``."""
+    """The connections and threads that all kinds of transfer share."""
 
-    def __init__(self, context: Context, transfers: Transfers, reader: SourceReader) -> None:
+    def __init__(self, context: Context, reader: SourceReader) -> None:
         self._context = context
         self._submit = context.submit
-        self._transfers = transfers
-        self._reader = reader
+        self.reader = reader
         transfer = context.config.transfer
         self._fetcher = ChunkFetcher(
             context.keyring,
@@ -80,38 +77,7 @@ class ChunkIO:
 
     # --- chunks from peers ----------------------------------------------------------------------
 
-    def fetch_chunk(self, effect: events.FetchChunk) -> None:
-        """Copy the run from an older local copy if one has it, and else fetch it from a peer."""
-        transfer = self._transfers[effect.version_id]
-        partial, older = transfer.partial, transfer.predecessors
-        assert partial is not None, "fetching a chunk without reserved space"
-        if older is not None and (holder := older.holder(effect.chunk, effect.digest)):
-            self._context.spawn(self._reuse_chunk(older, holder, partial, effect))
-        else:
-            self._fetch_into(partial, effect)
-
-    async def _reuse_chunk(
-        self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
-    ) -> None:
-        try:
-            copy = bind(older.copy_run, holder, effect.chunk, effect.digest, partial)
-            if await self._context.on_all_disks(copy):
-                chunk = (effect.version_id, effect.chunk, effect.address.node)
-                self._submit(events.ChunkArrived(*chunk, reused=True))
-                return
-        except LocalError as error:
-            log.info("cannot take a chunk from an older copy: %s", error)
-        older.manifests.pop(holder, None)  # not tried again
-        self._fetch_into(partial, effect)
-
-    def _fetch_into(self, partial: Partial, effect: events.FetchChunk) -> None:
-        def write(data: memoryview) -> None:
-            if not partial.complete:  # a duplicate may arrive after publication
-                partial.write_run(effect.chunk, data, effect.digest)
-
-        self.fetch_from_peer(effect, write, bind(chunk_digests, partial.layout.chunk_size_bytes))
-
-    def fetch_from_peer(
+    def fetch(
         self,
         effect: events.FetchChunk,
         write: Callable[[memoryview], None],
@@ -176,82 +142,51 @@ class ChunkIO:
 
     # --- ranges from the file server ------------------------------------------------------------
 
-    def read_range(self, effect: events.ReadRange) -> None:
-        """Read a leased range through a client's file descriptor."""
-        source = self._transfers[effect.version_id].borrow_file()
+    def read_range(
+        self,
+        effect: events.ReadRange,
+        read: Callable[[Fetching], tuple[int, float]],
+        release: Callable[[], object],
+        submit: Callable[[events.NodeEvent], None],
+    ) -> None:
+        """Call ``read`` in a thread. It returns the bytes read and the time taken.
+
+        Whatever fails, ``release`` and then ``submit`` with the outcome follow, in any thread.
+        """
         fetching = self._context.state.fetching(effect.version_id)
         assert fetching is not None, "reading a file that is not wanted"
+        version_id, lease_id = effect.version_id, effect.lease_id
+
+        def run() -> tuple[int, float]:
+            try:
+                return read(fetching)
+            finally:
+                release()
+
+        def ended(future: Future[tuple[int, float]]) -> None:
+            if future.cancelled():
+                return
+            if (error := future.exception()) is None:
+                read_bytes, elapsed_s = future.result()
+                self._context.traffic.read_bytes += read_bytes
+                submit(events.RangeReadDone(version_id, lease_id, read_bytes, elapsed_s))
+                return
+            if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
+                submit(events.WriteFailed(version_id, str(error), error.reason_code))
+            submit(read_failure(effect, error))
+
         # The bulkhead is the file server, not the user: the first requester's reads may hang while
         # others need the file. All private mounts of one user count as one file server.
         bulkhead = fetching.version.home or fetching.file_server
-        read = bind(self._read, effect, source, fetching.version, fetching.file_server)
-        ended = bind(self._range_ended, effect, source)
         try:
-            self._context.threads.read.submit(bulkhead, fetching.user, read, then=ended)
+            self._context.threads.read.submit(bulkhead, fetching.user, run, then=ended)
         except NoThread as error:
-            source.release()
-            self._submit(events.RangeReadFailed(effect.version_id, effect.lease_id, str(error)))
-
-    def _read(
-        self, effect: events.ReadRange, source: ClientFile, version: FileVersion, file_server: str
-    ) -> tuple[int, float]:
-        """Runs in a thread and releases ``source``. Returns the bytes read and the time taken."""
-        time.sleep(version.settled_in_s(time.time_ns()))
-        began_s = time.monotonic()
-        context, lease_id = self._context, effect.lease_id
-        kept_bytes = 0
-        try:
-            partial = self._transfers.partial(effect.version_id)
-            if partial is None:
-                raise errors.LeaseExpired("the download was abandoned before its range was read")
-
-            def on_chunks(digests: Mapping[int, bytes]) -> None:
-                nonlocal kept_bytes
-                partial.commit_chunks(digests)
-                kept_bytes += sum(map(partial.layout.length_bytes, digests))
-                context.submit_from_thread(events.ChunksRead(effect.version_id, lease_id, digests))
-
-            sink = RangeSink(
-                lambda: context.state.may_read(lease_id, now_s()),
-                partial.write_piece,
-                on_chunks,
-                lambda: context.state.read_progressed(lease_id, now_s()),
-            )
-            extent = (partial.version, partial.layout, effect.first, effect.count)
-            read_bytes = self._reader.read_range(
-                file_server, source.fd, *extent, sink, source.client
-            )
-            return read_bytes, time.monotonic() - began_s
-        except SwarmcacheError:
-            context.traffic.read_bytes += kept_bytes  # ``_range_ended`` counts whole ranges
-            raise
-        finally:
-            source.release()
-
-    def _range_ended(
-        self, effect: events.ReadRange, source: ClientFile, future: Future[tuple[int, float]]
-    ) -> None:
-        """May run in any thread."""
-        if future.cancelled():
-            return
-        submit = self._context.submit_from_thread
-        lease = (effect.version_id, effect.lease_id)
-        error = future.exception()
-        if error is None:
-            read_bytes, elapsed_s = future.result()
-            self._context.traffic.read_bytes += read_bytes
-            submit(events.RangeReadDone(*lease, read_bytes, elapsed_s))
-            return
-        if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
-            submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
-        if isinstance(error, errors.SourceFailed):
-            failed = bind(self._transfers.read_failed, effect.version_id, source, str(error))
-            self._context.loop.call_soon_threadsafe(failed)
-        submit(read_failure(effect, error))
+            release()
+            self._submit(read_failure(effect, error))
 
     # --- batches of small files from peers ------------------------------------------------------
 
-    def fetch_files(self, effect: events.FetchFiles) -> None:
+    def fetch_files(self, effect: events.FetchFiles, stored: OnStored) -> None:
         """One thread reserves, receives, verifies and publishes a batch, which saves hand-offs."""
         users = self._context.pending.users(effect.request)
         try:
@@ -261,7 +196,7 @@ class ChunkIO:
         else:
             loop = self._context.loop
             future.add_done_callback(
-                lambda _: loop.call_soon_threadsafe(self._batch_ended, effect, future)
+                lambda _: loop.call_soon_threadsafe(self._batch_ended, effect, future, stored)
             )
 
     def _fetch_batch(self, effect: events.FetchFiles, users: Sequence[User]) -> events.FilesArrived:
@@ -287,7 +222,9 @@ class ChunkIO:
                 self._fetcher.fetch_files(address, wanted, install, *timeouts)
         return events.FilesArrived(effect.fetch, effect.address.node, installed, size_bytes)
 
-    def _batch_ended(self, effect: events.FetchFiles, future: Future[events.FilesArrived]) -> None:
+    def _batch_ended(
+        self, effect: events.FetchFiles, future: Future[events.FilesArrived], stored: OnStored
+    ) -> None:
         if future.cancelled():
             return
         node = effect.address.node
@@ -297,8 +234,7 @@ class ChunkIO:
                 arrived = future.result()
                 self._submit(arrived)
                 self._context.traffic.received_bytes[node] += arrived.size_bytes
-                self._transfers.files_arrived(arrived.version_ids)
-                self._transfers.sync_files(arrived.version_ids)
+                stored(arrived.version_ids)
             case FileCorrupt():
                 self._submit(events.FilesCorrupt(*batch, error.version_id))
             case errors.PeerBusy():

@@ -1,4 +1,4 @@
-"""Owns each download, from the first request to the fsync of the finished copy.
+"""Owns the download of each file, from the first request to the fsync of the finished copy.
 
 The state machine decides; ``chunk_io.py`` moves the bytes. Disk work on one file version runs in
 the order of its effects, and every ``LocalError`` becomes an event or a log line.
@@ -12,21 +12,27 @@ import asyncio
 import logging
 import os
 import threading
+import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial as bind
 from typing import Any
 
-from swarmcache.chunks import FileVersion
+from swarmcache.base.clock import now_s
+from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.node import events
 from swarmcache.core.node.batches import SMALL_MAX_BYTES
+from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.sources.examiner import SourceFile
+from swarmcache.daemon.sources.reader import RangeSink, read_range
+from swarmcache.daemon.transfers.chunk_io import ChunkIO
 from swarmcache.daemon.transfers.predecessors import Predecessors
-from swarmcache.disk import Partial, User
-from swarmcache.errors import DiskFailed, LocalError
+from swarmcache.disk import ChunkSource, Partial, User
+from swarmcache.errors import DiskFailed, LeaseExpired, LocalError, SourceFailed, SwarmcacheError
 from swarmcache.storage.directories.packs import is_pack
 from swarmcache.storage.replicas.replica_store import Damaged
 
@@ -44,11 +50,10 @@ REOPEN_MAX_S = 3.0
 RECENT_MAX = 4096
 
 Task = asyncio.Task[None]
-DiskEffect = events.ReserveSpace | events.PublishFile | events.DropPartial | events.LoadManifest
 
 
 @dataclass(slots=True)
-class Transfer:
+class FileTransfer:
     """The resources of one download."""
 
     size_bytes: int = 0
@@ -72,14 +77,15 @@ class Transfer:
         return file
 
 
-class Transfers:
+class FileTransfers:
     """The downloads of one daemon, by version id."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, io: ChunkIO) -> None:
+        self._io = io
         self._context = context
         self._cache = context.cache
         self._submit = context.submit
-        self._transfers: dict[bytes, Transfer] = {}
+        self._transfers: dict[bytes, FileTransfer] = {}
         self._recent: OrderedDict[bytes, None] = OrderedDict()
         self._tail: dict[bytes, Task] = {}  # the last disk task queued for each file version
         self._unsynced: set[bytes] = set()  # for the next fsync
@@ -88,7 +94,7 @@ class Transfers:
         self._sync_tasks: set[Task | None] = set()  # their copies are published, but not durable
         self._stopping = threading.Event()
 
-    def __getitem__(self, version_id: bytes) -> Transfer:
+    def __getitem__(self, version_id: bytes) -> FileTransfer:
         return self._transfers[version_id]
 
     def stop(self) -> None:
@@ -133,7 +139,7 @@ class Transfers:
         version = source.version
         if reader is not None and link:
             self._try_batch(version, reader[0])
-        transfer = self._transfers.setdefault(version.version_id, Transfer(version.size_bytes))
+        transfer = self._transfers.setdefault(version.version_id, FileTransfer(version.size_bytes))
         if reader is not None:
             user, file = reader
             transfer.users[user.uid] = user
@@ -162,24 +168,12 @@ class Transfers:
         file_server = self._context.examiner.file_server(version)
         if file_server is None or is_pack(version):
             return  # the next request for the file supplies it
-        transfer = self._transfers.setdefault(version.version_id, Transfer())
+        transfer = self._transfers.setdefault(version.version_id, FileTransfer())
         for user in damaged.users:
             transfer.users.setdefault(user.uid, user)
         name = damaged.users[0].name if damaged.users else ""
         self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
         self.release_if_unwanted(version.version_id)
-
-    def read_failed(self, version_id: bytes, file: ClientFile, reason: str) -> None:
-        """Count a failed read against a borrowed file descriptor."""
-        transfer = self._transfers.get(version_id)
-        fetching = self._context.state.fetching(version_id)
-        if transfer is None or fetching is None:
-            return
-        for uid, each in transfer.files.items():
-            if each is file:
-                transfer.failures[uid] += 1
-                path = os.fsdecode(fetching.version.path)
-                log.warning("reading %r for uid %d: %s", path, uid, reason)
 
     def _end(self, version_id: bytes) -> list[Task]:
         """End a download, unless it is wanted again. Returns the tasks that reply to clients."""
@@ -198,30 +192,131 @@ class Transfers:
 
     # --- effects --------------------------------------------------------------------------------
 
-    def carry_out(self, effect: DiskEffect) -> None:
-        match effect:
-            case events.ReserveSpace():
-                self._enqueue(effect.version.version_id, self._reserve(effect), events.SpaceRefused)
-            case events.PublishFile(version_id=version_id):
-                transfer = self._transfers[version_id]
-                fetching = self._context.state.fetching(version_id)
-                if fetching is not None and fetching.download is not None:
-                    transfer.from_peers_bytes = fetching.download.from_peers_bytes
-                    transfer.from_file_server_bytes = fetching.download.from_file_server_bytes
-                publish = self._publish(transfer, list(transfer.users.values()))
-                self._enqueue(version_id, publish, events.PublishFailed)
-            case events.DropPartial(version_id=version_id):
-                partial = self.partial(version_id)
-                if partial is not None:
-                    self._transfers[version_id].partial = None
-                self._end(version_id)
-                self._enqueue(version_id, self._drop(version_id, partial, keep=effect.keep))
-            case events.LoadManifest(version_id=version_id):
-                load = self._load_manifest(version_id)
-                if self._tail.get(version_id) in self._sync_tasks:
-                    self._context.spawn(load)  # peers wait for it, and an fsync can take minutes
-                else:
-                    self._enqueue(version_id, load)
+    def reserve(self, effect: events.ReserveSpace) -> None:
+        self._enqueue(effect.version.version_id, self._reserve(effect), events.SpaceRefused)
+
+    def publish(self, version_id: bytes) -> None:
+        transfer = self._transfers[version_id]
+        fetching = self._context.state.fetching(version_id)
+        if fetching is not None and fetching.download is not None:
+            transfer.from_peers_bytes = fetching.download.from_peers_bytes
+            transfer.from_file_server_bytes = fetching.download.from_file_server_bytes
+        publish = self._publish(transfer, list(transfer.users.values()))
+        self._enqueue(version_id, publish, events.PublishFailed)
+
+    def drop(self, effect: events.DropPartial) -> None:
+        version_id = effect.version_id
+        if (partial := self.partial(version_id)) is not None:
+            self._transfers[version_id].partial = None
+        self._end(version_id)
+        self._enqueue(version_id, self._drop(version_id, partial, keep=effect.keep))
+
+    def load_manifest(self, version_id: bytes) -> None:
+        load = self._load_manifest(version_id)
+        if self._tail.get(version_id) in self._sync_tasks:
+            self._context.spawn(load)  # peers wait for it, and an fsync can take minutes
+        else:
+            self._enqueue(version_id, load)
+
+    def open_source(self, version_id: bytes) -> ChunkSource | None:
+        return self._cache.open_source(version_id)
+
+    def fetch(self, effect: events.FetchChunk) -> None:
+        """Copy the run from an older local copy if one has it, and else fetch it from a peer."""
+        transfer = self._transfers[effect.version_id]
+        partial, older = transfer.partial, transfer.predecessors
+        assert partial is not None, "fetching a chunk without reserved space"
+        if older is not None and (holder := older.holder(effect.chunk, effect.digest)):
+            self._context.spawn(self._reuse_chunk(older, holder, partial, effect))
+        else:
+            self._fetch_into(partial, effect)
+
+    async def _reuse_chunk(
+        self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
+    ) -> None:
+        try:
+            copy = bind(older.copy_run, holder, effect.chunk, effect.digest, partial)
+            if await self._context.on_all_disks(copy):
+                chunk = (effect.version_id, effect.chunk, effect.address.node)
+                self._submit(events.ChunkArrived(*chunk, reused=True))
+                return
+        except LocalError as error:
+            log.info("cannot take a chunk from an older copy: %s", error)
+        older.manifests.pop(holder, None)  # not tried again
+        self._fetch_into(partial, effect)
+
+    def _fetch_into(self, partial: Partial, effect: events.FetchChunk) -> None:
+        def write(data: memoryview) -> None:
+            if not partial.complete:  # a duplicate may arrive after publication
+                partial.write_run(effect.chunk, data, effect.digest)
+
+        self._io.fetch(effect, write, bind(chunk_digests, partial.layout.chunk_size_bytes))
+
+    def read(self, effect: events.ReadRange) -> None:
+        """Read a leased range through a client's file descriptor."""
+        source = self._transfers[effect.version_id].borrow_file()
+        read = bind(self._read, effect, source)
+        self._io.read_range(effect, read, source.release, self._context.submit_from_thread)
+
+    def _read(
+        self, effect: events.ReadRange, source: ClientFile, fetching: Fetching
+    ) -> tuple[int, float]:
+        """Runs in a thread."""
+        time.sleep(fetching.version.settled_in_s(time.time_ns()))
+        began_s = time.monotonic()
+        context, version_id, lease_id = self._context, effect.version_id, effect.lease_id
+        kept_bytes = 0
+        if (partial := self.partial(version_id)) is None:
+            raise LeaseExpired("the download was abandoned before its range was read")
+
+        def on_chunks(digests: Mapping[int, bytes]) -> None:
+            nonlocal kept_bytes
+            partial.commit_chunks(digests)
+            kept_bytes += sum(map(partial.layout.length_bytes, digests))
+            context.submit_from_thread(events.ChunksRead(version_id, lease_id, digests))
+
+        sink = RangeSink(
+            lambda: context.state.may_read(lease_id, now_s()),
+            partial.write_piece,
+            on_chunks,
+            lambda: context.state.read_progressed(lease_id, now_s()),
+        )
+        reader = self._io.reader
+        extent = (source.fd, partial.version, partial.layout, effect.first, effect.count)
+        direct = reader.is_remote(partial.version.path)
+        client = source.client if direct else None
+        window = reader.window(fetching.file_server, version_id)
+        try:
+            read_bytes = read_range(
+                *extent, sink, window=window, direct=direct, client=client, threads=reader.threads
+            )
+        except SwarmcacheError as error:
+            context.traffic.read_bytes += kept_bytes  # ``ChunkIO`` counts whole ranges
+            if isinstance(error, SourceFailed):
+                context.loop.call_soon_threadsafe(self._read_failed, version_id, source, str(error))
+            raise
+        return read_bytes, time.monotonic() - began_s
+
+    def _read_failed(self, version_id: bytes, file: ClientFile, reason: str) -> None:
+        """Count a failed read against a borrowed file descriptor."""
+        transfer = self._transfers.get(version_id)
+        fetching = self._context.state.fetching(version_id)
+        if transfer is None or fetching is None:
+            return
+        for uid, each in transfer.files.items():
+            if each is file:
+                transfer.failures[uid] += 1
+                path = os.fsdecode(fetching.version.path)
+                log.warning("reading %r for uid %d: %s", path, uid, reason)
+
+    # --- files that arrive without a partial file -------------------------------------------------
+
+    def fetch_batch(self, effect: events.FetchFiles) -> None:
+        def stored(version_ids: Sequence[bytes]) -> None:
+            self.files_arrived(version_ids)
+            self.sync_files(version_ids)
+
+        self._io.fetch_files(effect, stored)
 
     def add_replica(self, version_id: bytes, make: Coroutine[Any, Any, None]) -> None:
         """Carry out ``AddReplica``. ``make`` creates the replica or raises LocalError."""
@@ -249,6 +344,8 @@ class Transfers:
                     del self._tail[version_id]
 
         task.add_done_callback(ended)
+
+    # --- disk work --------------------------------------------------------------------------------
 
     def _enqueue(
         self,
@@ -284,7 +381,7 @@ class Transfers:
         except LocalError as error:
             self._submit(events.SpaceRefused(version_id, str(error), error.reason_code))
             return
-        transfer = self._transfers.setdefault(version_id, Transfer())
+        transfer = self._transfers.setdefault(version_id, FileTransfer())
         transfer.partial, transfer.predecessors = partial, predecessors
         older = tuple(it.digests for it in predecessors.manifests.values()) if predecessors else ()
         self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes, older))
@@ -327,7 +424,7 @@ class Transfers:
                 break
         return digests
 
-    async def _publish(self, transfer: Transfer, users: Sequence[User]) -> None:
+    async def _publish(self, transfer: FileTransfer, users: Sequence[User]) -> None:
         partial = transfer.partial
         assert partial is not None, "publishing without a partial file"
         version_id = partial.version.version_id

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial as bind
 
@@ -17,14 +16,15 @@ from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, SmallFile, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
 from swarmcache.core.node import events
+from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
-from swarmcache.daemon.sources.reader import Source, SourceReader
-from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO, read_failure
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.sources.reader import Source, SourceAccess
+from swarmcache.daemon.transfers.chunk_io import ChunkIO
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource, User
-from swarmcache.errors import LocalError, NoThread, SourceFailed, SwarmcacheError
+from swarmcache.errors import LocalError, SourceChanged, SourceFailed
 from swarmcache.net.buffer_pool import BufferPool
 from swarmcache.storage.downloads.group_files import GroupFiles, GroupSource, GroupWriter
 
@@ -59,15 +59,13 @@ class _Download:
 class GroupTransfers:
     """The groups of one daemon."""
 
-    def __init__(
-        self, context: Context, transfers: Transfers, io: ChunkIO, reader: SourceReader
-    ) -> None:
+    def __init__(self, context: Context, transfers: FileTransfers, io: ChunkIO) -> None:
         self._context = context
         self._cache = context.cache
         self._submit = context.submit
         self._transfers = transfers
         self._io = io
-        self._reader = reader
+        self._reader = io.reader
         self._buffers = BufferPool(READ_BUFFERS_MAX_BYTES)
         self._lent: dict[int, LentFiles] = {}  # by request
         self._downloads: dict[bytes, _Download] = {}
@@ -95,54 +93,12 @@ class GroupTransfers:
         self._lent[number] = lent
         self._submit(events.FilesWanted(number, versions, file_server, lent.user.name))
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
-        """The chunks of a group, for an upload thread; None for any other file version."""
-        if (files := self._served.get(version_id)) is None:
-            return None
-        broken = bind(self._context.submit_from_thread, events.ReplicaDropped(version_id))
-        return GroupSource(files, self._cache.open_source, broken)
-
-    def member_ids(self, version_id: bytes) -> Sequence[bytes]:
-        """The replicas that a file version is served from."""
-        files = self._served.get(version_id)
-        return [version_id] if files is None else files.member_ids
-
-    def detach(self, effect: events.DetachReader) -> None:
-        if (fence := self._fences.get(effect.lease_id)) is not None:
-            fence.close(bind(self._submit_after_stores, events.ReaderDetached(effect.lease_id)))
-
-    def keep(self, effect: events.KeepGroup) -> None:
-        if effect.version_id not in self._served:
-            self._offered[effect.version_id] = effect.member_ids
-
-    def forget(self, effect: events.ForgetGroup) -> None:
-        self._served.pop(effect.version_id, None)
-        self._offered.pop(effect.version_id, None)
-
-    def carry_out(self, effect: events.NodeEffect) -> bool:
-        """Carry out an effect if its file version is a group, and return whether it does."""
-        match effect:
-            case events.FetchChunk() if download := self._downloads.get(effect.version_id):
-                self._fetch(download, effect)
-            case events.ReadRange() if download := self._downloads.get(effect.version_id):
-                self._read_range(download, effect)
-            case events.ReserveSpace(version=Group() as group):
-                self._begin(group, self._lent[group.request])
-            case events.PublishFile() if effect.version_id in self._downloads:
-                self._end(effect.version_id)
-                self._submit(events.FilePublished(effect.version_id))
-            case events.DropPartial() if effect.version_id in self._downloads:
-                self._end(effect.version_id)
-                self._served.pop(effect.version_id, None)
-            case events.LoadManifest(version_id=key) if key in self._served or key in self._offered:
-                self._context.spawn(self._load_manifest(key))
-            case _:
-                return False
-        return True
-
     # --- start and end ----------------------------------------------------------------------------
 
-    def _begin(self, group: Group, lent: LentFiles) -> None:
+    def reserve(self, effect: events.ReserveSpace) -> None:
+        group = effect.version
+        assert isinstance(group, Group)
+        lent = self._lent[group.request]
         lent.owner.retain()
         for member_id in group.member_ids:  # not evicted while peers need them
             self._cache.hold(member_id)
@@ -167,6 +123,14 @@ class GroupTransfers:
             return
         self._submit(events.SpaceReserved(group.version_id, group.layout.chunk_size_bytes))
         self._submit(events.ChunksRecovered(group.version_id, {}))
+
+    def publish(self, version_id: bytes) -> None:
+        self._end(version_id)
+        self._submit(events.FilePublished(version_id))
+
+    def drop(self, effect: events.DropPartial) -> None:
+        self._end(effect.version_id)
+        self._served.pop(effect.version_id, None)
 
     def _end(self, version_id: bytes) -> None:
         download = self._downloads.pop(version_id)
@@ -199,7 +163,8 @@ class GroupTransfers:
 
     # --- from peers -------------------------------------------------------------------------------
 
-    def _fetch(self, download: _Download, effect: events.FetchChunk) -> None:
+    def fetch(self, effect: events.FetchChunk) -> None:
+        download = self._downloads[effect.version_id]
         group, layout = download.group, download.group.layout
         start = layout.offset_bytes(effect.chunk)
         members: dict[int, SmallFile] = {}
@@ -219,30 +184,30 @@ class GroupTransfers:
             self._store(download, digests, members, read=False)
             members.clear()
 
-        self._io.fetch_from_peer(effect, write, digest_of)
+        self._io.fetch(effect, write, digest_of)
 
     # --- from the file server ---------------------------------------------------------------------
 
-    def _read_range(self, download: _Download, effect: events.ReadRange) -> None:
-        fetching = self._context.state.fetching(effect.version_id)
-        assert fetching is not None, "reading a group that is not wanted"
-        bulkhead = download.group.home or fetching.file_server  # as in ``ChunkIO.read_range``
-        read = bind(self._read, download, effect, fetching.file_server)
+    def read(self, effect: events.ReadRange) -> None:
+        download = self._downloads[effect.version_id]
         download.lent.owner.retain()
         self._fences[effect.lease_id] = StoreFence()
-        try:
-            self._context.threads.read.submit(
-                bulkhead, fetching.user, read, then=bind(self._range_ended, effect)
-            )
-        except NoThread as error:
+
+        def release() -> None:
             download.lent.owner.release()
             del self._fences[effect.lease_id]
-            self._submit(events.RangeReadFailed(effect.version_id, effect.lease_id, str(error)))
+
+        read = bind(self._read, download, effect)
+        self._io.read_range(effect, read, release, self._submit_after_stores)
+
+    def detach(self, effect: events.DetachReader) -> None:
+        if (fence := self._fences.get(effect.lease_id)) is not None:
+            fence.close(bind(self._submit_after_stores, events.ReaderDetached(effect.lease_id)))
 
     def _read(
-        self, download: _Download, effect: events.ReadRange, file_server: str
+        self, download: _Download, effect: events.ReadRange, fetching: Fetching
     ) -> tuple[int, float]:
-        """Runs in a thread and releases the files. Returns the bytes read and the time taken."""
+        """Runs in a thread."""
         group, layout, lent = download.group, download.group.layout, download.lent
         state, lease_id = self._context.state, effect.lease_id
         indexes: dict[ReadFile, int] = {}
@@ -269,39 +234,48 @@ class GroupTransfers:
                     indexes[ReadFile(source, chunk if index == members[-1] else None)] = index
             time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in indexes))
             began_s = time.monotonic()
-            access = self._reader.access(
+            access = SourceAccess(
+                self._reader.threads,
                 lambda: state.may_read(lease_id, now_s()),
                 lambda: state.read_progressed(lease_id, now_s()),
             )
-            window = self._reader.window(file_server, group.version_id)
+            window = self._reader.window(fetching.file_server, group.version_id)
             GroupReading(access, window, self._buffers, store).run(list(indexes), direct=direct)
             return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
-        finally:
-            lent.owner.release()
+        except SourceFailed as error:
+            # One unreadable file must not fail the others. This ends the group on every node.
+            raise SourceChanged(str(error)) from error
 
     def _submit_after_stores(self, event: events.NodeEvent) -> None:
         """From a thread. ``submit_from_thread`` could overtake ``_stored``."""
         self._context.loop.call_soon_threadsafe(self._submit, event)
 
-    def _range_ended(self, effect: events.ReadRange, future: Future[tuple[int, float]]) -> None:
-        """May run in any thread."""
-        del self._fences[effect.lease_id]
-        if future.cancelled():
-            return
-        submit, error = self._submit_after_stores, future.exception()
-        if error is None:
-            read_bytes, elapsed_s = future.result()
-            self._context.traffic.read_bytes += read_bytes
-            submit(events.RangeReadDone(effect.version_id, effect.lease_id, read_bytes, elapsed_s))
-            return
-        if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
-            submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
-        failed = read_failure(effect, error)
-        # One unreadable file must not fail the others. This ends the group on every node.
-        failed.source_changed |= isinstance(error, SourceFailed)
-        submit(failed)
-
     # --- serving ----------------------------------------------------------------------------------
+
+    def serves(self, version_id: bytes) -> bool:
+        return version_id in self._served or version_id in self._offered
+
+    def open_source(self, version_id: bytes) -> ChunkSource | None:
+        if (files := self._served.get(version_id)) is None:
+            return None
+        broken = bind(self._context.submit_from_thread, events.ReplicaDropped(version_id))
+        return GroupSource(files, self._cache.open_source, broken)
+
+    def member_ids(self, version_id: bytes) -> Sequence[bytes]:
+        """The replicas that a file version is served from."""
+        files = self._served.get(version_id)
+        return [version_id] if files is None else files.member_ids
+
+    def keep(self, effect: events.KeepGroup) -> None:
+        if effect.version_id not in self._served:
+            self._offered[effect.version_id] = effect.member_ids
+
+    def forget(self, effect: events.ForgetGroup) -> None:
+        self._served.pop(effect.version_id, None)
+        self._offered.pop(effect.version_id, None)
+
+    def load_manifest(self, version_id: bytes) -> None:
+        self._context.spawn(self._load_manifest(version_id))
 
     async def _load_manifest(self, version_id: bytes) -> None:
         if (member_ids := self._offered.get(version_id)) is not None:

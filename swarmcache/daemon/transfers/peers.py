@@ -16,14 +16,6 @@ from swarmcache.protocol.control import Message, NodeAddress, decode_between_nod
 
 log = logging.getLogger(__name__)
 
-PeerEffect = (
-    events.SendToPeer
-    | events.DialPeer
-    | events.HangUp
-    | events.DistrustPeer
-    | events.WarnUnreachable
-)
-
 
 class PeerLinks:
     """Carries out the effects that concern neighbours, and turns their messages into events."""
@@ -40,7 +32,7 @@ class PeerLinks:
         for link in list(self._links.values()):
             await link.wait_closed()
 
-    def carry_out(self, effect: PeerEffect) -> None:
+    def carry_out(self, effect: events.PeerEffect) -> None:
         match effect:
             case events.SendToPeer() if effect.node in self._links:
                 if self._encoded[0] is not effect.message:  # one message often goes to many peers

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from swarmcache.core.node.events import DiskMeasured, ReplicasLost, WriteFailed
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.upkeep.disk_health import DiskWatch
 from swarmcache.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
 from swarmcache.daemon.upkeep.scrub import Scrubber, Stopped
@@ -38,7 +38,7 @@ Result = TypeVar("Result")
 class Maintenance:
     """One per daemon. Call ``start``, and ``stop`` before the cache is closed."""
 
-    def __init__(self, context: Context, transfers: Transfers) -> None:
+    def __init__(self, context: Context, transfers: FileTransfers) -> None:
         self._context = context
         self._cache = cache = context.cache
         self._submit = context.submit

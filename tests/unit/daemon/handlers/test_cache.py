@@ -29,7 +29,7 @@ from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.local.user_names import user_name
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.stored import selection
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import Cache, Entry, User
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.local import (
@@ -90,7 +90,7 @@ class Daemon:
         self.context = a_context(
             self._handle, spawn=self._spawn, cache=cache, state=state, examiner=examiner
         )
-        handler = CacheHandler(self.context, Transfers(self.context), self)
+        handler = CacheHandler(self.context, FileTransfers(self.context, io=None), self)
         dispatcher = Dispatcher(self._spawn)
         dispatcher.route_async(AboutCache, handler.handle)
         self.socket = socket

@@ -42,7 +42,7 @@ from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.sources.examiner import SourceExaminer
-from swarmcache.daemon.transfers.files import Transfers
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import Cache, User
 from swarmcache.protocol import local as protocol
 from swarmcache.protocol.local import (
@@ -218,7 +218,10 @@ def test_losing_the_tracker_does_not_block_writers(mortal: Node, tmp_path: Path)
 def made(examiner: SourceExaminer, submit, cache=None):
     """The context of a write handler, and the function that takes its requests."""
     context = a_context(submit, examiner=examiner, cache=cache)
-    handler, dispatcher = WriteHandler(context, Transfers(context)), Dispatcher(context.spawn)
+    handler, dispatcher = (
+        WriteHandler(context, FileTransfers(context, io=None)),
+        Dispatcher(context.spawn),
+    )
     dispatcher.route(protocol.WriteSlot, handler.request_slot)
     dispatcher.route_async(OfferReplica, handler.add_replica)
     return context, dispatcher.dispatch

@@ -15,14 +15,13 @@ import pytest
 from swarmcache.core.node.events import (
     ChunksRecovered,
     DiskMeasured,
-    LoadManifest,
     ManifestLoaded,
     NodeEvent,
     ReserveSpace,
 )
 from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.transfers import files as transfers_module
-from swarmcache.daemon.transfers.files import Transfer, Transfers
+from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import Cache, Partial
 from swarmcache.errors import LocalError
@@ -61,7 +60,7 @@ class EndlessFile(Cache):
 async def test_a_cancelled_verification_stops_hashing(root: Path) -> None:
     cache = EndlessFile(root)
     context = context_of(cache, lambda _: None)
-    worker = Maintenance(context, Transfers(context))
+    worker = Maintenance(context, FileTransfers(context, io=None))
     task = asyncio.create_task(worker.verify(b"v" * 32))
     assert await asyncio.to_thread(cache.pieces.wait, DEADLINE_S)
 
@@ -111,7 +110,7 @@ async def test_copies_published_during_a_sync_share_the_next_one(root: Path) -> 
         """The replica already exists."""
 
     context = context_of(cache, lambda _: None, spawn)
-    worker = Transfers(context)
+    worker = FileTransfers(context, io=None)
     first, *others = [bytes([number]) * 32 for number in range(1, 7)]
 
     worker.add_replica(first, made())
@@ -145,12 +144,12 @@ async def test_a_hung_reply_does_not_block_the_sync(
         """The replica already exists."""
 
     context = context_of(cache, machine.submit, tasks.spawn)
-    worker = Transfers(context)
+    worker = FileTransfers(context, io=None)
     version_id = b"v" * 32
-    worker._transfers[version_id] = Transfer(replies=[hanging])
+    worker._transfers[version_id] = FileTransfer(replies=[hanging])
 
     worker.add_replica(version_id, made())
-    worker.carry_out(LoadManifest(version_id))
+    worker.load_manifest(version_id)
     await asyncio.wait_for(machine.manifest_loaded.wait(), DEADLINE_S)
 
     assert cache.synced == [[version_id]]
@@ -172,7 +171,7 @@ async def test_a_disk_is_measured_although_its_maintenance_fails(root: Path) -> 
     cache, tasks = Failing([open_cache(root)]), BackgroundTasks("t")
     events: asyncio.Queue[NodeEvent] = asyncio.Queue()
     context = context_of(cache, events.put_nowait, tasks.spawn)
-    worker = Maintenance(context, Transfers(context))
+    worker = Maintenance(context, FileTransfers(context, io=None))
     worker.start()
     async with asyncio.timeout(DEADLINE_S / 4):
         while not isinstance(await events.get(), DiskMeasured):
@@ -189,14 +188,14 @@ async def test_a_copy_is_served_during_its_sync(root: Path) -> None:
     cache, machine = SlowSync(root), Listener()
     tasks = BackgroundTasks("test")
     context = context_of(cache, machine.submit, tasks.spawn)
-    worker = Transfers(context)
+    worker = FileTransfers(context, io=None)
 
     async def made() -> None:
         """The replica already exists."""
 
     worker.add_replica(b"v" * 32, made())
     assert await asyncio.to_thread(cache.began.wait, DEADLINE_S)
-    worker.carry_out(LoadManifest(b"v" * 32))
+    worker.load_manifest(b"v" * 32)
     await asyncio.wait_for(machine.manifest_loaded.wait(), DEADLINE_S / 4)
 
     cache.resume.set()
@@ -240,14 +239,14 @@ async def test_hashing_partial_files_blocks_no_other_download(
 ) -> None:
     """For example after a restart, when many large downloads resume."""
     digesting = Digesting(root, monkeypatch, 8)
-    worker = Transfers(digesting.context)
+    worker = FileTransfers(digesting.context, io=None)
     versions = [version for version, _ in digesting.files]
     for version in versions:
-        worker.carry_out(ReserveSpace(version, CHUNK_BYTES))
+        worker.reserve(ReserveSpace(version, CHUNK_BYTES))
     assert await asyncio.to_thread(digesting.began.acquire, timeout=DEADLINE_S)
     other = a_file(CHUNK_BYTES, b"/nfs/other")[0]
 
-    worker.carry_out(ReserveSpace(other, CHUNK_BYTES))
+    worker.reserve(ReserveSpace(other, CHUNK_BYTES))
     events: list[NodeEvent] = []
     while ChunksRecovered(other.version_id, {}) not in events:
         events.append(await asyncio.wait_for(digesting.events.get(), DEADLINE_S))
@@ -267,8 +266,8 @@ async def test_shutdown_aborts_the_hashing_of_partial_files(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digesting = Digesting(root, monkeypatch, 1)
-    worker = Transfers(digesting.context)
-    worker.carry_out(ReserveSpace(digesting.files[0][0], CHUNK_BYTES))
+    worker = FileTransfers(digesting.context, io=None)
+    worker.reserve(ReserveSpace(digesting.files[0][0], CHUNK_BYTES))
     assert await asyncio.to_thread(digesting.began.acquire, timeout=DEADLINE_S)
 
     worker.stop()

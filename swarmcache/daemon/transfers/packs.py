@@ -22,10 +22,11 @@ from swarmcache.core.directories.snapshot import DirectorySource, Segment
 from swarmcache.core.node import events
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource
 from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX
-from swarmcache.storage.directories.packs import Pack, PackSource, is_pack, pack_layout
+from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout
 
 # Has a client read the pack under the lease with this id. Returns the pack, and how much of it came
 # from the file server.
@@ -42,10 +43,10 @@ class _Download:
 class PackTransfers:
     """The packs of one daemon."""
 
-    def __init__(self, context: Context, io: ChunkIO) -> None:
+    def __init__(self, context: Context, files: FileTransfers, io: ChunkIO) -> None:
         self._memory = context.packs
         self._context = context
-        self._cache = context.cache
+        self._files = files
         self._submit = context.submit
         self._io = io
         self._downloads: dict[bytes, _Download] = {}
@@ -132,12 +133,22 @@ class PackTransfers:
 
     # --- serving --------------------------------------------------------------------------------
 
+    def serves(self, version_id: bytes) -> bool:
+        return self._memory.is_on_this_node(version_id)
+
+    def load_manifest(self, version_id: bytes) -> None:
+        if (pack := self._memory.find(version_id)) is None:
+            self._files.load_manifest(version_id)  # the cache knows those of the packs in copies
+        else:
+            size_bytes = pack.layout.chunk_size_bytes
+            self._submit(events.ManifestLoaded(version_id, (pack.digest,), size_bytes))
+
     def open_source(self, version_id: bytes) -> ChunkSource | None:
         """``Cache.open_source``, with the packs in memory; an assembled one joins them. Blocks."""
         if (pack := self._memory.find(version_id)) is not None:
             return PackSource(pack)
         promised, loop = self._memory.is_in_a_copy(version_id), self._context.loop
-        source = self._cache.open_source(version_id)
+        source = self._files.open_source(version_id)
         if isinstance(source, PackSource):
             loop.call_soon_threadsafe(self._memory.add, version_id, source.pack)
         elif source is None and promised:  # now, so that a waiting node gets a lease
@@ -146,29 +157,7 @@ class PackTransfers:
 
     # --- effects --------------------------------------------------------------------------------
 
-    def carry_out(self, effect: events.NodeEffect) -> bool:
-        """Carry out an effect if it concerns a pack, and return whether it does."""
-        match effect:
-            case events.ReserveSpace() if is_pack(effect.version):
-                self._reserve(effect)
-            case events.FetchChunk() if download := self._downloads.get(effect.version_id):
-                self._fetch(download, effect)
-            case events.ReadRange() if download := self._downloads.get(effect.version_id):
-                self._context.spawn(self._read(download, effect))
-            case events.PublishFile() if download := self._downloads.pop(effect.version_id, None):
-                assert download.pack is not None, "a pack is published before it has arrived"
-                self._memory.add(effect.version_id, download.pack)
-                self._submit(events.FilePublished(effect.version_id))
-            case events.DropPartial() if self._downloads.pop(effect.version_id, None):
-                pass
-            case events.LoadManifest() if pack := self._memory.find(effect.version_id):
-                size_bytes = pack.layout.chunk_size_bytes
-                self._submit(events.ManifestLoaded(effect.version_id, (pack.digest,), size_bytes))
-            case _:
-                return False
-        return True
-
-    def _reserve(self, effect: events.ReserveSpace) -> None:
+    def reserve(self, effect: events.ReserveSpace) -> None:
         version_id = effect.version.version_id
         self._downloads[version_id] = _Download()
         if effect.chunk_size_bytes < effect.version.size_bytes:
@@ -177,11 +166,16 @@ class PackTransfers:
         self._submit(events.SpaceReserved(version_id, effect.chunk_size_bytes))
         self._submit(events.ChunksRecovered(version_id, {}))
 
-    def _fetch(self, download: _Download, effect: events.FetchChunk) -> None:
+    def fetch(self, effect: events.FetchChunk) -> None:
+        download = self._downloads[effect.version_id]
+
         def keep(data: memoryview) -> None:
             download.pack = download.pack or Pack(data, effect.digest)
 
-        self._io.fetch_from_peer(effect, keep, keeps=True)
+        self._io.fetch(effect, keep, keeps=True)
+
+    def read(self, effect: events.ReadRange) -> None:
+        self._context.spawn(self._read(self._downloads[effect.version_id], effect))
 
     async def _read(self, download: _Download, effect: events.ReadRange) -> None:
         lease, began_s = (effect.version_id, effect.lease_id), now_s()
@@ -197,3 +191,12 @@ class PackTransfers:
         self._context.traffic.read_bytes += read_bytes
         self._submit(events.ChunksRead(*lease, {0: pack.digest}))
         self._submit(events.RangeReadDone(*lease, read_bytes, now_s() - began_s))
+
+    def publish(self, version_id: bytes) -> None:
+        pack = self._downloads.pop(version_id).pack
+        assert pack is not None, "a pack is published before it has arrived"
+        self._memory.add(version_id, pack)
+        self._submit(events.FilePublished(version_id))
+
+    def drop(self, effect: events.DropPartial) -> None:
+        del self._downloads[effect.version_id]
