@@ -295,26 +295,26 @@ BUGS = (
     # --- tracker ----------------------------------------------------------------------------------
     PlantedBug(
         "deadlines are sent on the wrong clock",
-        "core.tracker.state:TrackerState._until_s",
+        "core.tracker.grants:holder_deadline_s",
         "node.clock_s + (now_s - node.clock_at_s)",
         "now_s",
     ),
     PlantedBug(
         "a lost node's slots are freed immediately",
-        "core.tracker.state:TrackerState._lose_node",
-        "leased = self._ranges[lease_id]",
-        "leased = self._ranges[lease_id]\n"
-        "        self._servers[leased.file_server].ledger.leases[lease_id].until_s = now_s",
+        "core.tracker.grants:Grants.void_ranges",
+        "leased = self.ranges[lease_id]",
+        "leased = self.ranges[lease_id]\n"
+        "        self._servers.ledger(leased.file_server).leases[lease_id].until_s = now_s",
     ),
     PlantedBug(
         "a restarted tracker knows nothing of leases",
-        "core.tracker.state:TrackerState.__init__",
-        "dict(earlier_leases or {})",
+        "core.tracker.grants:Grants.__init__",
+        "dict(earlier_leases)",
         "{}",
     ),
     PlantedBug(
         "a restarted tracker does not wait for long enough",
-        "core.tracker.state:TrackerState.__init__",
+        "core.tracker.grants:Grants.__init__",
         "now_s + LEASE_S if self._earlier else now_s",
         "now_s",
     ),
@@ -370,19 +370,19 @@ BUGS = (
         "a lost node is looked for among the readers of its other swarms",
         "core.tracker.state:TrackerState._lose_node",
         "self._swarms.lose_node(name, reading, now_s, effects)",
-        "self._grant_all(now_s, effects)\n"
+        "self._grants.grant_all(now_s, effects)\n"
         "    self._swarms.lose_node(name, reading, now_s, effects)",
     ),
     PlantedBug(
         "a failed reader never gets another lease",
-        "core.tracker.state:TrackerState._can_read",
+        "core.tracker.grants:Grants._can_read",
         "member.failed_s + READ_AGAIN_S <= now_s",
         "False",
     ),
     PlantedBug(
         "heartbeats renew nothing",
         "core.tracker.state:TrackerState._heartbeat",
-        "self._renew(node, now_s)",
+        "self._grants.renew(node, now_s)",
         "pass",
     ),
     # --- racks ----

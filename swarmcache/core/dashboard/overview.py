@@ -90,7 +90,7 @@ def _file_servers(view: TrackerView) -> list[FileServerRow]:
     """The file servers under their names in the metrics, which sum the mounts of users."""
     rows: dict[str, FileServerRow] = {}
     for report in view.statistics["file_servers"]:
-        ledger, label = view.ledgers[report["name"]], metric_label(report["name"])
+        ledger, label = view.servers[report["name"]].ledger, metric_label(report["name"])
         row = rows.setdefault(label, FileServerRow(label))
         row.slots_max += ledger.slots_max
         row.slots_used += len(ledger.leases)

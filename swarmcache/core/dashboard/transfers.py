@@ -60,7 +60,7 @@ def _waits_for_slot(swarm: Swarm, view: TrackerView) -> bool:
     """Whether it needs a slot, and other transfers hold them all."""
     if not swarm.needs_slot:
         return False
-    ledger = view.ledgers[swarm.file_server]
+    ledger = view.servers[swarm.file_server].ledger
     return not ledger.free and all(it.claim != swarm.version_id for it in ledger.leases.values())
 
 

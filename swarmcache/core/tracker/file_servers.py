@@ -1,13 +1,16 @@
-"""Replaces the mount sources in a node's messages with the names of their file servers."""
+"""The file servers and their slot ledgers. Nodes name them by mount source."""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass
 from typing import TypeVar
 
 from msgspec.structs import replace
 
 from swarmcache.base.file_servers import file_server_of
+from swarmcache.core.tracker.slot_ledger import SlotLedger
+from swarmcache.core.tracker.statistics import ServerStatistics, TrackerStatistics
 from swarmcache.protocol.control import (
     HeldLease,
     HeldWrite,
@@ -18,7 +21,56 @@ from swarmcache.protocol.control import (
     WantWrite,
 )
 
+# Every local disk and every user mount is a file server, so their number grows without bound. The
+# status keeps this many idle ones.
+IDLE_SERVERS_MAX = 256
+
 Claim = TypeVar("Claim", bound=HeldLease | HeldWrite | Join | WantWrite)
+
+
+@dataclass(slots=True)
+class FileServer:
+    """One file server: its slots, and the last measured rate of one slot."""
+
+    ledger: SlotLedger
+    statistics: ServerStatistics
+    read_bytes_per_s: float = 0.0
+
+
+class FileServers:
+    """Looking up a file server makes it active, and creates it if it is new."""
+
+    def __init__(self, slots_max: Callable[[str], int], statistics: TrackerStatistics) -> None:
+        self._slots_max = slots_max
+        self._statistics = statistics
+        self.active: dict[str, FileServer] = {}  # with claims or leases, now or recently
+        self.idle: dict[str, FileServer] = {}  # all others, longest idle first
+
+    def get(self, name: str) -> FileServer:
+        server = self.active.get(name) or self.idle.pop(name, None)
+        if server is None:
+            statistics = self._statistics.of_server(name)
+            ledger = SlotLedger(self._slots_max(name), statistics)
+            server = FileServer(ledger, statistics)
+        self.active[name] = server
+        return server
+
+    def ledger(self, name: str) -> SlotLedger:
+        return self.get(name).ledger
+
+    def set_idle_aside(self) -> None:
+        """Move idle file servers out of ``active``, which is scanned after every event."""
+        for name, server in list(self.active.items()):
+            if server.ledger.idle:
+                self.idle[name] = self.active.pop(name)
+        while len(self.idle) > IDLE_SERVERS_MAX:
+            oldest = next(iter(self.idle))
+            del self.idle[oldest]
+            self._statistics.forget_server(oldest)
+
+    def check(self) -> None:
+        for name, server in self.idle.items():
+            assert server.ledger.idle and name not in self.active, "an idle file server is in use"
 
 
 def with_file_servers(message: ToTracker, configured: Container[str]) -> ToTracker:

@@ -2,7 +2,7 @@
 
 A *claim* is a standing request for slots, by a swarm with unread chunks or by a write. It stays
 queued until it is withdrawn. The queue is round robin over users and FIFO within a user. A *lease*
-is a slot granted to one node until a deadline. ``state.py`` decides which claim can be served.
+is a slot granted to one node until a deadline. ``grants.py`` decides which claim can be served.
 
 A node returns the lease of a hung transfer, but cannot cancel the requests that it has sent. Up to
 ``slots_max`` such *hung nodes* take no slot, so that they stop no other node. Each further one

@@ -1,6 +1,6 @@
 """The tracker's view of each swarm: members, neighbours and chunk availability.
 
-This module queues a swarm's claim for slots; ``state.py`` chooses the readers.
+This module queues a swarm's claim for slots; ``grants.py`` chooses the readers.
 
 The tracker does not know every member's chunks. It records one *guardian* per chunk: a connected
 member that has it. When a guardian is lost, a *search* queries its neighbours (only they can have

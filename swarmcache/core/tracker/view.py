@@ -1,25 +1,112 @@
-"""The parts of a ``TrackerState`` that an observer may read."""
+"""The parts of a ``TrackerState`` that an observer may read, and the status made from them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from swarmcache.core.tracker.nodes import TrackerNodes
-from swarmcache.core.tracker.slot_ledger import SlotLedger
-from swarmcache.core.tracker.swarms import TrackerSwarms
-from swarmcache.protocol.status import Statistics
+from swarmcache.core.tracker.file_servers import (
+    FileServer,
+)
+from swarmcache.core.tracker.grants import Grants
+from swarmcache.core.tracker.nodes import Node, TrackerNodes
+from swarmcache.core.tracker.replicas import TrackerReplicas
+from swarmcache.core.tracker.swarms import Swarm, TrackerSwarms
+from swarmcache.core.tracker.writes import TrackerWrites
+from swarmcache.protocol import status as doc
 
 
 @dataclass(frozen=True, slots=True)
 class TrackerView:
     """Valid until the tracker's next event. It copies nothing per node, and must not be changed.
 
-    ``ledgers``: by file server. ``corrupt``: the number of reports against each node.
+    ``corrupt``: the number of reports against each node.
     """
 
-    statistics: Statistics
+    statistics: doc.Statistics
     nodes: TrackerNodes
     swarms: TrackerSwarms
-    ledgers: Mapping[str, SlotLedger]
+    servers: Mapping[str, FileServer]
+    replicas: TrackerReplicas
+    writes: TrackerWrites
+    grants: Grants
     corrupt: Mapping[str, int]
+
+    def status(self, now_s: float) -> doc.Cluster:
+        """The cluster's part of the status document."""
+        return {
+            "statistics": self.statistics,
+            "nodes": [self._node_status(node, now_s) for node in self.nodes.sorted()],
+            "file_servers": [
+                self._server_status(name, server, now_s)
+                for name, server in sorted(self.servers.items())
+            ],
+            "swarms": [self._swarm_status(swarm) for swarm in self.swarms.sorted()],
+            "corrupt": [
+                {"node": node, "reports": reports} for node, reports in sorted(self.corrupt.items())
+            ],
+            "turned_away": [
+                {"node": node, "reason": str(why), "remedy": why.remedy}
+                for node, why in self.nodes.rejected(now_s)
+            ],
+        }
+
+    def _node_status(self, node: Node, now_s: float) -> doc.ConnectedNode:
+        return {
+            "node": node.address.node,
+            "name": node.address.name,
+            "connected_s": round(now_s - node.connected_s, 3),
+            "capacity_bytes": node.disk.capacity_bytes,
+            "free_bytes": node.disk.free_bytes,
+            "used_bytes": node.disk.used_bytes,
+            "file_count": node.disk.file_count,
+            "replicas": self.replicas.count(node.address.node),
+            "leases": len(node.leases),
+            "key_tags": node.key_tags,
+        }
+
+    def _server_status(self, name: str, server: FileServer, now_s: float) -> doc.FileServer:
+        return {
+            "name": name,
+            "slots_max": server.ledger.slots_max,
+            "slots_used": len(server.ledger.leases),
+            "waiting": sum(1 for _ in server.ledger.waiting()),
+            "read_bytes": server.statistics.counters.read_bytes,
+            "writes": self.writes.count(name),
+            "hung": [
+                {"node": node, "transfers": mount.transfers, "hung_s": round(mount.hung_s, 3)}
+                for node, mount in sorted(server.ledger.hung.items())
+            ],
+            "leases": [
+                {
+                    "lease_id": lease.lease_id,
+                    "node": lease.node,
+                    "remaining_s": round(lease.until_s - now_s, 3),
+                    **self._leased_status(lease.lease_id),
+                }
+                for lease in server.ledger.leases.values()
+            ],
+        }
+
+    def _leased_status(self, lease_id: int) -> doc.LeaseScope:
+        """What a lease covers. The tracker does not know the name of a file being written."""
+        leased = self.grants.ranges.get(lease_id)
+        if leased is None:
+            write = self.writes.leased(lease_id)
+            return {"kind": "scan" if write is not None and write.scan else "write"}
+        version_id = leased.version_id.hex()
+        return {
+            "kind": "read", "version_id": version_id, "first": leased.first, "count": leased.count
+        }  # fmt: skip
+
+    def _swarm_status(self, swarm: Swarm) -> doc.Swarm:
+        return {
+            "version_id": swarm.version_id.hex(),
+            "size_bytes": swarm.layout.size_bytes,
+            "chunk_count": swarm.layout.chunk_count,
+            "members": len(swarm.members),
+            "complete": sum(member.complete for member in swarm.members.values()),
+            "unread_chunks": swarm.unread.bit_count(),
+            "leased_chunks": self.grants.leased_chunks(swarm.version_id).bit_count(),
+            "waiting": self.grants.waits(swarm.version_id),
+        }

@@ -35,8 +35,9 @@ from swarmcache.core.tracker.events import (
     SendMessage,
 )
 from swarmcache.core.tracker.events import TimePassed as TrackerTimePassed
+from swarmcache.core.tracker.grants import LEASE_MARGIN_S
 from swarmcache.core.tracker.handover import LEASE_S
-from swarmcache.core.tracker.state import LEASE_MARGIN_S, TrackerState
+from swarmcache.core.tracker.state import TrackerState
 from swarmcache.core.tracker.writes import TURN_S
 from swarmcache.protocol.control import (
     EndWrite,

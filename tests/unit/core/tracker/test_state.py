@@ -25,16 +25,16 @@ from swarmcache.core.tracker.events import (
     TimePassed,
     TrackerEffect,
 )
-from swarmcache.core.tracker.handover import LEASE_S
-from swarmcache.core.tracker.nodes import NODE_SILENT_S, REJECTED_S
-from swarmcache.core.tracker.state import (
+from swarmcache.core.tracker.file_servers import IDLE_SERVERS_MAX
+from swarmcache.core.tracker.grants import (
     CHUNK_COUNT_MAX,
-    IDLE_SERVERS_MAX,
     LEASE_MARGIN_S,
     READ_AGAIN_S,
     READ_FAILURES_MAX,
-    TrackerState,
 )
+from swarmcache.core.tracker.handover import LEASE_S
+from swarmcache.core.tracker.nodes import NODE_SILENT_S, REJECTED_S
+from swarmcache.core.tracker.state import TrackerState
 from swarmcache.core.tracker.swarms import QUERY_S
 from swarmcache.protocol import control as messages
 from swarmcache.protocol.control import (

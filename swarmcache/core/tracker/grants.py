@@ -1,0 +1,526 @@
+"""Grants, renews and ends leases: which node gets a free slot, and for which range.
+
+A restarted tracker cannot learn the leases of nodes that have not reconnected. So grants are
+journalled, and it grants nothing until every journalled lease has been announced or must have
+expired. ``handover.py`` covers the leases of an acting tracker, which are not in the journal.
+
+Invariants: every outstanding lease occupies a slot in its file server's ledger; every occupied slot
+belongs to one range or one write; a lease ends ``LEASE_MARGIN_S`` earlier on its holder's clock
+than here.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from swarmcache.chunks import mask_from_bytes, range_mask
+from swarmcache.core.tracker import events as ev
+from swarmcache.core.tracker.events import TrackerEffect
+from swarmcache.core.tracker.file_servers import (
+    FileServer,
+    FileServers,
+)
+from swarmcache.core.tracker.handover import LEASE_S, Handover
+from swarmcache.core.tracker.nodes import Node, TrackerNodes
+from swarmcache.core.tracker.scans import TrackerScans
+from swarmcache.core.tracker.swarms import STRANDED_REPORT_MAX_S, Member, Swarm, TrackerSwarms
+from swarmcache.core.tracker.writes import TrackerWrites, Write
+from swarmcache.protocol import control
+
+# How much earlier the holder stops. It covers one read from a slow server, and clock drift (500
+# ppm, the most that NTP corrects, is 1.5 ms here).
+LEASE_MARGIN_S = 0.5
+# The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
+# need more round trips to the tracker.
+RANGE_S = 0.5
+# A lease costs several milliseconds of messages and threads, and its chunks travel in short runs if
+# it has few. Readers may finish this much apart.
+RANGE_MIN_S = 0.1
+RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
+# A reader gets the next range too if it was at most this much slower than the previous reader,
+# because the whole swarm waits for what it reads. With one node in twenty at a tenth of the rate,
+# 40 simulated nodes took 4.07 s for 256 MiB with round-robin readers and 2.33 s with this rule
+# (2.32 s without slow nodes).
+FAST_READER_FACTOR = 1.5
+# After this many consecutive failures a reader is skipped for a while, not for good: the file
+# server may have been at fault.
+READ_FAILURES_MAX = 3
+READ_AGAIN_S = 10.0
+CHUNK_COUNT_MAX = 1 << 21
+# Rack-aware reader selection considers this many candidates: thirty times the default number of
+# slots, scanned in a few hundred microseconds.
+CANDIDATES_MAX = 256
+
+
+@dataclass(slots=True)
+class LeasedRange:
+    """Chunks that a node is reading. ``void``: the lease keeps its slot, but the swarm no longer
+    expects its chunks."""
+
+    lease_id: int
+    version_id: bytes
+    file_server: str
+    node: str
+    first: int
+    count: int
+    since_s: float
+    void: bool = False
+
+    @property
+    def mask(self) -> int:
+        return range_mask(self.first, self.count)
+
+
+def holder_deadline_s(node: Node, now_s: float) -> float:
+    """When a lease renewed now ends on the node's own clock."""
+    return node.clock_s + (now_s - node.clock_at_s) + LEASE_S - LEASE_MARGIN_S
+
+
+class Grants:
+    """Call ``grant`` after every change that may free a slot or give a swarm a reader."""
+
+    def __init__(
+        self,
+        servers: FileServers,
+        nodes: TrackerNodes,
+        swarms: TrackerSwarms,
+        writes: TrackerWrites,
+        scans: TrackerScans,
+        handover: Handover,
+        earlier_leases: Mapping[int, str],
+        first_lease_id: int,
+        now_s: float,
+    ) -> None:
+        self._servers = servers
+        self._nodes = nodes
+        self._swarms = swarms
+        self._writes = writes
+        self._scans = scans
+        self._handover = handover
+        self._earlier = dict(earlier_leases)
+        self._quarantine_until_s = now_s + LEASE_S if self._earlier else now_s
+        self._lease_ids = itertools.count(first_lease_id)
+        self.ranges: dict[int, LeasedRange] = {}
+        self._retries_at_s: deque[float] = deque()  # when skipped readers become eligible
+
+    # --- granting ---------------------------------------------------------------------------------
+
+    def grant_all(self, now_s: float, effects: list[TrackerEffect]) -> None:
+        for name in list(self._servers.active):
+            self.grant(name, now_s, effects)
+
+    def grant_swarm(self, swarm: Swarm | None, now_s: float, effects: list[TrackerEffect]) -> None:
+        """Grant after a change in this swarm, which may have a reader now."""
+        if swarm is not None:
+            self.grant(swarm.file_server, now_s, effects)
+
+    def grant(self, file_server: str, now_s: float, effects: list[TrackerEffect]) -> None:
+        """Grant free slots in queue order."""
+        if self._earlier or self._handover.holding:
+            return
+        server = self._servers.get(file_server)
+        while server.ledger.free:
+            for claim, user in server.ledger.waiting():
+                write = self._writes.claimed(claim)
+                if write is not None:
+                    if not server.ledger.admits(write.node):
+                        continue
+                    self._lease_write(write, now_s, effects)
+                    break
+                swarm = self._swarms[claim]
+                chosen = self._choose_reader(swarm, now_s) or self._choose_stranded(swarm, now_s)
+                if chosen is not None:
+                    self._lease(server, swarm, *chosen, user, now_s, effects)
+                    break
+                server.statistics.waits_for_reader(claim)
+            else:
+                return
+
+    def _lease(
+        self,
+        server: FileServer,
+        swarm: Swarm,
+        name: str,
+        chunks: int,
+        user: str,
+        now_s: float,
+        effects: list[TrackerEffect],
+    ) -> None:
+        node = self._nodes[name]
+        first, count = self._choose_range(server, swarm, node, chunks)
+        lease_id = self._new_lease(node, now_s, effects)
+        extent = (first, count)
+        leased = LeasedRange(lease_id, swarm.version_id, swarm.file_server, name, *extent, now_s)
+        self.ranges[lease_id] = leased
+        server.statistics.read_begins()
+        server.ledger.grant(lease_id, swarm.version_id, name, user, now_s + LEASE_S)
+        node.leases.add(lease_id)
+        self._swarms.reading_begins(swarm, name, leased.mask, now_s)
+        until_s = holder_deadline_s(node, now_s)
+        self._nodes.send(
+            name, control.Lease(lease_id, swarm.version_id, first, count, until_s), effects
+        )
+
+    def _lease_write(self, write: Write, now_s: float, effects: list[TrackerEffect]) -> None:
+        node = self._nodes[write.node]
+        lease_id = self._new_lease(node, now_s, effects)
+        if not write.scan:
+            self._servers.get(write.file_server).statistics.write_begins()
+        self._writes.grant(write, lease_id, now_s, now_s + LEASE_S)
+        until_s = holder_deadline_s(node, now_s)
+        self._nodes.send(write.node, control.WriteLease(lease_id, write.write_id, until_s), effects)
+
+    def _new_lease(self, node: Node, now_s: float, effects: list[TrackerEffect]) -> int:
+        lease_id = next(self._lease_ids)
+        self._handover.granted()
+        self.renew(node, now_s)  # a holder has one deadline for all its leases, which this moves
+        effects.append(ev.JournalGrant(lease_id, node.address.node))
+        return lease_id
+
+    def renew(self, node: Node, now_s: float) -> None:
+        """Extend all leases of a node. The caller sends it the new deadline."""
+        for lease_id in node.leases:
+            ledger = self._servers.active[self.ranges[lease_id].file_server].ledger
+            ledger.renew(lease_id, now_s + LEASE_S)
+        self._writes.renew(node.address.node, now_s + LEASE_S)
+        self._scans.renew(node.address.node, now_s)
+
+    # --- choosing a reader and its range ----------------------------------------------------------
+
+    def _choose_reader(self, swarm: Swarm, now_s: float) -> tuple[str, int] | None:
+        """Choose the next reader, and return it with the chunks that it may read.
+
+        The first able member is chosen and moved to the back; ``range_read`` moves it to the front
+        again if it was fast. Where racks are known, the rack with the fewest readers goes first, so
+        that each reads its share.
+        """
+        if not swarm.unread or swarm.deferred:
+            return None
+        able = self._able_to_read(swarm, now_s)
+        if swarm.neighbourhood.racks:
+            reading = Counter(self._racks_of_readers(swarm))
+            first = itertools.islice(able, CANDIDATES_MAX)
+            name = min(first, key=lambda it: reading[swarm.neighbourhood.rack_of(it)], default=None)
+        else:
+            name = next(able, None)
+        if name is None:
+            return None
+        swarm.order.remove(name)
+        swarm.order.append(name)
+        return name, swarm.unread_by(swarm.members[name])
+
+    def _choose_stranded(self, swarm: Swarm, now_s: float) -> tuple[str, int] | None:
+        """The first stranded member that may read now, and the chunks that it may read."""
+        for name in swarm.stranded:
+            chunks = swarm.to_reread_by(name)
+            if chunks and self._can_reread(swarm, name, now_s):
+                return name, chunks
+        return None
+
+    def _can_reread(self, swarm: Swarm, name: str, now_s: float) -> bool:
+        member = swarm.members[name]
+        admitted = self._servers.ledger(swarm.file_server).admits(name)
+        return admitted and not member.reading and self._can_read(member, name, now_s)
+
+    def _able_to_read(self, swarm: Swarm, now_s: float) -> Iterator[str]:
+        """The candidate readers, in order. Hung nodes and untrusted members read only if no other
+        member can, the latter for themselves, so that mutual distrust causes no deadlock."""
+        ledger = self._servers.ledger(swarm.file_server)
+        last_resort = []
+        others_read = False
+        for name in swarm.order:
+            member = swarm.members[name]
+            if not self._can_read(member, name, now_s):
+                continue
+            if member.trusted and name not in ledger.hung:
+                others_read = True
+                if not member.reading:
+                    yield name
+            elif not member.reading and swarm.unread_by(member) and ledger.admits(name):
+                last_resort.append(name)
+        if not others_read:
+            yield from last_resort
+
+    def _can_read(self, member: Member, name: str, now_s: float) -> bool:
+        able = member.can_read and not member.complete and not self._nodes[name].silent
+        healthy = member.failures < READ_FAILURES_MAX
+        return able and (healthy or member.failed_s + READ_AGAIN_S <= now_s)
+
+    def _racks_of_readers(self, swarm: Swarm) -> Iterator[str]:
+        """The rack of each current reader of this swarm."""
+        for lease in self._servers.ledger(swarm.file_server).leases.values():
+            if lease.claim == swarm.version_id and lease.node in swarm.members:
+                yield swarm.neighbourhood.rack_of(lease.node)
+
+    def _choose_range(
+        self, server: FileServer, swarm: Swarm, node: Node, unread: int
+    ) -> tuple[int, int]:
+        """The first of the ``unread`` chunks, as many as take ``RANGE_S`` to read.
+
+        A range is at most half of an equal share of the rest, so that all readers finish together.
+        At the start the share assumes that all slots will be used, since more nodes may be about to
+        join. Later ranges take at least ``RANGE_MIN_S``, unless that is more than one slot's part.
+
+        The node's other downloads count as further work of this size. They keep the slots and the
+        links busy, so the files of a directory need not each be spread over all readers.
+        """
+        rate = node.read_bytes_per_s or server.read_bytes_per_s
+        readers = server.ledger.slots_max
+        wanted_bytes = min(rate * RANGE_S or RANGE_FIRST_BYTES, swarm.layout.size_bytes)
+        wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
+        shortest = 1
+        if rate and unread.bit_count() < swarm.layout.chunk_count:
+            shortest_bytes = min(rate * RANGE_MIN_S, swarm.layout.size_bytes / readers)
+            shortest = int(shortest_bytes / swarm.layout.chunk_size_bytes)
+            readers = min(readers, len(swarm.members))
+        work = unread.bit_count() * self._swarms.downloads_of(node.address.node)
+        share = -(-work // (2 * readers)) if readers > 1 else wanted
+        first = (unread & -unread).bit_length() - 1
+        rest = ~(unread >> first)
+        run = (rest & -rest).bit_length() - 1
+        return first, min(wanted, max(share, shortest), run)
+
+    # --- ending leases ----------------------------------------------------------------------------
+
+    def end_write(
+        self, node: Node, message: control.EndWrite, now_s: float, effects: list[TrackerEffect]
+    ) -> None:
+        write = self._writes.end(node.address.node, message.write_id)
+        if write is not None and write.lease_id is not None:
+            effects.append(ev.JournalEnd(write.lease_id))
+            self.grant(write.file_server, now_s, effects)
+
+    def range_read(
+        self, node: Node, message: control.RangeRead, now_s: float, effects: list[TrackerEffect]
+    ) -> None:
+        leased = self._end_range(node, message.lease_id, None, effects)
+        if leased is None:
+            return
+        server = self._servers.active[leased.file_server]
+        server.statistics.read(message.read_bytes)
+        rate = message.read_bytes / message.elapsed_s if message.elapsed_s > 0 else 0.0
+        fast = rate * FAST_READER_FACTOR >= server.read_bytes_per_s
+        if rate:
+            node.read_bytes_per_s = server.read_bytes_per_s = rate
+        swarm = self._swarms.get(leased.version_id)
+        name = node.address.node
+        if swarm is not None and name in swarm.members:
+            swarm.members[name].failures = 0
+            if fast:
+                swarm.order.remove(name)
+                swarm.order.insert(0, name)
+        self.grant(leased.file_server, now_s, effects)
+
+    def range_failed(
+        self, node: Node, message: control.RangeFailed, now_s: float, effects: list[TrackerEffect]
+    ) -> None:
+        held = mask_from_bytes(message.held)
+        leased = self._end_range(node, message.lease_id, held, effects)
+        if leased is None:
+            return
+        statistics = self._servers.active[leased.file_server].statistics
+        if message.hung:
+            statistics.ran_out()
+        else:
+            statistics.failed()
+        swarm = self._swarms.get(leased.version_id)
+        if swarm is not None:
+            statistics.read(swarm.layout.mask_bytes(held & leased.mask))
+            member = swarm.members.get(node.address.node)
+            if member is not None and not held & leased.mask and not message.hung:
+                member.read_failed(now_s)
+                if member.failures >= READ_FAILURES_MAX:
+                    self._retries_at_s.append(now_s + READ_AGAIN_S)
+            if message.source_changed:
+                self._swarms.revoke(swarm, message, effects)
+        self.grant(leased.file_server, now_s, effects)
+
+    def _end_range(
+        self, node: Node, lease_id: int, held: int | None, effects: list[TrackerEffect]
+    ) -> LeasedRange | None:
+        """The holder releases its lease after reading the chunks ``held`` (None for all)."""
+        leased = self.ranges.get(lease_id)
+        if leased is None or leased.node != node.address.node:
+            return None
+        self._drop_lease(leased, effects)
+        node.leases.discard(lease_id)
+        swarm = self._swarms.get(leased.version_id)
+        if swarm is not None and not leased.void:
+            mask = leased.mask
+            self._swarms.reading_ends(swarm, leased.node, mask, mask if held is None else held)
+        return leased
+
+    def _drop_lease(self, leased: LeasedRange, effects: list[TrackerEffect]) -> None:
+        del self.ranges[leased.lease_id]
+        self._servers.active[leased.file_server].ledger.release(leased.lease_id)
+        effects.append(ev.JournalEnd(leased.lease_id))
+
+    def void_ranges(self, node: Node) -> dict[bytes, int]:
+        """A node is lost. Returns the chunks that it was reading, by version id."""
+        reading: dict[bytes, int] = {}
+        for lease_id in node.leases:
+            leased = self.ranges[lease_id]
+            if not leased.void and leased.version_id in self._swarms.of(node.address.node):
+                leased.void = True
+                reading[leased.version_id] = reading.get(leased.version_id, 0) | leased.mask
+        return reading
+
+    def deadlines_s(self) -> list[float | None]:
+        """The times at which ``tick`` is due."""
+        times_s = [server.ledger.next_expiry_s() for server in self._servers.active.values()]
+        if self._retries_at_s:
+            times_s.append(self._retries_at_s[0])
+        if self._earlier:
+            times_s.append(self._quarantine_until_s)
+        if self._handover.holding:
+            times_s.append(self._handover.until_s)
+        return times_s
+
+    def tick(self, now_s: float, effects: list[TrackerEffect]) -> None:
+        if self._earlier and now_s >= self._quarantine_until_s:
+            effects.extend(ev.JournalEnd(lease_id) for lease_id in self._earlier)
+            self._earlier.clear()
+        while self._retries_at_s and self._retries_at_s[0] <= now_s:
+            self._retries_at_s.popleft()
+        for server in self._servers.active.values():
+            for lease in server.ledger.expired(now_s):
+                server.statistics.ran_out()
+                write = self._writes.leased(lease.lease_id)
+                if write is None:
+                    self._expire(self.ranges[lease.lease_id], now_s, effects)
+                else:
+                    self._writes.expire(write)
+                    effects.append(ev.JournalEnd(lease.lease_id))
+        self.grant_all(now_s, effects)
+
+    def _expire(self, leased: LeasedRange, now_s: float, effects: list[TrackerEffect]) -> None:
+        """Drop an expired lease. The holder has already stopped by its own clock."""
+        self._drop_lease(leased, effects)
+        node = self._nodes.get(leased.node)
+        if node is not None:
+            node.leases.discard(leased.lease_id)
+        swarm = self._swarms.get(leased.version_id)
+        if swarm is not None and not leased.void:
+            self._swarms.reading_ran_out(swarm, leased.node, leased.mask, now_s, effects)
+
+    # --- leases from before a reconnection --------------------------------------------------------
+
+    def adopt(
+        self, node: Node, message: control.Register, now_s: float, effects: list[TrackerEffect]
+    ) -> list[int]:
+        """Accept the leases that a registering node reports. Returns the valid ones."""
+        name = node.address.node
+        adopted = [
+            lease.lease_id for lease in message.leases if self._adopt_range(node, lease, now_s)
+        ]
+        for held in message.writes:
+            earlier = self._earlier.get(held.lease_id) == name and held.lease_id not in self.ranges
+            if self._writes.adopt(name, held, now_s, now_s + LEASE_S, earlier=earlier):
+                adopted.append(held.lease_id)
+        for lease_id, holder in list(self._earlier.items()):
+            if holder == name:
+                del self._earlier[lease_id]
+                if lease_id not in adopted:
+                    effects.append(ev.JournalEnd(lease_id))
+        return adopted
+
+    def _adopt_range(self, node: Node, lease: control.HeldLease, now_s: float) -> bool:
+        until_s = now_s + LEASE_S
+        leased = self.ranges.get(lease.lease_id)
+        name = node.address.node
+        fits = lease.first + lease.count <= CHUNK_COUNT_MAX
+        if leased is None and self._earlier.get(lease.lease_id) == name and fits:
+            ledger = self._servers.get(lease.file_server).ledger
+            ledger.adopt(lease.lease_id, lease.version_id, name, lease.user, until_s)
+            extent = (lease.first, lease.count)
+            leased = self.ranges[lease.lease_id] = LeasedRange(
+                lease.lease_id, lease.version_id, lease.file_server, name, *extent, now_s
+            )
+        elif leased is None or leased.node != name:
+            return False
+        leased.void = False
+        node.leases.add(lease.lease_id)
+        self._servers.active[leased.file_server].ledger.renew(leased.lease_id, until_s)
+        swarm = self._swarms.get(leased.version_id)
+        if swarm is not None:
+            self._enter_range(swarm, leased)
+            self._swarms.reclaim(swarm)
+        return True
+
+    def swarm_created(self, swarm: Swarm) -> None:
+        for leased in self.ranges.values():
+            if leased.version_id == swarm.version_id:
+                self._enter_range(swarm, leased)
+
+    def _enter_range(self, swarm: Swarm, leased: LeasedRange) -> None:
+        """Mark an outstanding range as not unread. A range that does not fit the swarm's chunk size
+        keeps its slot but is void."""
+        if leased.first + leased.count > swarm.layout.chunk_count:
+            leased.void = True
+        elif not leased.void:
+            swarm.unread &= ~leased.mask
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def waits(self, version_id: bytes) -> bool:
+        """Whether unread chunks of this swarm wait for a slot, a group or the grace period."""
+        swarm = self._swarms.get(version_id)
+        if swarm is None or not swarm.unread:
+            return False
+        if swarm.deferred:
+            return True
+        if self._handover.holding:
+            return True
+        ledger = self._servers.get(swarm.file_server).ledger
+        return not ledger.free and any(it.claim != version_id for it in ledger.leases.values())
+
+    def waits_for_file_server(self, version_id: bytes, now_s: float) -> bool:
+        """Whether this swarm has a slow reader, or lacks a reader or a slot since nodes hang."""
+        swarm = self._swarms[version_id]
+        ledger = self._servers.get(swarm.file_server).ledger
+        for lease_id, lease in ledger.leases.items():
+            if (
+                lease.claim == version_id
+                and now_s >= self.ranges[lease_id].since_s + control.SLOW_READ_S
+            ):
+                return True
+        if not ledger.hung or not swarm.needs_slot:
+            return False
+        return not ledger.free or any(name in swarm.members for name in ledger.hung)
+
+    def waits_to_reread(self, version_id: bytes, name: str, now_s: float) -> bool:
+        """Whether this member is queued for chunks that it cannot get from peers."""
+        swarm = self._swarms[version_id]
+        stranded = swarm.stranded.get(name)
+        if stranded is None or now_s > stranded.reported_s + STRANDED_REPORT_MAX_S:
+            return False
+        return self._can_reread(swarm, name, now_s)
+
+    def leased_chunks(self, version_id: bytes, *, with_void: bool = True) -> int:
+        leased = 0
+        for item in self.ranges.values():
+            if item.version_id == version_id and (with_void or not item.void):
+                leased |= item.mask
+        return leased
+
+    def check(self) -> None:
+        """Assert the invariants."""
+        for server in self._servers.active.values():
+            server.ledger.check()
+            for lease_id in server.ledger.leases:
+                known = lease_id in self.ranges, self._writes.leased(lease_id) is not None
+                assert any(known), "a slot has no range or write"
+                assert not all(known), "a slot is taken twice"
+            for claim, _ in server.ledger.waiting():
+                known = self._writes.claimed(claim) is not None, self._swarms.get(claim) is not None
+                assert any(known), "a claim has no swarm or write"
+        leased: dict[bytes, int] = {}
+        for lease_id, item in self.ranges.items():
+            ledger = self._servers.active[item.file_server].ledger
+            assert lease_id in ledger.leases, "a lease has no slot"
+            if not item.void:
+                leased[item.version_id] = leased.get(item.version_id, 0) | item.mask
+        self._swarms.check(leased)
