@@ -215,7 +215,7 @@ class Daemon:
         self._router = TransferRouter(self._files, self._groups, self._packs)
         self._maintenance = Maintenance(context, self._files)
         stack.push_async_callback(asyncio.to_thread, io.close)
-        stack.callback(context.state.stop_reading)
+        stack.callback(context.state.leases.expire)
         stack.callback(self._driver.stop)
         self._peers = PeerLinks(context)
         self._rejection = RejectionFile(self._state_directories(), self._config)

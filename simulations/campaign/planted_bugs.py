@@ -168,14 +168,14 @@ BUGS = (
     # --- node -------------------------------------------------------------------------------------
     PlantedBug(
         "only one waiting request gets a reply",
-        "core.node.state:NodeState._handle_published",
+        "core.node.downloads:Downloads._answer_cached",
         "for request in fetching.requests:",
         "for request in list(fetching.requests)[:1]:",
     ),
     PlantedBug(
         "replicas are not announced to a new tracker",
         "core.node.state:NodeState._handle_tracker_connection",
-        "effects.append(AnnounceReplicas())",
+        "effects.append(ev.AnnounceReplicas())",
         "pass",
     ),
     PlantedBug(
@@ -187,7 +187,7 @@ BUGS = (
     PlantedBug(
         "leases are not reported to a new tracker",
         "core.node.state:NodeState._handle_tracker_connection",
-        "self._leases.held()",
+        "self.leases.held()",
         "[]",
     ),
     PlantedBug(
@@ -216,7 +216,7 @@ BUGS = (
     ),
     PlantedBug(
         "a slow read of another node is a stall",
-        "core.node.state:NodeState._handle_renewed",
+        "core.node.downloads:Downloads.renewed",
         "version_id in slow",
         "False",
     ),
@@ -234,14 +234,14 @@ BUGS = (
     ),
     PlantedBug(
         "the end of a lease is not reported",
-        "core.node.state:NodeState._handle_reader_end",
+        "core.node.reads:LeasedReads._handle_reader_end",
         "self._session.send(done, effects)",
         "pass",
     ),
     PlantedBug(
         "a lease that was cancelled is not given back",
-        "core.node.state:NodeState._handle_reader_end",
-        'self._session.send(RangeFailed(lease_id, version_id, b"", lease.cancelled), effects)',
+        "core.node.reads:LeasedReads._handle_reader_end",
+        "self._session.send(cancelled, effects)",
         "pass",
     ),
     PlantedBug(
@@ -270,7 +270,7 @@ BUGS = (
     ),
     PlantedBug(
         "a download is not retried after a disk failure",
-        "core.node.state:NodeState._retry",
+        "core.node.downloads:Downloads.retry",
         "self._reserve(fetching, effects)",
         "pass",
     ),
@@ -444,27 +444,27 @@ BUGS = (
     # --- replicas from cp ----
     PlantedBug(
         "a replica from cp is not announced",
-        "core.node.state:NodeState._handle_added",
-        "self._session.send(Replicas([version_id]), effects)",
+        "core.node.disk_events:DiskEvents._handle_added",
+        "self._session.send(control.Replicas([version_id]), effects)",
         "pass",
     ),
     PlantedBug(
         "a replica from cp is added during a download",
-        "core.node.state:NodeState._handle_offered",
-        "version_id in self._fetching or version_id in self._pending_io",
+        "core.node.disk_events:DiskEvents._handle_offered",
+        "version_id in self._downloads.wanted or version_id in self._downloads.pending_io",
         "False",
     ),
     PlantedBug(
         "requests blocked by a replica from cp download it again",
-        "core.node.state:NodeState._handle_added",
-        "self._answer_blocked(version_id, now_s, effects)",
+        "core.node.disk_events:DiskEvents._handle_added",
+        "self._downloads.answer_blocked(version_id, now_s, effects)",
         "pass",
     ),
     # --- batches of small files -------------------------------------------------------------------
     PlantedBug(
         "the files of a batch are not announced",
-        "core.node.state:NodeState._handle_batch",
-        "self._session.send(Replicas(event.version_ids), effects)",
+        "core.node.small_files:SmallFiles.fetch_ended",
+        "self._session.send(control.Replicas(event.version_ids), effects)",
         "pass",
     ),
     PlantedBug(

@@ -256,7 +256,7 @@ class Cluster(Runtime):
             case LoadManifest():
                 self.disks.load_manifest(node, effect)
             case AnnounceReplicas():
-                held = node.disk.published() + node.machine.served_groups()
+                held = node.disk.published() + node.machine.small_files.groups.served()
                 self.control.send_to_tracker(node, Replicas(held, more=False))
             case AnswerScan():
                 self.directories.answered(effect)

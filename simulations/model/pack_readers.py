@@ -96,7 +96,7 @@ class ClientSession:
         self._ended = False
         now_s = self._engine.now_s
         machine = grants.Grants(
-            node.machine.may_read, _client_clock_s(node, now_s), node.clock.read(now_s)
+            node.machine.leases.may_read, _client_clock_s(node, now_s), node.clock.read(now_s)
         )
         self._grants: MachineRunner[grants.GrantEvent, grants.GrantEffect] = MachineRunner(
             runtime, node, machine, self._carry_out, grants.TickDue()
@@ -135,7 +135,7 @@ class ClientSession:
             case grants.NoteProgress():
                 clock_s = self._node.clock.read(self._engine.now_s)
                 for lease_id in effect.lease_ids:
-                    self._node.machine.read_progressed(lease_id, clock_s)
+                    self._node.machine.leases.progressed(lease_id, clock_s)
                 self.on_advance()
             case grants.ReadEnded():
                 read = self._wanted.pop(effect.task)

@@ -63,7 +63,9 @@ class RangeReading:
 
     def lease_is_over(self, now_s: float) -> bool:
         """Whether the lease has expired on its holder's clock."""
-        return not self.node.machine.may_read(self.effect.lease_id, self.node.clock.read(now_s))
+        return not self.node.machine.leases.may_read(
+            self.effect.lease_id, self.node.clock.read(now_s)
+        )
 
 
 class ServerRead(Flow):
@@ -105,7 +107,7 @@ class Readings:
         reading = RangeReading(node, effect, layout, now_s)
         node.pending_io[effect.version_id] += 1
         self.active[node][reading] = None
-        if not node.machine.may_read(effect.lease_id, node.clock.read(now_s)):
+        if not node.machine.leases.may_read(effect.lease_id, node.clock.read(now_s)):
             self.fail(reading, "the lease ran out")
             return
         if self.on_range is not None:
@@ -132,7 +134,7 @@ class Readings:
             self.server.leave(reading)
             node.inbox.insert(0, (self._next_piece, reading))
             return
-        if not node.machine.may_read(effect.lease_id, node.clock.read(now_s)):
+        if not node.machine.leases.may_read(effect.lease_id, node.clock.read(now_s)):
             self.fail(reading, "the lease ran out")
             return
         if node.traps:
@@ -162,7 +164,7 @@ class Readings:
         reading.read_bytes += flow.length_bytes
         self.read_bytes[reading.effect.version_id] += flow.length_bytes
         reading.rest_bytes -= flow.length_bytes
-        if not node.machine.read_progressed(lease_id, node.clock.read(self._engine.now_s)):
+        if not node.machine.leases.progressed(lease_id, node.clock.read(self._engine.now_s)):
             self.fail(reading, "the reply came too late")
             return
         if reading.rest_bytes:

@@ -111,7 +111,7 @@ class Context:
     def count_hits(self, count: int, size_bytes: int) -> None:
         """Thread-safe."""
         with self._hits_lock:
-            self.state.count_hits(count, size_bytes)
+            self.state.session.count_hits(count, size_bytes)
 
     async def on_disk(self, function: Callable[..., Result], *args: object) -> Result:
         """Call a function in a disk thread."""

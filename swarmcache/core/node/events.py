@@ -504,7 +504,7 @@ class KeysChanged:
     """The keyring has changed; the tracker is notified immediately."""
 
 
-NodeEvent: TypeAlias = (
+ClientEvent: TypeAlias = (
     FileWanted
     | RequestGone
     | WriteWanted
@@ -515,7 +515,9 @@ NodeEvent: TypeAlias = (
     | ScanWanted
     | ScanEnded
     | FilesWanted
-    | SpaceReserved
+)
+DiskEvent: TypeAlias = (
+    SpaceReserved
     | SpaceRefused
     | ChunksRecovered
     | FilePublished
@@ -529,6 +531,11 @@ NodeEvent: TypeAlias = (
     | ReplicaAdded
     | ReplicaNotAdded
     | ManifestLoaded
+    | DiskMeasured
+)
+NodeEvent: TypeAlias = (
+    ClientEvent
+    | DiskEvent
     | TrackerConnected
     | TrackerLost
     | TrackerMessage
@@ -554,7 +561,6 @@ NodeEvent: TypeAlias = (
     | TimePassed
     | KeysChanged
     | MountsProbed
-    | DiskMeasured
 )
 
 
@@ -648,7 +654,7 @@ class ReadRange:
     """Read a leased range from the file server through the client's file descriptor.
 
     Ends in ``RangeReadDone`` or ``RangeReadFailed``. The reader calls
-    ``NodeState.may_read`` before every piece, and ``NodeState.read_progressed`` after it.
+    ``Leases.may_read`` before every piece, and ``Leases.progressed`` after it.
     """
 
     version_id: bytes

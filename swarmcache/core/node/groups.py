@@ -1,6 +1,6 @@
 """The groups (see ``core/groups.py``) that a node downloads or serves.
 
-``NodeState`` downloads a group like any file version. This module translates its chunks into its
+``Downloads`` treats a group like any file version. This module translates its chunks into its
 files, which single requests may be waiting for.
 
 Invariant: a file belongs to at most one open group, until it has arrived or that group is closed.

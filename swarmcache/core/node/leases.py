@@ -157,6 +157,10 @@ class Leases:
             lease.detached = True
         return lease
 
+    def expire(self) -> None:
+        """Stop all readers, because the daemon shuts down."""
+        self.until_s = 0.0
+
     def cancel(self, version_id: bytes, reason: str) -> None:
         """Stop all reads of this file version."""
         for lease in self._leases.values():

@@ -1,7 +1,7 @@
 """The node's swarm membership: connects neighbours with downloads and seeds.
 
 The node is in the swarm of every file version that it fetches, and of every replica that a
-neighbour wants. ``NodeState`` owns the downloads; this module adds and removes their peers. It also
+neighbour wants. ``Downloads`` owns the downloads; this module adds and removes their peers. It also
 tracks the peers that are distrusted (they sent corrupt data) or unreachable, across all swarms.
 
 Invariant: this node's chunks are announced to each connected neighbour in a swarm as soon as they

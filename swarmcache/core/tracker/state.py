@@ -37,6 +37,7 @@ from swarmcache.core.tracker.writes import TrackerWrites
 from swarmcache.errors import EncryptionMismatch, TurnedAway
 from swarmcache.protocol import control
 from swarmcache.protocol import status as doc
+from swarmcache.protocol.control import PROTOCOL_VERSION
 
 SEEDS_PER_REPLY = 3
 # A quarter of a slow core. In a cluster with more nodes, those without a lease are asked to
@@ -241,9 +242,9 @@ class TrackerState:
     ) -> None:
         name = message.address.node
         known = self._nodes.of_session(session)
-        if known is None and message.protocol != control.PROTOCOL_VERSION:
+        if known is None and message.protocol != PROTOCOL_VERSION:
             reason = TurnedAway(
-                f"{name} speaks protocol {message.protocol}, the tracker {control.PROTOCOL_VERSION}",
+                f"{name} speaks protocol {message.protocol}, the tracker {PROTOCOL_VERSION}",
                 remedy="install the same version of swarmcache on both",
             )
             self._nodes.reject(session, name, reason, now_s, effects)

@@ -84,7 +84,7 @@ class Channel:
             message, payload_bytes = await self._receive()
         if not isinstance(message, Open) or payload_bytes:
             raise BadMessage("the session does not begin with an open message")
-        machine = grants.Grants(self._state.may_read, message.clock_s, now_s())
+        machine = grants.Grants(self._state.leases.may_read, message.clock_s, now_s())
         driver: Driver[grants.GrantEvent, grants.GrantEffect] = Driver(
             machine, self._carry_out, grants.TickDue()
         )
@@ -154,7 +154,7 @@ class Channel:
             case grants.NoteProgress():
                 self.advanced_s = now_s()
                 for lease_id in effect.lease_ids:
-                    self._state.read_progressed(lease_id, self.advanced_s)
+                    self._state.leases.progressed(lease_id, self.advanced_s)
                 self.on_advance()
             case grants.ReadEnded():
                 self._pending[effect.task].end(effect.error)

@@ -123,7 +123,7 @@ class CacheHandler:
             grouped = isinstance(version, Group) and user.name in fetching.users
             if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):
                 for each in version.members if isinstance(version, Group) else [version]:
-                    if self._state.awaited(each.version_id) is not None:
+                    if self._state.small_files.awaited(each.version_id) is not None:
                         found[each.version_id] = each
         return list(found.values())
 

@@ -109,20 +109,20 @@ class StatusHandler:
             "received_bytes": dict(context.traffic.received_bytes),
             "read_bytes": context.traffic.read_bytes,
             "uploaded_bytes": context.traffic.uploaded_bytes,
-            "hit_bytes": context.state.hit_bytes,
-            "fallbacks": context.state.fallbacks(),
+            "hit_bytes": context.state.session.hit_bytes,
+            "fallbacks": context.state.session.fallbacks.copy(),
             "shortage": self._shortage,
             "get_durations": context.outcomes.durations(),
             "uploads": self._chunk_server.uploads,
             "syncing": self._transfers.syncing,
-            "totals": msgspec.to_builtins(context.state.totals()),
+            "totals": msgspec.to_builtins(context.state.session.totals()),
             "peers": [
                 {"node": node, "connected": connected, "distrusted": distrusted}
-                for node, connected, distrusted in context.state.neighbours(now_s())
+                for node, connected, distrusted in context.state.swarms.neighbours(now_s())
             ],
             "downloads": self._downloads(None),
             "directory_downloads": self._directory_downloads(None),
-            "hung": msgspec.to_builtins(context.state.hung_mounts(now_s())),
+            "hung": msgspec.to_builtins(context.state.session.hung_mounts(now_s())),
             "key_tags": context.keyring.tags(),
             "encryption": context.keyring.encryption,
             "connections": dict(context.keyring.connections),
@@ -190,11 +190,11 @@ def done_bytes(fetching: Fetching | None) -> int:
 def progress_of(state: NodeState, version: FileVersion) -> Progress:
     """The progress of a wanted file. One that comes with a group arrives all at once."""
     progress = Progress(version.size_bytes, 0, 0, 0, 0)
-    fetching = state.awaited(version.version_id)
+    fetching = state.small_files.awaited(version.version_id)
     if fetching is not None and (download := fetching.download) is not None:
         progress.peers = len(download.peers)
         progress.waiting_for = waiting_for(state, fetching)
-        progress.waiting_for_slot = state.tracker_connected and fetching.waiting_for_slot
+        progress.waiting_for_slot = state.session.connected and fetching.waiting_for_slot
         if not isinstance(fetching.version, Group):
             progress.from_peers_bytes = download.from_peers_bytes
             progress.from_file_server_bytes = download.from_file_server_bytes
@@ -206,6 +206,6 @@ def waiting_for(state: NodeState, fetching: Fetching) -> str:
     """What blocks a download, for display; empty if nothing does."""
     if fetching.is_delayed_by_file_server(now_s()):
         return file_server(fetching.file_server)
-    if not state.tracker_connected:
+    if not state.session.connected:
         return "the tracker"
     return f"a slot of {fetching.file_server}" if fetching.waiting_for_slot else ""

@@ -276,10 +276,10 @@ class FileTransfers:
             context.submit_from_thread(events.ChunksRead(version_id, lease_id, digests))
 
         sink = RangeSink(
-            lambda: context.state.may_read(lease_id, now_s()),
+            lambda: context.state.leases.may_read(lease_id, now_s()),
             partial.write_piece,
             on_chunks,
-            lambda: context.state.read_progressed(lease_id, now_s()),
+            lambda: context.state.leases.progressed(lease_id, now_s()),
         )
         reader = self._io.reader
         extent = (source.fd, partial.version, partial.layout, effect.first, effect.count)

@@ -236,8 +236,8 @@ class GroupTransfers:
             began_s = time.monotonic()
             access = SourceAccess(
                 self._reader.threads,
-                lambda: state.may_read(lease_id, now_s()),
-                lambda: state.read_progressed(lease_id, now_s()),
+                lambda: state.leases.may_read(lease_id, now_s()),
+                lambda: state.leases.progressed(lease_id, now_s()),
             )
             window = self._reader.window(fetching.file_server, group.version_id)
             GroupReading(access, window, self._buffers, store).run(list(indexes), direct=direct)

@@ -116,7 +116,7 @@ class PackTransfers:
             return result
 
         if reader is not None:
-            event.stall_factor = PACK_STALL_FACTOR if self._context.state.tracker_connected else 1
+            event.stall_factor = PACK_STALL_FACTOR if self._context.state.session.connected else 1
             self._readers.setdefault(version.version_id, []).append(read)
         try:
             answer = await self._context.pending.ask(

@@ -65,7 +65,7 @@ class Shortages:
         return explain(counts, self._holdings[1])
 
     def _poll(self) -> None:
-        fallbacks = self._context.state.fallbacks()
+        fallbacks = self._context.state.session.fallbacks.copy()
         counted = Counter({reason: fallbacks.get(reason, 0) for reason in REASONS})
         if increase := counted - self._counted:
             if self._recent and self._recent[-1][0] > now_s() - POLL_S:

@@ -97,7 +97,7 @@ def test_a_batch_takes_one_query_and_one_request_per_holder(
     assert bench.apply(arrived(lower, 0, 2)) == [SendToTracker(Replicas([IDS[0], IDS[2]]))]
     last = bench.apply(arrived(higher, 1, 3, 4))
     assert last == [SendToTracker(Replicas([IDS[1], IDS[3], IDS[4]])), AnswerFiles(REQUEST)]
-    totals = bench.state.totals()
+    totals = bench.state.session.totals()
     assert (totals.from_peers_chunks, totals.from_peers_bytes, totals.requests) == (5, 2000, 5)
 
 

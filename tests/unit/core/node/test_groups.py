@@ -59,7 +59,7 @@ def test_a_single_request_waits_as_long_as_its_group_waits_for_a_slot(bench):
         bench.wait_until(bench.now_s + 1)
 
     assert not of(events.AnswerOriginal, bench.seen)
-    assert bench.state.awaited(FILES[2].version_id).waiting_for_slot
+    assert bench.state.small_files.awaited(FILES[2].version_id).waiting_for_slot
 
 
 def test_files_are_downloaded_singly_only_when_no_read_can_store_them_any_more(bench):
@@ -96,8 +96,8 @@ def test_a_hung_read_ends_the_group_and_frees_its_files_once_it_is_detached(benc
 
     bench.apply(events.ReaderDetached(5))
     assert [each.version for each in of(events.ReserveSpace, bench.seen)] == [FILES[2]]
-    assert bench.state.hung_mounts(bench.now_s)
+    assert bench.state.session.hung_mounts(bench.now_s)
 
     bench.apply(events.RangeReadFailed(GROUP.version_id, 5, "too late"))
-    assert not bench.state.hung_mounts(bench.now_s)
+    assert not bench.state.session.hung_mounts(bench.now_s)
     assert not of(events.AnswerOriginal, bench.seen)

@@ -60,8 +60,8 @@ def test_a_reader_keeps_its_lease_while_reads_complete():
 
     for _ in range(10):
         effects = wait(bench, HUNG_S - 1)
-        assert bench.state.may_read(1, bench.now_s)
-        assert bench.state.read_progressed(1, bench.now_s)
+        assert bench.state.leases.may_read(1, bench.now_s)
+        assert bench.state.leases.progressed(1, bench.now_s)
         assert not sent(RangeFailed, effects) and not of(AnswerOriginal, effects)
 
 
@@ -77,8 +77,8 @@ def test_a_hung_reader_is_reported_before_its_lease_is_returned():
     assert isinstance(join, Join) and not join.can_read
     assert (failed.lease_id, failed.held, failed.hung) == (1, b"\x01", True)
     assert of(WarnHung, effects) == [WarnHung("nfs")]
-    assert not bench.state.may_read(1, bench.now_s)
-    assert not bench.state.read_progressed(1, bench.now_s)
+    assert not bench.state.leases.may_read(1, bench.now_s)
+    assert not bench.state.leases.progressed(1, bench.now_s)
 
 
 def test_the_range_of_a_hung_reader_comes_from_peers_and_is_not_read_again():

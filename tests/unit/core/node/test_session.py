@@ -31,7 +31,7 @@ def test_a_restarted_tracker_receives_leases_downloads_and_replicas() -> None:
     bench.lease(file, 5, 0, 2)
     bench.read(file, 5, 0)
     bench.apply(TrackerLost("gone"))
-    assert bench.state.may_read(5, 101.0), "the lease goes on without the tracker"
+    assert bench.state.leases.may_read(5, 101.0), "the lease goes on without the tracker"
 
     effects = bench.apply(TrackerConnected())
 
@@ -100,7 +100,7 @@ def increases(bench: Bench, duration_s: float) -> list[NodeIncrease]:
 
 def test_fallbacks_are_reported_once_within_a_second_and_later_heartbeats_do_not_grow() -> None:
     bench = Bench()
-    bench.state.count_hits(1, 500)
+    bench.state.session.count_hits(1, 500)
     bench.apply(FallbacksCounted({"timeout": 2}))
     bench.apply(FallbacksCounted({"timeout": 1, "unknown": 4}))
 

@@ -10,7 +10,7 @@ from typing import TypeVar
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node import state as peer_state
+from swarmcache.core.node import downloads
 from swarmcache.core.node.events import (
     AddReplica,
     AnnounceReplicas,
@@ -591,17 +591,17 @@ def test_a_lease_is_valid_until_its_deadline_on_the_local_clock() -> None:
     bench.lease(file, 5, 0, 2)
 
     assert of(ReadRange, bench.seen) == [ReadRange(file.version_id, 5, 0, 2)]
-    assert bench.state.may_read(5, 102.49)
-    assert not bench.state.may_read(5, 102.5)
-    assert not bench.state.may_read(6, 100.0)
+    assert bench.state.leases.may_read(5, 102.49)
+    assert not bench.state.leases.may_read(5, 102.5)
+    assert not bench.state.leases.may_read(6, 100.0)
     bench.from_tracker(Renewed(104.0))
-    assert bench.state.may_read(5, 103.9)
-    assert not bench.state.may_read(5, 104.0)
+    assert bench.state.leases.may_read(5, 103.9)
+    assert not bench.state.leases.may_read(5, 104.0)
 
 
 def test_one_user_cannot_take_all_downloads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Downloads outlive their clients, so one process could start any number."""
-    monkeypatch.setattr(peer_state, "DOWNLOADS_MAX", 8)
+    monkeypatch.setattr(downloads, "DOWNLOADS_MAX", 8)
     bench = Bench()
 
     def refused(user: str, number: int) -> bool:
@@ -685,7 +685,7 @@ def test_a_lease_that_expired_before_its_renewal_stays_expired() -> None:
     bench.now_s = 102.5
     bench.from_tracker(Renewed(110.0))
 
-    assert not bench.state.may_read(5, 102.6)
+    assert not bench.state.leases.may_read(5, 102.6)
 
 
 def test_a_lease_for_an_unwanted_file_is_returned_immediately() -> None:
@@ -695,7 +695,7 @@ def test_a_lease_for_an_unwanted_file_is_returned_immediately() -> None:
     bench.lease(file, 5, 0, 2)
 
     assert [failed.lease_id for failed in sent(RangeFailed, bench.seen)] == [5]
-    assert not bench.state.may_read(5, 100.0)
+    assert not bench.state.leases.may_read(5, 100.0)
 
 
 @pytest.mark.parametrize(("first", "count"), [(0, 4), (3, 1), (1 << 40, 1)])
@@ -740,7 +740,7 @@ def test_a_read_range_ends_its_lease() -> None:
     effects = bench.apply(RangeReadDone(file.version_id, 5, 2000, 0.5))
 
     assert sent(RangeRead, effects) == [RangeRead(5, file.version_id, 2000, 0.5)]
-    assert not bench.state.may_read(5, 100.0)
+    assert not bench.state.leases.may_read(5, 100.0)
 
 
 def test_a_failed_range_reports_the_chunks_that_were_read() -> None:
@@ -795,7 +795,7 @@ def test_a_lease_is_returned_only_when_its_reader_has_stopped() -> None:
 
     effects = bench.apply(WriteFailed(file.version_id, "full"))
     assert sent(RangeFailed, effects) == []
-    assert not bench.state.may_read(5, bench.now_s)
+    assert not bench.state.leases.may_read(5, bench.now_s)
     effects = bench.apply(RangeReadFailed(file.version_id, 5, "the lease has ended"))
 
     assert [failed.lease_id for failed in sent(RangeFailed, effects)] == [5]
@@ -813,7 +813,7 @@ def test_a_lease_ends_even_if_the_file_is_published_before_its_reader_finishes()
     effects = bench.apply(RangeReadDone(file.version_id, 5, 1000, 0.1))
 
     assert [done.lease_id for done in sent(RangeRead, effects)] == [5]
-    assert not bench.state.may_read(5, bench.now_s)
+    assert not bench.state.leases.may_read(5, bench.now_s)
 
 
 # --- the tracker ----------------------------------------------------------------------------------
@@ -829,8 +829,8 @@ def test_a_lease_that_the_tracker_does_not_adopt_ends() -> None:
 
     bench.from_tracker(Registered(3.0, 105.0, [6]))
 
-    assert not bench.state.may_read(5, 100.0)
-    assert bench.state.may_read(6, 104.0)
+    assert not bench.state.leases.may_read(5, 100.0)
+    assert bench.state.leases.may_read(6, 104.0)
 
 
 def test_a_tracker_query_returns_the_held_chunks() -> None:

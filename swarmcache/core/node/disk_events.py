@@ -1,0 +1,136 @@
+"""The node's response to its cache: reserved space, disk errors, replicas that come and go."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from swarmcache.chunks import ChunkLayout, FileVersion
+from swarmcache.core.groups import Group, layout_of
+from swarmcache.core.node import events as ev
+from swarmcache.core.node.downloads import Downloads
+from swarmcache.core.node.events import NodeEffect
+from swarmcache.core.node.fetching import Phase
+from swarmcache.core.node.session import Session
+from swarmcache.core.node.small_files import SmallFiles
+from swarmcache.core.node.swarming.download import Download
+from swarmcache.core.node.swarms import Swarms
+from swarmcache.protocol import control
+
+# Retries after a disk error. A disk that is lost or unexpectedly full may be replaced by one that
+# works, but the client's wait must stay bounded.
+FAILURES_MAX = 1
+
+
+class DiskEvents:
+    """``new_download`` makes the chunk scheduler of a file version once it has space."""
+
+    def __init__(
+        self,
+        downloads: Downloads,
+        small_files: SmallFiles,
+        session: Session,
+        swarms: Swarms,
+        new_download: Callable[[FileVersion, ChunkLayout], Download],
+    ) -> None:
+        self._downloads = downloads
+        self._small_files = small_files
+        self._session = session
+        self._swarms = swarms
+        self._new_download = new_download
+
+    def handle(self, event: ev.DiskEvent, now_s: float, effects: list[NodeEffect]) -> None:
+        match event:
+            case ev.SpaceReserved() | ev.ChunksRecovered():
+                self._handle_space(event, now_s, effects)
+            case ev.FilePublished():
+                self._downloads.published(event.version_id, now_s, effects)
+            case ev.SpaceRefused() | ev.PublishFailed() | ev.WriteFailed():
+                self._handle_disk_failed(event, now_s, effects)
+            case ev.ReplicaDropped():
+                self._handle_dropped(event.version_id, now_s, effects)
+            case ev.ReplicasLost():
+                self._small_files.forget_groups(self._small_files.groups.take_all(), now_s, effects)
+                self._swarms.lose_replicas(now_s)
+                if self._session.connected:
+                    effects.append(ev.AnnounceReplicas())
+            case ev.CopyWanted():
+                self._downloads.repair(event, now_s, effects)
+            case ev.ReplicasRecovered():
+                self._session.send(control.Replicas(event.version_ids), effects)
+            case ev.ReplicaOffered():
+                self._handle_offered(event, effects)
+            case ev.ReplicaAdded():
+                self._handle_added(event.version_id, now_s, effects)
+            case ev.ReplicaNotAdded():
+                self._downloads.end_io(event.version_id, effects)
+            case ev.ManifestLoaded():
+                self._swarms.load(event, now_s, effects)
+            case ev.DiskMeasured():
+                self._session.disk, self._session.disks_lost = event.disk, event.lost
+
+    def _handle_space(
+        self, event: ev.SpaceReserved | ev.ChunksRecovered, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        fetching = self._downloads.wanted.get(event.version_id)
+        if fetching is not None and fetching.phase is Phase.BLOCKED:
+            fetching = None  # the event belongs to the previous attempt
+        if isinstance(event, ev.ChunksRecovered):
+            self._downloads.end_io(event.version_id, effects)
+        if fetching is None:
+            return
+        fetching.progress_at_s = now_s
+        fetching.postpone_reachability_check(now_s)
+        if isinstance(event, ev.SpaceReserved):
+            fetching.chunk_size_bytes = event.chunk_size_bytes
+            layout = layout_of(fetching.version, event.chunk_size_bytes)
+            fetching.download = self._new_download(fetching.version, layout)
+            fetching.download.older = event.older
+            fetching.phase = Phase.RECOVERING
+            return
+        assert fetching.download is not None, "recovered chunks before space is reserved"
+        fetching.download.recovered(event.digests)
+        fetching.phase = Phase.TRANSFERRING
+        if self._session.connected and not fetching.download.complete:
+            self._downloads.join(fetching, effects)
+        self._swarms.greet_all(event.version_id, now_s, effects)
+        self._downloads.advance(event.version_id, now_s, effects)
+
+    def _handle_disk_failed(
+        self,
+        event: ev.SpaceRefused | ev.PublishFailed | ev.WriteFailed,
+        now_s: float,
+        effects: list[NodeEffect],
+    ) -> None:
+        fetching = self._downloads.wanted.get(event.version_id)
+        # A blocked attempt has started no disk I/O, so the failure belongs to an earlier one.
+        if fetching is not None and fetching.phase is not Phase.BLOCKED:
+            final = fetching.failures == FAILURES_MAX or isinstance(fetching.version, Group)
+            if final or isinstance(event, ev.SpaceRefused):
+                self._downloads.abandon(
+                    event.version_id, event.reason, now_s, effects, event.reason_code
+                )
+            else:
+                self._downloads.retry(fetching, event.reason, now_s, effects)
+        if not isinstance(event, ev.WriteFailed):
+            self._downloads.end_io(event.version_id, effects)
+
+    def _handle_dropped(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        self._small_files.forget_groups(
+            self._small_files.groups.take_broken(version_id), now_s, effects
+        )
+        self._swarms.drop_replica(version_id, now_s, effects)
+        self._downloads.join_again(version_id, effects)  # a new download must stay in the swarm
+
+    def _handle_offered(self, event: ev.ReplicaOffered, effects: list[NodeEffect]) -> None:
+        """Add a replica that ``cp`` has written. Requests for it block until that ends."""
+        version_id = event.version_id
+        if version_id in self._downloads.wanted or version_id in self._downloads.pending_io:
+            effects.append(ev.RefuseReplica(event.request, "the file is already being fetched"))
+        else:
+            self._downloads.pending_io.begin(version_id)
+            effects.append(ev.AddReplica(event.request, version_id))
+
+    def _handle_added(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        self._session.send(control.Replicas([version_id]), effects)
+        self._downloads.answer_blocked(version_id, now_s, effects)
+        self._downloads.end_io(version_id, effects)

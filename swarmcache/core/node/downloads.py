@@ -1,0 +1,387 @@
+"""The life cycle of every download, from request to reply.
+
+Invariants: a request gets exactly one reply; a download that a client waits for makes progress, or
+waits for a slot or for the file server, or falls back to the original path within ``stall_s``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from swarmcache.chunks import mask_to_bytes
+from swarmcache.core.groups import Group
+from swarmcache.core.node import events as ev
+from swarmcache.core.node.events import NodeEffect
+from swarmcache.core.node.fetching import Fetching, Membership, Phase
+from swarmcache.core.node.leases import Leases
+from swarmcache.core.node.pending_io import PendingIO
+from swarmcache.core.node.session import Session
+from swarmcache.core.node.stalls import why_stalled
+from swarmcache.core.node.swarming.download import Download
+from swarmcache.core.node.swarming.in_flight import FetchEnded, InFlight
+from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.timers import Timers
+from swarmcache.errors import ReasonCode
+from swarmcache.protocol import control
+
+DOWNLOADS_MAX = 4096  # half of this per user, since downloads outlive their clients
+
+
+class Downloads:
+    """``wanted`` has one ``Fetching`` per file version that is wanted and incomplete.
+
+    ``on_group_ended`` is told whether the group is complete. ``on_idle`` gets each file version
+    whose last I/O has ended while it has no download.
+    """
+
+    def __init__(
+        self,
+        wanted: dict[bytes, Fetching],
+        flights: InFlight,
+        session: Session,
+        swarms: Swarms,
+        leases: Leases,
+        stall_s: float,
+        on_group_ended: Callable[[Group, bool, float, list[NodeEffect]], None],
+        on_idle: Callable[[bytes, list[NodeEffect]], None],
+    ) -> None:
+        self._session = session
+        self._swarms = swarms
+        self._leases = leases
+        self._stall_s = stall_s
+        self._on_group_ended = on_group_ended
+        self._on_idle = on_idle
+        self._requests: dict[int, bytes] = {}
+        self.wanted = wanted
+        self.flights = flights
+        self.pending_io = PendingIO()
+        self.timers: Timers[bytes] = Timers()
+
+    # --- start ------------------------------------------------------------------------------------
+
+    def want(self, event: ev.FileWanted, now_s: float, effects: list[NodeEffect]) -> None:
+        self._session.count_misses(1)
+        version_id = event.version.version_id
+        fetching = self.wanted.get(version_id)
+        if fetching is None:
+            if self._fetches_too_many(event.user):
+                reason = "this node has reached its limit of concurrent downloads"
+                effects.append(
+                    ev.AnswerOriginal(event.request, version_id, reason, ReasonCode.OVERLOADED)
+                )
+                return
+            fetching = self._begin_fetching(event, event.can_read, now_s, effects)
+        elif event.user not in fetching.users or (event.can_read and not fetching.can_read):
+            fetching.users[event.user] = None
+            fetching.can_read = fetching.can_read or event.can_read
+            self.join_again(version_id, effects)  # or else once it has space
+        fetching.requests[event.request] = now_s
+        self._requests[event.request] = version_id
+        self._session.schedule_heartbeat(now_s)
+        self._arm(version_id, now_s)
+
+    def _fetches_too_many(self, user: str) -> bool:
+        count, user_max = len(self.wanted), DOWNLOADS_MAX // 2
+        if count < user_max:
+            return False
+        of_user = sum(each.user == user for each in self.wanted.values())
+        return count >= DOWNLOADS_MAX or of_user >= user_max
+
+    def repair(self, event: ev.CopyWanted, now_s: float, effects: list[NodeEffect]) -> None:
+        """Repair a copy from peers. At the download limit, leave that to the next request."""
+        if event.version.version_id not in self.wanted and len(self.wanted) < DOWNLOADS_MAX:
+            self.begin_unrequested(event, False, now_s, effects)
+
+    def begin_unrequested(
+        self, event: ev.CopyWanted, can_read: bool, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        self._begin_fetching(event, can_read, now_s, effects)
+        self._session.schedule_heartbeat(now_s)
+        self._arm(event.version.version_id, now_s)
+
+    def _begin_fetching(
+        self,
+        event: ev.FileWanted | ev.CopyWanted,
+        can_read: bool,
+        now_s: float,
+        effects: list[NodeEffect],
+    ) -> Fetching:
+        version_id = event.version.version_id
+        fetching = Fetching(
+            event.version,
+            event.file_server,
+            {event.user: None},
+            event.chunk_size_bytes,
+            can_read,
+            self._stall_s * (event.stall_factor if isinstance(event, ev.FileWanted) else 1),
+            progress_at_s=now_s,
+            reading=self._leases.reads(version_id),
+        )
+        self.wanted[version_id] = fetching
+        self._swarms.stop_serving(version_id, now_s)
+        self._reserve(fetching, effects)
+        return fetching
+
+    def _reserve(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
+        version_id = fetching.version.version_id
+        if version_id in self.pending_io:
+            fetching.phase = Phase.BLOCKED
+        else:
+            fetching.phase = Phase.RESERVING
+            self.pending_io.begin(version_id)
+            effects.append(ev.ReserveSpace(fetching.version, fetching.chunk_size_bytes))
+
+    def retry(self, former: Fetching, reason: str, now_s: float, effects: list[NodeEffect]) -> None:
+        """Restart a download after a disk error, possibly on another disk."""
+        version_id = former.version.version_id
+        fetching = former.retry(now_s)
+        self.abandon(version_id, reason, now_s, effects)
+        self.wanted[version_id] = fetching
+        self._reserve(fetching, effects)
+        self._arm(version_id, now_s)
+
+    # --- progress ---------------------------------------------------------------------------------
+
+    def advance(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        """Request chunks, announce new ones, and publish the file once it is complete."""
+        fetching = self.wanted.get(version_id)
+        if fetching is None:
+            return
+        download = fetching.download
+        if download is not None and fetching.on_disk:
+            if not download.complete:
+                self._request(version_id, download, now_s, effects)
+            elif fetching.phase is Phase.TRANSFERRING:
+                fetching.phase = Phase.PUBLISHING
+                self.pending_io.begin(version_id)
+                effects.append(ev.PublishFile(version_id))
+            effects.extend(download.announcements(now_s))
+        self._arm(version_id, now_s)
+
+    def _request(
+        self, version_id: bytes, download: Download, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        layout = download.layout
+        download.set_rate(self.flights.rate.bytes_per_s)
+        buffer_bytes = min(download.run_length * layout.chunk_size_bytes, layout.size_bytes)
+        capacity = self.flights.capacity(buffer_bytes)
+        requests = download.requests(now_s, capacity)
+        if len(requests) >= capacity:
+            self.flights.starve(version_id)
+        for request in requests:
+            self.pending_io.begin(version_id)
+            self.flights.begin(request, buffer_bytes, now_s)
+        effects.extend(requests)
+
+    def fetch_ended(self, event: FetchEnded, now_s: float, effects: list[NodeEffect]) -> None:
+        if not isinstance(event, ev.PeerUnreachable):
+            self._swarms.unreachable.reached(event.node, data_port=True)
+        self.end_io(event.version_id, effects)
+        if isinstance(event, ev.ChunkCorrupt):
+            self._swarms.distrust(event.node, event.version_id, now_s, effects)
+        fetching = self.wanted.get(event.version_id)
+        if fetching is not None and fetching.download is not None:
+            download = fetching.download
+            match event:
+                case ev.ChunkArrived():
+                    held = download.held
+                    download.chunk_arrived(
+                        event.chunk, event.node, now_s, event.turnaround_s, reused=event.reused
+                    )
+                    fetching.postpone_reachability_check(now_s)
+                    if not event.reused:
+                        self._swarms.delivered(fetching, event.node, now_s, effects)
+                    if download.held != held:
+                        fetching.progress_at_s = now_s
+                case ev.ChunkCorrupt():
+                    download.chunk_corrupt(event.chunk, event.node, now_s)
+                case ev.ChunkAbsent():
+                    download.chunk_absent(event.chunk, event.node, now_s)
+                case ev.PeerBusy():
+                    download.peer_busy(event.chunk, event.node, now_s)
+                case ev.PeerUnreachable():
+                    download.peer_failed(event.chunk, event.node, now_s, event.reason)
+            self.advance(event.version_id, now_s, effects)
+        for version_id in self.flights.take_starved():
+            self.advance(version_id, now_s, effects)
+
+    def end_io(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+        """One I/O operation has ended. After the last one, a blocked download starts."""
+        if self.pending_io.end(version_id, effects):
+            fetching = self.wanted.get(version_id)
+            if fetching is not None and fetching.phase is Phase.BLOCKED:
+                self._reserve(fetching, effects)
+            elif fetching is None:
+                self._on_idle(version_id, effects)
+
+    # --- end --------------------------------------------------------------------------------------
+
+    def published(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        fetching = self.wanted.get(version_id)
+        if fetching is None or fetching.phase is not Phase.PUBLISHING:
+            self.end_io(version_id, effects)
+            return
+        assert fetching.download is not None, "published without a download"
+        effects.extend(fetching.download.announcements(math.inf))
+        del self.wanted[version_id]
+        if isinstance(fetching.version, Group):
+            self._on_group_ended(fetching.version, True, now_s, effects)
+        self.end_io(version_id, effects)
+        self._answer_cached(fetching, effects)
+        if fetching.version.size_bytes:
+            self._session.send(control.Replicas([version_id]), effects)
+        self._swarms.complete(version_id, fetching, now_s, effects)
+
+    def answer_blocked(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        """The file has arrived by another route: reply to the requests of its blocked download.
+
+        Neighbours introduced in the meantime have had no announcement yet.
+        """
+        fetching = self.wanted.get(version_id)
+        if fetching is not None:
+            assert fetching.phase is Phase.BLOCKED, "fetched while a replica was added"
+            del self.wanted[version_id]
+            self._answer_cached(fetching, effects)
+            self._swarms.greet_all(version_id, now_s, effects)
+
+    def _answer_cached(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
+        version_id = fetching.version.version_id
+        self._disarm(version_id)
+        for request in fetching.requests:
+            del self._requests[request]
+            effects.append(ev.AnswerCached(request, version_id))
+
+    def request_gone(self, event: ev.RequestGone, now_s: float, effects: list[NodeEffect]) -> None:
+        if (version_id := self._requests.pop(event.request, None)) is None:
+            return
+        fetching = self.wanted[version_id]
+        del fetching.requests[event.request]
+        if event.cancel and not fetching.requests and fetching.phase is not Phase.PUBLISHING:
+            self.abandon(version_id, "the request was cancelled", now_s, effects)
+        else:
+            self._arm(version_id, now_s)
+
+    def abandon(
+        self,
+        version_id: bytes,
+        reason: str,
+        now_s: float,
+        effects: list[NodeEffect],
+        reason_code: str = ReasonCode.OTHER,
+        *,
+        keep: bool = False,
+        unreadable: bool = False,
+    ) -> None:
+        """End a download without a copy; its requests get the original path."""
+        fetching = self.wanted.pop(version_id, None)
+        if fetching is None:
+            return
+        for request in fetching.requests:
+            del self._requests[request]
+            effects.append(ev.AnswerOriginal(request, version_id, reason, reason_code, unreadable))
+        fetching.requests.clear()
+        self._disarm(version_id)
+        self._leases.cancel(version_id, reason)
+        if fetching.joined or isinstance(fetching.version, Group):  # which has claimed its files
+            self._session.send(control.Leave(version_id), effects)
+        self._swarms.leave(version_id, now_s, effects)
+        if fetching.phase is not Phase.BLOCKED:
+            self.pending_io.drop(version_id, effects, keep=keep)
+        if isinstance(fetching.version, Group):
+            self._on_group_ended(fetching.version, False, now_s, effects)
+
+    def source_changed(
+        self, cause: control.RangeFailed | control.Revoked, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        code, unreadable = ReasonCode.SOURCE_CHANGED, cause.unreadable is True
+        self.abandon(cause.version_id, cause.reason, now_s, effects, code, unreadable=unreadable)
+
+    # --- the tracker ------------------------------------------------------------------------------
+
+    def join(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
+        assert fetching.download is not None, "joining before space is reserved"
+        if not fetching.joined:
+            fetching.membership = Membership.JOINED
+        for user in fetching.users:  # the swarm queues for a slot once per user
+            join = control.Join(
+                fetching.version.version_id,
+                fetching.file_server,
+                user,
+                fetching.version.size_bytes,
+                fetching.chunk_size_bytes,
+                mask_to_bytes(fetching.download.held),
+                self.can_read(fetching),
+            )
+            self._session.send(join, effects)
+
+    def join_again(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+        """Repeat ``Join``, which says what this node holds and whether it can read the file."""
+        fetching = self.wanted.get(version_id)
+        if fetching is not None and fetching.joined and fetching.on_disk:
+            self.join(fetching, effects)
+
+    def can_read(self, fetching: Fetching) -> bool:
+        """Whether a client has passed the source, and no read of it hangs."""
+        version_id = fetching.version.version_id
+        return fetching.can_read and all(it.version_id != version_id for it in self._leases.hung())
+
+    def joined(self, message: control.Joined, now_s: float, effects: list[NodeEffect]) -> None:
+        fetching = self.wanted.get(message.version_id)
+        if fetching is None or message.chunk_size_bytes == fetching.chunk_size_bytes:
+            return
+        # The swarm uses another chunk size (the settings differ): restart with that one.
+        fetching.chunk_size_bytes = message.chunk_size_bytes
+        fetching.download = None
+        self._leases.cancel(message.version_id, "the swarm uses a different chunk size")
+        self.pending_io.drop(message.version_id, effects, keep=False)
+        self._reserve(fetching, effects)
+        self._arm(message.version_id, now_s)
+
+    def renewed(self, message: control.Renewed, now_s: float) -> None:
+        waiting, slow = set(message.waiting), set(message.slow or ())
+        for version_id, fetching in self.wanted.items():
+            fetching.set_waiting_for_slot(version_id in waiting)
+            if version_id in slow:
+                fetching.slow_at_s = now_s
+            if version_id in waiting:
+                fetching.progress_at_s = now_s
+                self._arm(version_id, now_s)
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def _arm(self, version_id: bytes, now_s: float) -> None:
+        """Schedule the next tick of one download."""
+        self.timers.set_by(version_id, self.wanted[version_id].due_s(now_s))
+
+    def _disarm(self, version_id: bytes) -> None:
+        """Cancel a download's timer and its place in the queue for buffers."""
+        self.timers.set(version_id, None)
+        self.flights.forget(version_id)
+
+    def tick(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        fetching = self.wanted[version_id]
+        if fetching.is_abandoned(now_s):
+            self.abandon(version_id, "no client is waiting for the file", now_s, effects, keep=True)
+            return
+        for request in fetching.take_timed_out(now_s):
+            del self._requests[request]
+            reason, reason_code = why_stalled(fetching, self._session, self._swarms, now_s)
+            effects.append(ev.AnswerOriginal(request, version_id, reason, reason_code))
+        if missing := fetching.take_missing_report(now_s):
+            self._session.send(control.Missing(version_id, mask_to_bytes(missing)), effects)
+        if fetching.take_reachability_check(now_s):
+            self._swarms.report_unreachable(fetching, now_s, effects)
+        self.advance(version_id, now_s, effects)
+
+    def check(self) -> None:
+        """Assert the invariants."""
+        self.timers.check()
+        self.flights.check()
+        self.pending_io.check()
+        for request, version_id in self._requests.items():
+            assert request in self.wanted[version_id].requests, "a request would be forgotten"
+        for version_id, fetching in self.wanted.items():
+            for request in fetching.requests:
+                assert self._requests[request] == version_id, "a request would be answered twice"
+            fetching.check()

@@ -1,0 +1,161 @@
+"""Reads from the file server, from the tracker's lease to the report of its end."""
+
+from __future__ import annotations
+
+from swarmcache.chunks import mask_to_bytes, range_mask
+from swarmcache.core.node import events as ev
+from swarmcache.core.node.downloads import Downloads
+from swarmcache.core.node.events import NodeEffect
+from swarmcache.core.node.leases import Leases, NodeLease
+from swarmcache.core.node.session import Session
+from swarmcache.core.node.small_files import SmallFiles
+from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.writes import Writes
+from swarmcache.protocol import control
+
+HANGS = "the read hangs"
+
+
+class LeasedReads:
+    """Starts and ends the readers whose deadlines ``leases`` keeps."""
+
+    def __init__(
+        self,
+        leases: Leases,
+        downloads: Downloads,
+        small_files: SmallFiles,
+        session: Session,
+        swarms: Swarms,
+        writes: Writes,
+    ) -> None:
+        self._leases = leases
+        self._downloads = downloads
+        self._small_files = small_files
+        self._session = session
+        self._swarms = swarms
+        self._writes = writes
+
+    def begin(self, message: control.Lease, now_s: float, effects: list[NodeEffect]) -> None:
+        fetching = self._downloads.wanted.get(message.version_id)
+        self._leases.extend(message.until_s, now_s)
+        download = fetching.download if fetching is not None and fetching.on_disk else None
+        fits = download is not None and message.first + message.count <= download.chunk_count
+        if (
+            fetching is None
+            or download is None
+            or not fits
+            or not self._downloads.can_read(fetching)
+        ):
+            failed = control.RangeFailed(
+                message.lease_id, message.version_id, b"", "this node cannot read the range"
+            )
+            self._session.send(failed, effects)
+            return
+        self._leases.begin(message, fetching.file_server, fetching.user, now_s)
+        fetching.reading = True
+        download.read_begins(message.first, message.count)
+        fetching.set_waiting_for_slot(False)
+        self._downloads.pending_io.begin(message.version_id)
+        effects.append(
+            ev.ReadRange(message.version_id, message.lease_id, message.first, message.count)
+        )
+        self._session.schedule_heartbeat(now_s)
+
+    def handle(
+        self,
+        event: ev.ChunksRead | ev.RangeReadDone | ev.RangeReadFailed,
+        now_s: float,
+        effects: list[NodeEffect],
+    ) -> None:
+        if isinstance(event, ev.ChunksRead):
+            self._small_files.chunks_received(event.version_id, event.digests, now_s, effects)
+            fetching = self._downloads.wanted.get(event.version_id)
+            if fetching is not None and fetching.download is not None:
+                held = fetching.download.held
+                for chunk, digest in event.digests.items():
+                    fetching.download.chunk_read(chunk, digest)
+                if fetching.download.held != held:  # a duplicate is no progress
+                    fetching.progress_at_s = now_s
+        else:
+            self._handle_reader_end(event, now_s, effects)
+        self._downloads.advance(event.version_id, now_s, effects)
+
+    def _handle_reader_end(
+        self, event: ev.RangeReadDone | ev.RangeReadFailed, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Report the end of the lease to the tracker, unless it was already returned."""
+        version_id, lease_id = event.version_id, event.lease_id
+        lease = self._leases.end(lease_id, now_s)
+        fetching = self._downloads.wanted.get(version_id)
+        if fetching is not None:
+            fetching.reading = self._leases.reads(version_id)
+            if now_s >= lease.began_s + control.SLOW_READ_S:
+                fetching.slow_at_s = now_s
+            if isinstance(event, ev.RangeReadFailed) and not lease.returned:
+                fetching.read_error = event.reason
+        if lease.hung:
+            self.report_hung(now_s, effects)
+            self._downloads.join_again(version_id, effects)
+        if not lease.returned:
+            self._range_ends(lease)
+            if lease.cancelled is not None:
+                cancelled = control.RangeFailed(lease_id, version_id, b"", lease.cancelled)
+                self._session.send(cancelled, effects)
+            elif isinstance(event, ev.RangeReadDone):
+                done = control.RangeRead(lease_id, version_id, event.read_bytes, event.elapsed_s)
+                self._session.send(done, effects)
+            else:
+                held = b"" if event.source_changed else self._held_of(lease)
+                failed = control.RangeFailed(
+                    lease_id, version_id, held, event.reason, event.source_changed
+                )
+                if event.unreadable:
+                    failed.unreadable = True
+                self._session.send(failed, effects)
+                if event.source_changed:
+                    self._downloads.source_changed(failed, now_s, effects)
+        if not lease.detached:
+            self._downloads.end_io(version_id, effects)
+
+    def registered(self, message: control.Registered) -> None:
+        for lease in self._leases.not_adopted(message.adopted, message.until_s):
+            self._range_ends(lease)
+
+    def return_hung(self, now_s: float, effects: list[NodeEffect]) -> None:
+        """Free the slots and ranges of the readers that have just become hung.
+
+        A group ends on every node, as when a read fails: the same file may hang for each of them.
+        """
+        hung = self._leases.take_hung(now_s)
+        # First, so that the tracker counts the outstanding reads before it grants their slots.
+        self.report_hung(now_s, effects)
+        for lease_id, lease in hung.items():
+            version_id, is_group = (
+                lease.version_id,
+                self._small_files.groups.is_open(lease.version_id),
+            )
+            self._downloads.join_again(version_id, effects)
+            if not lease.returned:
+                self._range_ends(lease)
+                held = self._held_of(lease) if lease.cancelled is None else b""
+                failed = control.RangeFailed(lease_id, version_id, held, HANGS, is_group, hung=True)
+                self._session.send(failed, effects)
+                self._downloads.advance(version_id, now_s, effects)
+            if is_group:
+                effects.append(ev.DetachReader(lease_id))
+                self._downloads.abandon(version_id, HANGS, now_s, effects)
+
+    def report_hung(self, now_s: float, effects: list[NodeEffect]) -> None:
+        reads = [(lease.file_server, lease.progress_at_s) for lease in self._leases.hung()]
+        self._session.report_hung([*reads, *self._writes.hung()], now_s, effects)
+
+    def _range_ends(self, lease: NodeLease) -> None:
+        """The tracker no longer counts this lease: its unread chunks are missing again."""
+        lease.returned = True
+        fetching = self._downloads.wanted.get(lease.version_id)
+        if lease.cancelled is None and fetching is not None and fetching.download is not None:
+            fetching.download.read_ends(lease.first, lease.count)
+
+    def _held_of(self, lease: NodeLease) -> bytes:
+        held = self._swarms.held(lease.version_id)
+        return mask_to_bytes(held & range_mask(lease.first, lease.count))
