@@ -18,8 +18,9 @@ BENCH_PACKAGES = aria2 libopenmpi-dev mktorrent openmpi-bin rsync
 TEST_PROCESSES ?= --numprocesses $(shell expr $$(nproc) + 1) --maxprocesses 4 --dist loadfile \
     --no-loadscope-reorder
 CLUSTER_MARKERS = box or conda or libraries or mypyc
+LONG_MARKERS = long or (slow and not smoke)
 # The tests that "make test" selects; empty for all.
-MARKERS = not ($(CLUSTER_MARKERS) or long)
+MARKERS = not ($(CLUSTER_MARKERS) or $(LONG_MARKERS))
 # Python caches bytecode, including pytest's rewritten test modules, unless this variable is set.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -40,8 +41,8 @@ demo: .venv/.product ## send one file through a swarm of four nodes on this mach
 test: .venv/.ready bytecode ## the quick tests, without root or system packages; ARGS="-k name" for some
 	$(PYTEST) -m "$(MARKERS)" $(ARGS)
 
-test-long: .venv/.ready bytecode ## the campaigns and fault sweeps, which need no root either
-	$(PYTEST) -m "long and not ($(CLUSTER_MARKERS))" $(ARGS)
+test-long: .venv/.ready bytecode ## the other tests that need no root
+	$(PYTEST) -m "($(LONG_MARKERS)) and not ($(CLUSTER_MARKERS))" $(ARGS)
 
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
 	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)

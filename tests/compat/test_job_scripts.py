@@ -16,7 +16,7 @@ from tests.compat import jobs, processes
 from tests.compat.frozen import RELEASES, restore
 from tests.support import mock_hub
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 BIN = os.environ.get("RELEASE_BIN", os.path.dirname(sys.executable))
 SCRIPTS = {

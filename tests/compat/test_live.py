@@ -8,7 +8,7 @@ import pytest
 from tests.compat import live, processes
 from tests.compat.frozen import differences, load
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 
 @pytest.fixture(scope="module")

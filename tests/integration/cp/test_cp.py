@@ -39,7 +39,7 @@ from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, Loc
 from tests.support.no_threads import refuse_call_threads
 from tests.support.scripted_daemon import Asked, ScriptedDaemon
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 MIB = 1024 * 1024
 MTIME_NS = 1_600_000_000_123_456_789

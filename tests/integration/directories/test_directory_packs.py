@@ -20,7 +20,7 @@ from tests.integration.directories.test_directories import contents, put
 from tests.support.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 MIB = 1 << 20
 SMALL_NODE = '[cache]\nmax_usage = "48MiB"\n[transfer]\nuploads_max = 1\n'

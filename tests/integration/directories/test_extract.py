@@ -29,7 +29,7 @@ from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 MIB = 1 << 20
 ROOM_BYTES = 8 * MIB

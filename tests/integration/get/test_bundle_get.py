@@ -22,7 +22,7 @@ from swarmcache.protocol.local import Ls, Pin
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.local_daemons import COMMAND, LocalDaemons, LocalNode
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 SIZE_BYTES = 100_000
 

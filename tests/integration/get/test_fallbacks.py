@@ -18,7 +18,7 @@ from tests.integration.daemon.test_metrics import SMALL_CACHE_WITH_METRICS, figu
 from tests.support.box import wait_until
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from tests.support.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 COUNT = 20
 # Reads wait while the file "pause" exists, and fail for sources named "bad". Uploads are corrupt

@@ -18,7 +18,7 @@ from tests.support.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import LocalDaemons, LocalNode
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 LOOK_UP_FILES = 64  # so that a few files need several lookups
 COUNT = LOOK_UP_FILES + 10

@@ -53,6 +53,7 @@ def pack(directory):
         tar.add(directory / "image", "image")
 
 
+@pytest.mark.smoke
 def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     (tmp_path / "train.hdf").write_text("rows")
@@ -187,6 +188,7 @@ def test_missing_prefetch_paths_are_warnings(node, tmp_path):
     assert "last.ckpt" in done.stderr and "org/absent" in done.stderr
 
 
+@pytest.mark.smoke
 def test_results_beside_and_above_inputs_are_saved(socket, tmp_path):
     write(tmp_path, {"p/raw/a": "a", "p/old/b": "b", "q/reads.fq": "r", "q/other": "o"})
     task = """set -e; swarmcache get --strict p/old/b q/other; rm q/other; mkdir {D}/../results
