@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import stat
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
 from blake3 import blake3
@@ -125,22 +125,18 @@ class CopyCheck:
                 cached.generation += 1
         return True
 
-    def first_damaged(
-        self, exact: ScanView | None, census: Census | None, borrows: Callable[[bytes], bool]
-    ) -> bytes | None:
-        """The name of an entry that is missing or changed; None if the copy is intact.
+    def is_whole(self, exact: ScanView | None, census: Census | None) -> bool:
+        """Whether no entry is missing or changed.
 
         With ``exact``, every entry is examined and the directories get the source's times. So is
         every entry for a user who can write into the files. Otherwise only the entries of the
         directories that changed since the last check are, which finds all but a write by root.
-        The ``census`` of an exact check is taken in the same pass. ``borrows`` tells whether
-        another copy stands in for an entry that is not in place.
+        The ``census`` of an exact check is taken in the same pass.
         """
         record = self._record
         stamps = self.stamps(exact)
-        for name in sorted(record.stamps.keys() - stamps.keys()):
-            if not borrows(name):
-                return name
+        if record.stamps.keys() - stamps.keys():
+            return False
         changed = {
             name
             for name, stamp in stamps.items()
@@ -156,15 +152,12 @@ class CopyCheck:
                 entries = [each for each in entries if each.name.rpartition(b"/")[0] in changed]
             if census is not None:
                 census.count(entries)
-            for entry, status in self.sift(index, entries)[1]:
-                if not self.is_intact(index, entry, status):
-                    if not borrows(entry.name):
-                        return entry.name
-                    stamps[entry.name.rpartition(b"/")[0]] = _UNKNOWN  # to look at it again
+            if not all(self.is_intact(index, *each) for each in self.sift(index, entries)[1]):
+                return False
         if self._listing.lost:
-            return b""
+            return False
         record.stamps.update(stamps)
-        return None
+        return True
 
     def stamps(self, exact: ScanView | None) -> dict[bytes, int]:
         """For each directory that exists, a number that changes with the list of its names.

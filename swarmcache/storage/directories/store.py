@@ -18,7 +18,6 @@ from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
 from swarmcache.errors import DiskFailed, LocalError, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
-from swarmcache.storage.directories.borrowing import Borrower
 from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
@@ -129,11 +128,9 @@ class DirectoryStore:
         with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)!r}") as files:
             disk.replicas.root.check_mounted()
             census = Census(record, files) if exact and record.scope is Scope.DIRECTORY else None
-            check = CopyCheck(disk, record, listing, files)
-            borrows = Borrower(disk, record, listing, files, exact).borrows
+            if not CopyCheck(disk, record, listing, files).is_whole(exact, census):
+                return False
             try:
-                if check.first_damaged(exact, census, borrows) is not None:
-                    return False
                 if exact and census and Surveyor(disk, cached, exact, files).survey(census).surplus:
                     return False
             except SourceChanged:

@@ -120,10 +120,10 @@ class Surveyor:
         unlisted = census.unlisted()
         found.listed, found.only_listed = census.listed, not unlisted
         for path in unlisted:
-            found.surplus += self.surplus_at(path, first, lost)
+            found.surplus += self._surplus_at(path, first, lost)
         return found
 
-    def surplus_at(self, top: bytes, first: bool = False, lost: bool = False) -> list[bytes]:
+    def _surplus_at(self, top: bytes, first: bool, lost: bool) -> list[bytes]:
         """What must go at or below an unlisted path."""
         found: list[bytes] = []
         going: dict[bytes, bool] = {}  # directories: whether everything in them goes

@@ -184,7 +184,7 @@ class UserFiles:
         return None
 
     def read_entry(self, top: bytes, entry: Entry, size_bytes: int) -> bytes | None:
-        """``read`` for an entry below a directory, also behind a link (see ``borrowing``)."""
+        """``read`` for an entry below a directory, even if a parent's copy has put a link there."""
         data = self.read(path := top + b"/" + entry.name, size_bytes)
         if data is None and entry.source and any(map(self.link_text, with_ancestors(path))):
             return self.read(entry.source, size_bytes)

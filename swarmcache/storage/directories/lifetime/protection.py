@@ -7,9 +7,8 @@
 - *Youth*: it was handed out or found in use within ``cache.min_age`` (``Record.used_s``).
 
 Pins, holds and use also cover the copies that its symbolic links lead to, on any disk, such as the
-base Python of an environment, and a parent whose links it may borrow (``borrowing.py``). Use covers
-the copies within it too: its job sees their names. A copy holds its large files for as long as it
-exists.
+base Python of an environment, or a parent that may have put its own links into it. Use covers the
+copies within it too: its job sees their names. A copy holds its large files while it exists.
 
 A single file has the same four: ``CacheIndex.pin``, ``Uses.hold``, ``in_use.py`` and its time of
 last use.
@@ -166,15 +165,16 @@ class Protection:
             disk, linking = pending.pop()
             targets = disk._targets(linking)
             owners = [(e, e._owner_of(target, cached)) for target in targets for e in self.disks]
-            for other, owner in [*owners, *((disk, each) for each in disk._lenders(linking))]:
+            owners += [(disk, each) for each in disk._linking_parents(linking)]
+            for other, owner in owners:
                 if owner is not None and owner not in found:
                     found.append(owner)
                     pending.append((other, owner))
         return found[1:]
 
-    def _lenders(self, cached: CachedDirectory) -> list[CachedDirectory]:
+    def _linking_parents(self, cached: CachedDirectory) -> list[CachedDirectory]:
         """The directories around a copy that have a link where the copy has something else."""
-        record, lenders = cached.record, []
+        record, parents = cached.record, []
         above = with_ancestors(os.path.dirname(record.root).rstrip(b"/"))
         around = (self._copies.get(directory_id(record.user, each)) for each in above)
         for parent in filter(None, around) if record.scope is Scope.DIRECTORY else ():
@@ -186,8 +186,8 @@ class Protection:
                     known[theirs] = _disputes(
                         ours, theirs, parent.record.name_of(record.root) or b""
                     )
-                lenders += [parent] if known[theirs] else []
-        return lenders
+                parents += [parent] if known[theirs] else []
+        return parents
 
     def _targets(self, cached: CachedDirectory) -> set[bytes]:
         """The texts of the links that the source has into the cache, and of those in a layer."""

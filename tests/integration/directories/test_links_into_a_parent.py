@@ -10,6 +10,7 @@ from swarmcache import Client
 from tests.integration.directories import test_directory_commands
 from tests.integration.directories.test_directories import put
 from tests.integration.directories.test_directory_commands import LARGE, USER, run
+from tests.support.local_daemons import LocalDaemons
 
 cluster = test_directory_commands.cluster
 
@@ -51,26 +52,41 @@ def get(node, path, uid=None):
         return Path(client.get(path, strict=True))
 
 
-def borrow(node, top, uid=None):
-    get(node, top / "a", uid), get(node, top, uid)
-    return get(node, top / "a", uid)
+def with_links(node, top, uid=None):
+    """The inner copy, after the parent has put its links there."""
+    copy = get(node, top / "a", uid)
+    get(node, top, uid)
+    assert (copy / "file").is_symlink()
+    return copy
 
 
-def test_neither_directory_rewrites_the_links_and_both_are_served(cluster, top):
-    copy = borrow(cluster.a, top)
-    before = {name: (copy / name).lstat().st_ctime_ns for name in LINKS}
+def test_each_directory_writes_its_own_form_without_the_file_server(cluster, top):
+    copy = with_links(cluster.a, top)
 
     with Client(cluster.a.socket) as client:
-        for source, stale_s in [(top, None), (top / "a", None), (top / "a", 3600), (top, 3600)]:
+        for source, stale_s in [(top / "a", None), (top, None), (top / "a", 3600), (top, 3600)]:
             answer = client.get(source, strict=True, max_stale_s=stale_s)
-            assert answer.hit and seen(answer) == seen(source)
+            assert answer.from_file_server_bytes == 0 and seen(answer) == seen(source)
+            assert (copy / "directory").is_symlink() == (source == top)
 
     assert {name: os.readlink(copy / name) for name in LINKS} == LINKS
-    assert {name: (copy / name).lstat().st_ctime_ns for name in LINKS} == before
-    run(cluster.a, "verify", top / "a")
-    with Client(cluster.b.socket) as client:
-        answer = client.get(top / "a", strict=True)
-    assert answer.from_file_server_bytes == 0 and seen(answer) == seen(top / "a")
+
+
+def test_an_inner_copy_with_links_is_served_and_rewritten_after_a_restart(root, top):
+    settings = f'[file_servers.nfs]\npaths = ["{top}"]\n[cache]\nmin_free = 0\n'
+    with LocalDaemons(root.parent) as daemons:
+        daemons.start_tracker(settings)
+        former = daemons.start_daemon("a", settings)
+        with_links(former, top)
+        former.end()
+        restarted, peer = (daemons.start_daemon(name, settings) for name in "ab")
+
+        run(restarted, "verify", top / "a")
+        for node in (peer, restarted):
+            with Client(node.socket) as client:
+                answer = client.get(top / "a", strict=True)
+            assert answer.from_file_server_bytes == 0 and seen(answer) == seen(top / "a")
+            assert not Path(answer, "file").is_symlink()
 
 
 def edit_in_place(path):
@@ -83,8 +99,8 @@ def edit_in_place(path):
 @pytest.mark.parametrize(
     "change", ["edit of the copy", "removal from the copy", "lost single file"]
 )
-def test_a_link_is_not_borrowed_if_the_parent_shows_something_else(cluster, top, change):
-    copy = borrow(cluster.a, top).parent
+def test_the_inner_copy_is_exact_if_the_parent_shows_something_else(cluster, top, change):
+    copy = with_links(cluster.a, top).parent
     if change == "edit of the copy":
         edit_in_place(copy / "b/sub/g")
     elif change == "removal from the copy":
@@ -100,12 +116,11 @@ def test_a_link_is_not_borrowed_if_the_parent_shows_something_else(cluster, top,
 
 
 @pytest.mark.as_root
-def test_max_stale_notices_that_the_target_of_a_borrowed_link_is_gone(cluster, top):
+def test_max_stale_notices_that_the_target_of_a_link_is_gone(cluster, top):
     for name in LINKS.keys() - {"file"}:
         (top / "a" / name).unlink()
     os.utime(top / "a", (0, 10**9))  # so that the copy's directory has no recent time
-    copy = borrow(cluster.a, top, USER)
-    assert (copy / "file").is_symlink()
+    copy = with_links(cluster.a, top, USER)
 
     (copy / "../b/small").unlink()
     done = cluster.a.run("get", "--strict", "--max-stale", "1h", top / "a", uid=USER)
@@ -114,9 +129,10 @@ def test_max_stale_notices_that_the_target_of_a_borrowed_link_is_gone(cluster, t
 
 
 def test_a_hold_of_the_inner_directory_keeps_the_parent(cluster, top):
-    copy = borrow(cluster.a, top)
+    copy = with_links(cluster.a, top)
 
     with Client(cluster.a.socket) as client, client.hold(top / "a", strict=True):
+        get(cluster.a, top)
         cluster.a.run("forget", "--unused-for", "0", top)
 
     assert seen(copy) == seen(top / "a")
