@@ -53,6 +53,7 @@ from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import (
     OVERHEAD_BYTES,
     Demand,
+    Measure,
     Reservation,
     allocated_bytes,
     inodes_needed,
@@ -359,48 +360,48 @@ class PartialStore:
             if missing_bytes > spare_bytes + evictor.yielded_bytes(rest):  # so evict none in vain
                 raise NoSpace(evictor.kept().why(evictor.why_young()))
         try:
-            evictor.lower_charge(demand.user, over_bytes, OVERHEAD_BYTES, outdated)
+            evictor.lower_charge(demand.user, over_bytes, outdated)
         except NoSpace as error:
             raise account.user_limit_error(demand, over_bytes, str(error)) from error
 
     def _free_space(self, demand: Demand, refusal: NoSpace) -> None:
         """Evict until the limits allow ``demand``. Raises NoSpace with the reason."""
-        measures = (self.account.missing_bytes, self.account.missing_files)
-        within_limits = all(measure(demand)[0] <= 0 for measure in measures)
+        shortfalls = (self.account.missing_bytes, self.account.missing_files)
+        within_limits = all(shortfall(demand)[0] <= 0 for shortfall in shortfalls)
         # Only ENOSPC from the disk has a cause. A refusal by the account may have been for the
         # user's limit, or for another request's claim that has ended since.
         if within_limits and refusal.__cause__ is not None:
             self._evict(demand, demand.size_bytes, self.account.missing_bytes(demand)[1])
-        for measure in measures:
+        for shortfall in shortfalls:
             for _ in range(EVICTIONS_MAX):
-                missing, overhead = measure(demand)
+                missing, measure = shortfall(demand)
                 if missing <= 0:
                     break
-                self._evict(demand, missing, overhead)
+                self._evict(demand, missing, measure)
                 for pause_s in FREE_POLL_S:
                     time.sleep(pause_s)
-                    if measure(demand)[0] <= 0:
+                    if shortfall(demand)[0] <= 0:
                         break
 
-    def _evict(self, demand: Demand, missing: int, overhead: int) -> None:
-        missing -= self._evict_abandoned(missing, overhead, demand.version.version_id)
+    def _evict(self, demand: Demand, missing: int, measure: Measure) -> None:
+        missing -= self._evict_abandoned(missing, measure, demand.version.version_id)
         if missing > 0:
             outdated = self._store.other_versions(demand.version)
-            self._evictor.make_room(missing, overhead, outdated, demand)
+            self._evictor.make_room(missing, measure, outdated, demand)
 
-    def _evict_abandoned(self, wanted_bytes: int, overhead_bytes: int, keep: bytes) -> int:
-        """Remove long-abandoned partial files; returns the bytes freed."""
-        freed_bytes = 0
+    def _evict_abandoned(self, wanted: int, measure: Measure, keep: bytes) -> int:
+        """Remove long-abandoned partial files; returns what that has freed."""
+        freed = 0
         newest_s = time.time() - max(self.account.limits.min_age_s, ABANDONED_S)
         with self.account.lock, disk_errors("scan the partial files"):
             closed = self.account.partials.keys() - self._files.open.keys() - {keep}
             written_s = {version_id: self._files.written_s(version_id) for version_id in closed}
             for version_id in sorted(closed, key=written_s.__getitem__):
-                if freed_bytes >= wanted_bytes or written_s[version_id] > newest_s:
+                if freed >= wanted or written_s[version_id] > newest_s:
                     break
-                freed_bytes += self.account.partials[version_id] + overhead_bytes
+                freed += measure.of(self.account.partials[version_id])
                 self._files.remove(version_id)
-        return freed_bytes
+        return freed
 
     def _evict_unwanted(self, owner: str | None) -> bool:
         """Remove the largest partial file that no client waits for; False if there is none.

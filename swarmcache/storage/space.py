@@ -14,6 +14,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from enum import Enum
 
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
@@ -35,9 +36,19 @@ INODES_PER_COPY = 3
 # Headroom above ``min_free`` for scratch files and the directories of further users' links.
 UNCOUNTED_INODES = 16
 OBJECT_DIRECTORIES = 256
-# To evict a number of files whatever their sizes, each is given this overhead, which exceeds the
-# size of any disk.
-ONE_FILE = 1 << 80
+
+
+class Measure(Enum):
+    """What a limit counts, and so the unit of a shortfall and of all that is evicted for it."""
+
+    DISK_BYTES = "min_free: the blocks of a copy"
+    CHARGED_BYTES = "max_usage and max_usage_per_user: its blocks and OVERHEAD_BYTES"
+    COPIES = "the limits on inodes: one for each copy, whatever its size"
+
+    def of(self, size_bytes: int, copies: int = 1) -> int:
+        if self is Measure.COPIES:
+            return copies
+        return size_bytes + (copies * OVERHEAD_BYTES if self is Measure.CHARGED_BYTES else 0)
 
 
 @dataclass(frozen=True)
@@ -284,43 +295,41 @@ class SpaceAccount:
             limit, remedy = "the disk", larger_disk
         return limit, larger_disk if size_bytes > capacity_bytes else remove + remedy
 
-    def missing_bytes(self, demand: Demand) -> tuple[int, int]:
-        """The shortfall under the tighter limit, and the overhead that each eviction frees
-        there."""
+    def missing_bytes(self, demand: Demand) -> tuple[int, Measure]:
+        """The shortfall under the tighter limit."""
         with self.lock, disk_errors("query free space"):
             allowed_bytes, free_bytes = self._rooms_bytes(demand.version)
         if allowed_bytes < free_bytes:
-            return demand.size_bytes - allowed_bytes, OVERHEAD_BYTES
-        return demand.size_bytes - free_bytes, 0
+            return demand.size_bytes - allowed_bytes, Measure.CHARGED_BYTES
+        return demand.size_bytes - free_bytes, Measure.DISK_BYTES
 
-    def missing_files(self, demand: Demand) -> tuple[int, int]:
-        """The same for inodes, in units of ``ONE_FILE``. Evicting a copy frees at least one."""
+    def missing_files(self, demand: Demand) -> tuple[int, Measure]:
+        """The same for inodes. Evicting a copy frees at least one."""
         with self.lock, disk_errors("query free inodes"):
             allowed, free = self._rooms_inodes(demand) if demand.files else (0, 0)
-        return -min(allowed // INODES_PER_COPY, free) * ONE_FILE, ONE_FILE
+        return -min(allowed // INODES_PER_COPY, free), Measure.COPIES
 
-    def charges(self, overhead_bytes: int = OVERHEAD_BYTES) -> Counter[str]:
-        """The bytes of each user's copies and reservations, plus an overhead for each file."""
+    def charges(self, measure: Measure = Measure.CHARGED_BYTES) -> Counter[str]:
+        """What each user's copies and reservations amount to."""
         rows = [*self._index.usage(), *self.directory_usage()]
         rows += [(user, 1, self.partials.get(v, 0)) for v, user in list(self.requesters.items())]
         rows += [(each.user, count, size) for each, (size, count) in list(self.batches.items())]
         charges: Counter[str] = Counter()
         for user, count, size_bytes in rows:
             if user:
-                charges[user] += size_bytes + count * overhead_bytes
+                charges[user] += measure.of(size_bytes, count)
         return charges
 
-    def shares(self, demand: Demand | None, missing_bytes: int, overhead_bytes: int) -> Shares:
-        """The shares, measured like the shortfall that ``missing_bytes`` or ``missing_files``
-        gives. Without a request no user is above them. Raises LocalError."""
+    def shares(self, demand: Demand | None, missing: int, measure: Measure) -> Shares:
+        """The shares at a shortfall. Without a request no user is above them. Raises LocalError."""
         if demand is None or not demand.user:
             return Shares(0, {})
         with self.lock, disk_errors("query free space"):
             count, taken_bytes = self._replicas()
-            taken_bytes += self.reserved_bytes() + self._count_with(count) * overhead_bytes
-            size_bytes = demand.size_bytes - demand.exempt_bytes + demand.files * overhead_bytes
-            capacity_bytes = taken_bytes + max(0, size_bytes - missing_bytes)
-            return Shares.of(self.charges(overhead_bytes), demand.user, size_bytes, capacity_bytes)
+            taken = measure.of(taken_bytes + self.reserved_bytes(), self._count_with(count))
+            wanted = measure.of(demand.size_bytes - demand.exempt_bytes, demand.files)
+            capacity = taken + max(0, wanted - missing)
+            return Shares.of(self.charges(measure), demand.user, wanted, capacity)
 
     def user_max_bytes(self) -> int | None:
         """``max_usage_per_user`` for this disk, if it is set. Raises LocalError."""

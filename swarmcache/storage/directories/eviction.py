@@ -3,9 +3,6 @@
 ``protection.py`` says what keeps one. ``victims.py`` chooses among the rest and the replicas, and
 ``Evictor`` takes the large files that an evicted directory no longer holds. The rest of it is
 renamed into the ``trash``, as far as nothing in it has to stay.
-
-Invariant: pins, holds and the time of the last use are checked under the lock that makes a copy
-busy, so a copy that was handed out since it was chosen stays.
 """
 
 from __future__ import annotations
@@ -42,6 +39,10 @@ class Summary:
     pinned: bool = False
     held: bool = False
     own_bytes: int = 0  # without the replicas that it holds
+
+    def may_go(self, newest_s: float) -> bool:
+        """Whether it is a candidate; ``Protection.claim`` decides."""
+        return not (self.pinned or self.held or self.used_s > newest_s)
 
 
 class DirectoryEviction:
@@ -110,7 +111,7 @@ class DirectoryEviction:
         Returns what that frees once the trash is empty, without the large files. ``take_large``
         gets its user, their version ids and the time of its last use, and may evict them.
         """
-        cached = self._claim(directory_id, newest_s, even_pinned=even_pinned)
+        cached = self._protection.claim(directory_id, newest_s, even_pinned=even_pinned)
         if cached is None:
             return None
         record = cached.record
@@ -172,7 +173,8 @@ class DirectoryEviction:
         with ExitStack() as stack:
             claimed = []
             for directory_id in ids:
-                if (each := self._claim(directory_id, newest_s, even_pinned=even_pinned)) is None:
+                each = self._protection.claim(directory_id, newest_s, even_pinned=even_pinned)
+                if each is None:
                     return None
                 stack.callback(self._registry.release, each)
                 claimed.append(each)
@@ -210,23 +212,6 @@ class DirectoryEviction:
                     files, user, path, lambda each: registry.remover.is_link(files, each)
                 )
         return packs
-
-    def _claim(
-        self, directory_id: bytes, newest_s: float, *, even_pinned: bool
-    ) -> CachedDirectory | None:
-        """Make a copy busy, unless something protects it now."""
-        if directory_id in self._protection.held():
-            return None
-        if not even_pinned and directory_id in self._protection.pins():
-            return None
-        with self._registry.lock:
-            cached = self._registry.get(directory_id)
-            if cached is None or self._protection.is_held(cached):
-                return None
-            if (cached.record.pinned_by and not even_pinned) or cached.record.used_s > newest_s:
-                return None
-            cached.busy = True
-            return cached
 
     def remove_abandoned(self, newest_s: float) -> None:
         """Remove the idle extractions that were superseded or never committed.

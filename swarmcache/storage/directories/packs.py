@@ -6,7 +6,7 @@ Invariant: an assembled pack is served only if it has the digest of the one that
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from blake3 import blake3
@@ -92,10 +92,6 @@ class Packs:
         with self._lock:
             withdrawn, self._withdrawn = self._withdrawn - self._served.keys(), set()
         return [each for each in withdrawn if self._replicas.objects.status(each) is None]
-
-    def evictable(self) -> Iterator[tuple[bytes, int]]:
-        """The replicas that are evicted first, with their sizes; see ``SpareReplicas``."""
-        return self.spare.sizes()
 
     def manifest(self, version_id: bytes) -> Manifest | None:
         cached, index = self._served.get(version_id) or (None, 0)

@@ -35,7 +35,7 @@ from swarmcache.storage.eviction.victims import CountElsewhere, Kept, Search, in
 from swarmcache.storage.index.cache_index import Replica
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
-from swarmcache.storage.space import ONE_FILE, Demand
+from swarmcache.storage.space import Demand, Measure
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class EvictionHooks:
 class _Goal:
     """What an eviction is for. ``limited``: the user whose charge must fall, if not the usage."""
 
-    overhead_bytes: int = 0
+    measure: Measure = Measure.DISK_BYTES
     demand: Demand | None = None
     limited: str = ""
 
@@ -119,21 +119,23 @@ class Evictor:
             raise NoSpace("the rest of the disk is left to the job")
         self.hooks.streamed[version.version_id] = time.monotonic()
 
-    def _search(self, newest_s: float | None = None, overhead_bytes: int = 0) -> Search:
+    def _search(
+        self, newest_s: float | None = None, measure: Measure = Measure.DISK_BYTES
+    ) -> Search:
         """A search among the copies last used by ``newest_s``; by default those not young."""
         now_s = time.time()
         if newest_s is None:
             newest_s = self._newest_s()
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
         count = self.hooks.count_elsewhere
-        return Search(self._store, self.directories, newest_s, idle_s, overhead_bytes, count)
+        return Search(self._store, self.directories, newest_s, idle_s, measure, count)
 
     def yielded_bytes(self, demand: Demand) -> int:
         """What other users would give up for ``demand``, beyond ``spare_bytes``: an upper bound.
 
         Slow. Raises LocalError.
         """
-        return self._search().young_excess_bytes(self._account.shares(demand, 0, 0))
+        return self._search().young_excess(self._account.shares(demand, 0, Measure.DISK_BYTES))
 
     def spare_bytes(self, version_id: bytes | None = None) -> int:
         """The evictable bytes of all replicas, or of one. Slow. Raises LocalError.
@@ -143,7 +145,7 @@ class Evictor:
         newest_s = self._newest_s()
         if version_id is None:
             held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
-            packs = self._registry.packs.evictable()
+            packs = self._registry.packs.spare.sizes()
             pack_bytes = sum(size - self._old_bytes(each, newest_s) for each, size in packs)
             return self._unprotected()[0] - held_bytes + pack_bytes
         return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
@@ -162,7 +164,7 @@ class Evictor:
         for left in (each.left for each in self._registry.trash.bins()):
             size_bytes, count = size_bytes + left.size_bytes, count + copies_for(left.inodes)
         for each in self.directories.summaries():
-            if not (each.pinned or each.held or each.used_s > newest_s):
+            if each.may_go(newest_s):
                 size_bytes, count = size_bytes + each.stored_bytes, count + each.copies
         return size_bytes, count
 
@@ -180,12 +182,12 @@ class Evictor:
 
     def make_room(
         self,
-        wanted_bytes: int,
-        overhead_bytes: int = 0,
+        wanted: int,
+        measure: Measure = Measure.DISK_BYTES,
         outdated: Sequence[bytes] = (),
         demand: Demand | None = None,
     ) -> None:
-        """Evict replicas to free ``wanted_bytes``; each frees its size plus ``overhead_bytes``.
+        """Evict copies that amount to ``wanted``.
 
         ``outdated`` replicas may go even within ``min_age_s``, but only as a last resort, since a
         job may be about to open one. So may streamed ones that are no longer held. Packs that were
@@ -193,29 +195,27 @@ class Evictor:
         the share go next. Slow. Raises NoSpace, which says what protects the rest, or LocalError
         if the disk fails.
         """
-        goal = _Goal(overhead_bytes, demand)
+        goal = _Goal(measure, demand)
         with self._pass_lock:
-            packs, pack_bytes = [], 0
-            for version_id, stored_bytes in self._registry.packs.evictable():
-                if pack_bytes >= wanted_bytes:
+            packs, in_packs = [], 0
+            for version_id, stored_bytes in self._registry.packs.spare.sizes():
+                if in_packs >= wanted:
                     break
                 packs.append(version_id)
-                pack_bytes += stored_bytes + overhead_bytes
+                in_packs += measure.of(stored_bytes)
             try:
-                wanted_bytes -= self._evict_outdated(packs, wanted_bytes, goal)
-                self._make_room(wanted_bytes, goal)
+                wanted -= self._evict_outdated(packs, wanted, goal)
+                self._make_room(wanted, goal)
             except NoSpace:
-                if not self._last_resort([*outdated, *packs], wanted_bytes, goal):
+                if not self._last_resort([*outdated, *packs], wanted, goal):
                     raise
 
-    def lower_charge(
-        self, user: str, wanted_bytes: int, overhead_bytes: int, outdated: Sequence[bytes]
-    ) -> None:
+    def lower_charge(self, user: str, wanted_bytes: int, outdated: Sequence[bytes]) -> None:
         """``make_room`` among the idle copies of one user, who is at the limit.
 
         Of a replica that others have too, only the user's link goes.
         """
-        goal = _Goal(overhead_bytes, limited=user)
+        goal = _Goal(Measure.CHARGED_BYTES, limited=user)
         with self._pass_lock:
             try:
                 self._make_room(wanted_bytes, goal)
@@ -223,16 +223,16 @@ class Evictor:
                 if not self._last_resort(outdated, wanted_bytes, goal):
                     raise
 
-    def _last_resort(self, outdated: Sequence[bytes], wanted_bytes: int, goal: _Goal) -> bool:
+    def _last_resort(self, outdated: Sequence[bytes], wanted: int, goal: _Goal) -> bool:
         """Make room with outdated and streamed replicas too; False if there are none."""
-        outdated = [*outdated, *self._consumed(wanted_bytes, goal)]
-        freed_bytes = self._evict_outdated(outdated, wanted_bytes, goal)
-        if freed_bytes:
-            self._make_room(wanted_bytes - freed_bytes, goal)
-        return bool(freed_bytes)
+        outdated = [*outdated, *self._consumed(wanted, goal)]
+        freed = self._evict_outdated(outdated, wanted, goal)
+        if freed:
+            self._make_room(wanted - freed, goal)
+        return bool(freed)
 
-    def _consumed(self, wanted_bytes: int, goal: _Goal) -> Iterator[bytes]:
-        """Streamed replicas that are not in use, oldest first, until they free ``wanted_bytes``."""
+    def _consumed(self, wanted: int, goal: _Goal) -> Iterator[bytes]:
+        """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
         for some in in_slices(list(self.hooks.streamed)):
             self._forget_streamed(set(some) - self._index.find_all(some).keys())
             replicas = self._not_kept(some, goal.limited)
@@ -240,8 +240,8 @@ class Evictor:
                 idle = [each for each in some if each in unused]
             for version_id in idle:
                 yield version_id
-                wanted_bytes -= replicas[version_id].stored_bytes + goal.overhead_bytes
-                if wanted_bytes <= 0:
+                wanted -= goal.measure.of(replicas[version_id].stored_bytes)
+                if wanted <= 0:
                     return
 
     def _forget_streamed(self, absent: Iterable[bytes]) -> None:
@@ -260,7 +260,7 @@ class Evictor:
 
     def evict_files(self, count: int) -> None:
         """Evict up to ``count`` replicas. Slow. Raises NoSpace, LocalError."""
-        self.make_room(min(count, self._unprotected()[1]) * ONE_FILE, ONE_FILE)
+        self.make_room(min(count, self._unprotected()[1]), Measure.COPIES)
 
     def outdated_bytes(self, outdated: Sequence[bytes]) -> int:
         """What ``outdated`` replicas could free beyond ``spare_bytes``. Raises LocalError."""
@@ -280,19 +280,19 @@ class Evictor:
             if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
         }
 
-    def _evict_outdated(self, outdated: Sequence[bytes], wanted_bytes: int, goal: _Goal) -> int:
-        """Evict those that are not in use; returns the bytes freed. Raises NoSpace, and evicts
+    def _evict_outdated(self, outdated: Sequence[bytes], wanted: int, goal: _Goal) -> int:
+        """Evict those that are not in use; returns what it freed. Raises NoSpace, and evicts
         none, if they and the ordinary candidates together are not enough."""
         replicas = self._not_kept(outdated, goal.limited)
         going: set[bytes] = set()
         for some in in_slices(replicas):
             with self._store.unused(some) as unused:
                 going |= unused
-        rest_bytes = wanted_bytes - _size_bytes((replicas[each] for each in going), goal)
-        rest_bytes -= self._registry.trash.size_bytes(goal.overhead_bytes, goal.limited)
-        if going and rest_bytes > 0:
-            self._choose(self._search(None, goal.overhead_bytes), rest_bytes, goal, going)
-        return _size_bytes(self._take_from(goal.limited, list(going), math.inf), goal)
+        rest = wanted - _amount((replicas[each] for each in going), goal)
+        rest -= self._registry.trash.amount(goal.measure, goal.limited)
+        if going and rest > 0:
+            self._choose(self._search(None, goal.measure), rest, goal, going)
+        return _amount(self._take_from(goal.limited, list(going), math.inf), goal)
 
     def drop_unused(self, since_s: float, now_s: float, files_max: int) -> tuple[int, int]:
         """Remove replicas last used by ``since_s``, regardless of free space.
@@ -361,7 +361,7 @@ class Evictor:
         own_only: bool = False,
         even_pinned: bool = False,
     ) -> int:
-        """Evict a cached directory with the large files that nothing else keeps; the bytes freed.
+        """Evict a cached directory with the large files that nothing else keeps; what it freed.
 
         ``own_only``: large files that other users have too only lose their link.
         """
@@ -376,46 +376,39 @@ class Evictor:
             return 0
         if not goal.limited:  # a link frees no space
             taken = [each for each in taken if self._index.find(each.version_id) is None]
-        overhead_bytes = copies_for(freed.inodes) * goal.overhead_bytes
-        return freed.size_bytes + overhead_bytes + _size_bytes(taken, goal)
+        return goal.measure.of(freed.size_bytes, copies_for(freed.inodes)) + _amount(taken, goal)
 
-    def _make_room(self, wanted_bytes: int, goal: _Goal) -> None:
+    def _make_room(self, wanted: int, goal: _Goal) -> None:
         spared: set[bytes] = set()  # not chosen twice, so that the loop ends
         trash = self._registry.trash
-        wanted_bytes -= trash.size_bytes(goal.overhead_bytes, goal.limited)
-        while wanted_bytes > 0:
+        wanted -= trash.amount(goal.measure, goal.limited)
+        while wanted > 0:
             began_s = time.monotonic()
-            search = self._search(None, goal.overhead_bytes)
-            victims = self._choose(search, wanted_bytes, goal, spared)
+            search = self._search(None, goal.measure)
+            victims = self._choose(search, wanted, goal, spared)
             spared.update(each.version_id for each in victims)
-            freed_bytes = 0
+            freed = 0
             for young, newest_s in ((False, search.newest_s), (True, search.idle_s)):
                 ids = [each.version_id for each in victims if each.young == young]
                 cached_dirs = {each for each in ids if self._registry.get(each) is not None}
                 own_only = young or bool(goal.limited)
                 for directory_id in cached_dirs:
-                    freed_bytes += self._evict_directory(
-                        directory_id, newest_s, goal, own_only=own_only
-                    )
+                    freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
                 replicas = [each for each in ids if each not in cached_dirs]
-                freed_bytes += _size_bytes(self._take_from(goal.limited, replicas, newest_s), goal)
-            wanted_bytes -= freed_bytes
-            log.debug(  # a full cache does it for every new file
-                "evicted up to %d copies, %d bytes, in %.3f s",
-                len(victims),
-                freed_bytes % ONE_FILE,
-                time.monotonic() - began_s,
-            )
-        trash.shrink_to(-wanted_bytes, goal.overhead_bytes, goal.limited)
+                freed += _amount(self._take_from(goal.limited, replicas, newest_s), goal)
+            wanted -= freed
+            # Only for debugging: a full cache does it for every new file.
+            log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
+        trash.shrink_to(-wanted, goal.measure, goal.limited)
 
     def _choose(
-        self, search: Search, wanted_bytes: int, goal: _Goal, skip: Collection[bytes]
+        self, search: Search, wanted: int, goal: _Goal, skip: Collection[bytes]
     ) -> list[Candidate]:
         """Choose victims that are not in use. Raises NoSpace if there are not enough."""
         if goal.limited:
-            return search.for_limit(wanted_bytes, goal.limited, skip)
-        shares = self._account.shares(goal.demand, wanted_bytes, goal.overhead_bytes)
-        return search.for_space(wanted_bytes, shares, self.why_young(), skip)
+            return search.for_limit(wanted, goal.limited, skip)
+        shares = self._account.shares(goal.demand, wanted, goal.measure)
+        return search.for_space(wanted, shares, self.why_young(), skip)
 
     def _take_from(self, user: str, version_ids: Sequence[bytes], newest_s: float) -> list[Replica]:
         """Evict replicas, and return those that ``user`` is no longer charged for.
@@ -480,5 +473,5 @@ class Evictor:
         return removed
 
 
-def _size_bytes(replicas: Iterable[Replica], goal: _Goal) -> int:
-    return sum(each.stored_bytes + goal.overhead_bytes for each in replicas)
+def _amount(replicas: Iterable[Replica], goal: _Goal) -> int:
+    return sum(goal.measure.of(each.stored_bytes) for each in replicas)

@@ -28,6 +28,7 @@ from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.lifetime.protection import Look
 from swarmcache.storage.fs.in_use import FILES_MAX
 from swarmcache.storage.replicas.replica_store import ReplicaStore
+from swarmcache.storage.space import Measure
 
 log = logging.getLogger(__name__)
 
@@ -70,20 +71,20 @@ class Kept:
 
 @dataclass(slots=True)
 class _Queue:
-    """Candidates, oldest first, of which ``wanted_bytes`` and ``count_min`` are to be offered."""
+    """Candidates, oldest first, of which ``wanted`` and ``count_min`` are to be offered."""
 
     rest: Iterator[Candidate]
-    wanted_bytes: int
+    wanted: int
     count_min: int
     offered: dict[bytes, Candidate] = field(default_factory=dict)
 
     def fill(self, skip: Collection[bytes]) -> None:
-        missing_bytes = self.wanted_bytes - sum(each.freed_bytes for each in self.offered.values())
+        missing = self.wanted - sum(each.freed_bytes for each in self.offered.values())
         for each in self.rest:
             if each.version_id not in skip and each.version_id not in self.offered:
                 self.offered[each.version_id] = each
-                missing_bytes -= each.freed_bytes
-                if missing_bytes <= 0 and len(self.offered) >= self.count_min:
+                missing -= each.freed_bytes
+                if missing <= 0 and len(self.offered) >= self.count_min:
                     break
 
 
@@ -91,7 +92,7 @@ class Search:
     """One search for victims. Methods are slow and raise LocalError.
 
     Copies used after ``newest_s`` are young, and those used after ``idle_s`` are never candidates.
-    Each frees its size plus ``overhead_bytes``.
+    All amounts are in ``measure``, also those of ``core``, whose choice is the same in any unit.
     """
 
     def __init__(
@@ -100,37 +101,37 @@ class Search:
         directories: DirectoryEviction,
         newest_s: float,
         idle_s: float,
-        overhead_bytes: int = 0,
-        count_elsewhere: CountElsewhere | None = None,
+        measure: Measure,
+        count_elsewhere: CountElsewhere | None,
     ) -> None:
         self._store = store
         self._index = store.index
         self._directories = directories
         self.newest_s = newest_s
         self.idle_s = idle_s
-        self._overhead_bytes = overhead_bytes
+        self._measure = measure
         self._count_elsewhere = count_elsewhere
         self._in_use: set[bytes] = set()  # the copies that this search has found in use
 
     def for_space(
-        self, wanted_bytes: int, shares: Shares, why_young: str, skip: Collection[bytes] = ()
+        self, wanted: int, shares: Shares, why_young: str, skip: Collection[bytes] = ()
     ) -> list[Candidate]:
-        """Victims that free ``wanted_bytes``. Raises NoSpace, which says what protects the rest."""
+        """Victims that free ``wanted``. Raises NoSpace, which says what protects the rest."""
         cached_dirs = self.directories()
         _, _, old_bytes, old_count = self._index.kept(self.newest_s)
-        old_bytes += old_count * self._overhead_bytes + sum(e.freed_bytes for e in cached_dirs)
+        old = self._measure.of(old_bytes, old_count) + sum(e.freed_bytes for e in cached_dirs)
         victims: list[Candidate] = []
         # If all of them together are not enough, skip the scan.
-        if self._may_yield(wanted_bytes - old_bytes, shares):
+        if self._may_yield(wanted - old, shares):
             oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), cached_dirs)
-            queues = [_Queue(oldest_first, wanted_bytes, CHOICE_MIN)]
+            queues = [_Queue(oldest_first, wanted, CHOICE_MIN)]
             for user in shares.above:
-                most_bytes = min(wanted_bytes, shares.excess_bytes(user))
+                most = min(wanted, shares.excess_bytes(user))
                 copies = self._of_user(user, lambda users: shares.above.keys() >= set(users))
-                queues.append(_Queue(copies, most_bytes, CHOICE_PER_USER_MIN))
+                queues.append(_Queue(copies, most, CHOICE_PER_USER_MIN))
 
             def choose(candidates: list[Candidate]) -> list[Candidate]:
-                return choose_fairly(candidates, wanted_bytes, time.time(), shares)
+                return choose_fairly(candidates, wanted, time.time(), shares)
 
             victims = self._unused(queues, choose, skip)
         if not victims:
@@ -139,14 +140,12 @@ class Search:
             raise NoSpace(why + fair if shares.above else why)
         return victims
 
-    def for_limit(
-        self, wanted_bytes: int, user: str, skip: Collection[bytes] = ()
-    ) -> list[Candidate]:
-        """Copies that lower a user's charge by ``wanted_bytes``. Raises NoSpace."""
-        queue = _Queue(self._of_user(user, lambda _: True), wanted_bytes, CHOICE_PER_USER_MIN)
+    def for_limit(self, wanted: int, user: str, skip: Collection[bytes] = ()) -> list[Candidate]:
+        """Copies that lower a user's charge by ``wanted``. Raises NoSpace."""
+        queue = _Queue(self._of_user(user, lambda _: True), wanted, CHOICE_PER_USER_MIN)
 
         def choose(candidates: list[Candidate]) -> list[Candidate]:
-            return choose_victims(candidates, wanted_bytes, time.time())
+            return choose_victims(candidates, wanted, time.time())
 
         victims = self._unused([queue], choose, skip)
         if not victims:
@@ -180,28 +179,22 @@ class Search:
                         sizes[_Reason.YOUTH] -= replica.stored_bytes
         return Kept(max(0, sizes[_Reason.YOUTH]), sizes[_Reason.PIN], sizes[_Reason.USE])
 
-    def young_excess_bytes(self, shares: Shares) -> int:
+    def young_excess(self, shares: Shares) -> int:
         """An upper bound of what users above the share lose besides their old copies."""
-        total_bytes = 0
+        total = 0
         for user in shares.above:
-            idle_bytes, largest_bytes = self._young(user)
-            total_bytes += min(idle_bytes, shares.excess_bytes(user) + largest_bytes)
-        return total_bytes
+            count, all_bytes, max_bytes = self._index.used_between(user, self.newest_s, self.idle_s)
+            cached_dirs = [each.freed_bytes for each in self.directories(user) if each.young]
+            idle = self._measure.of(all_bytes, count) + sum(cached_dirs)
+            largest = max([self._measure.of(max_bytes), *cached_dirs])
+            total += min(idle, shares.excess_bytes(user) + largest)
+        return total
 
-    def _young(self, user: str) -> tuple[int, int]:
-        """What a user's young idle copies would free together, and the largest of them."""
-        count, total_bytes, largest_bytes = self._index.used_between(
-            user, self.newest_s, self.idle_s
-        )
-        cached_dirs = [each.freed_bytes for each in self.directories(user) if each.young]
-        total_bytes += count * self._overhead_bytes + sum(cached_dirs)
-        return total_bytes, max([largest_bytes + self._overhead_bytes, *cached_dirs])
-
-    def _may_yield(self, wanted_bytes: int, shares: Shares) -> bool:
+    def _may_yield(self, wanted: int, shares: Shares) -> bool:
         """Whether young copies may free this much. Sums their sizes only if it is in doubt."""
-        if wanted_bytes <= sum(map(shares.excess_bytes, shares.above)):
+        if wanted <= sum(map(shares.excess_bytes, shares.above)):
             return True
-        return wanted_bytes <= self.young_excess_bytes(shares)
+        return wanted <= self.young_excess(shares)
 
     def _unused(
         self,
@@ -248,11 +241,10 @@ class Search:
         """The old cached directories, or a user's idle ones."""
         found, newest_s = [], self.newest_s if user is None else self.idle_s
         for cached in sorted(self._directories.summaries(), key=lambda each: each.used_s):
-            protected = cached.pinned or cached.held or cached.used_s > newest_s
-            if user in (None, cached.user) and not protected:
-                size_bytes = cached.stored_bytes + (cached.copies - 1) * self._overhead_bytes
+            if user in (None, cached.user) and cached.may_go(newest_s):
+                freed = self._measure.of(cached.stored_bytes, cached.copies)
                 found.append(
-                    self._candidate(cached.directory_id, size_bytes, cached.used_s, (cached.user,))
+                    self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
                 )
         return found
 
@@ -295,16 +287,15 @@ class Search:
             if used_s > last_used_s:
                 read_s[version_id] = used_s
             if used_s <= min(newest_s, page_end_s):
-                charged = users.get(version_id, ())
-                here.append(self._candidate(version_id, stored_bytes, used_s, charged))
+                freed = self._measure.of(stored_bytes)
+                here.append(self._candidate(version_id, freed, used_s, users.get(version_id, ())))
         self.note_use(read_s)
         return sorted(here, key=lambda each: each.last_used_s)
 
     def _candidate(
-        self, version_id: bytes, size_bytes: int, used_s: float, users: tuple[str, ...]
+        self, key: bytes, freed: int, used_s: float, users: tuple[str, ...]
     ) -> Candidate:
-        freed_bytes = size_bytes + self._overhead_bytes
-        return Candidate(version_id, freed_bytes, used_s, 0, users, used_s > self.newest_s)
+        return Candidate(key, freed, used_s, 0, users, used_s > self.newest_s)
 
     def note_use(self, used_s: Mapping[bytes, float]) -> None:
         """Record the last uses of replicas, if the index has room."""

@@ -10,8 +10,10 @@ Pins, holds and use also cover the copies that its symbolic links lead to, on an
 base Python of an environment, or a parent that may have put its own links into it. Use covers the
 copies within it too: its job sees their names. A copy holds its large files while it exists.
 
-A single file has the same four: ``CacheIndex.pin``, ``Uses.hold``, ``in_use.py`` and its time of
-last use.
+``Evictor._evict`` checks the same four for a single file.
+
+Invariant: pins, holds and the time of the last use are checked under the lock that makes a copy
+busy, so a copy that was handed out since it was chosen stays.
 """
 
 from __future__ import annotations
@@ -63,6 +65,23 @@ class Protection:
         # Of the whole node: its disks, and by how many copies each large file is held.
         self.disks: Sequence[Protection] = [self]
         self.holders: Mapping[bytes, int] = {}
+
+    def claim(
+        self, directory_id: bytes, newest_s: float, *, even_pinned: bool
+    ) -> CachedDirectory | None:
+        """Make a copy busy for its eviction, unless it is pinned, held or young."""
+        if directory_id in self.held():
+            return None
+        if not even_pinned and directory_id in self.pins():
+            return None
+        with self._lock:
+            cached = self._copies.get(directory_id)
+            if cached is None or self.is_held(cached):
+                return None
+            if (cached.record.pinned_by and not even_pinned) or cached.record.used_s > newest_s:
+                return None
+            cached.busy = True
+            return cached
 
     # --- pins -----------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.disk_calls import disk_errors
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.replicas.replica_store import ReplicaStore
+from swarmcache.storage.space import Measure
 
 BIN_PREFIX = b"/.swarmcache-evicted-"
 # Fewer entries are removed in less time than the record of a bin takes to reach the disk.
@@ -74,8 +75,7 @@ class Bin:
 class Trash:
     """The bins of one cache directory. Thread-safe. Methods that remove raise LocalError.
 
-    Sizes are measured like a shortfall: ``overhead_bytes`` counts for each copy that the inodes are
-    worth. With ``user``, only the bins of that user count.
+    With ``user``, only the bins of that user count.
     """
 
     def __init__(self, replicas: ReplicaStore, records: RecordFiles) -> None:
@@ -100,12 +100,12 @@ class Trash:
     def bins(self, user: str = "") -> list[Bin]:
         return [each for each in list(self._bins) if user in ("", each.record.user.name)]
 
-    def size_bytes(self, overhead_bytes: int = 0, user: str = "") -> int:
+    def amount(self, measure: Measure, user: str = "") -> int:
         sizes = (each.left for each in self.bins(user))
-        return sum(each.size_bytes + copies_for(each.inodes) * overhead_bytes for each in sizes)
+        return sum(measure.of(each.size_bytes, copies_for(each.inodes)) for each in sizes)
 
-    def shrink_to(self, size_bytes: int, overhead_bytes: int = 0, user: str = "") -> None:
-        while self.size_bytes(overhead_bytes, user) > size_bytes:
+    def shrink_to(self, amount: int, measure: Measure, user: str = "") -> None:
+        while self.amount(measure, user) > amount:
             self.remove_some(STEP_ENTRIES, user)
 
     def empty(self) -> None:
