@@ -31,7 +31,8 @@ from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import CacheIndex, Replica, Trust
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.layout.manifest_files import encode_manifest
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 
@@ -188,7 +189,7 @@ class _Bench:
         for replica in replicas:
             index.settle(replica.version_id, replica.stamp, Trust.DURABLE)
         index.mark_complete()
-        index.sync()
+        index.database.sync()
 
     def _objects(self) -> Path:
         return self._root / ".swarmcache" / "objects"

@@ -51,7 +51,7 @@ from swarmcache.storage.fs.disk_calls import disk_errors
 from swarmcache.storage.fs.in_use import OpenFiles
 from swarmcache.storage.fs.process_scan import FileId
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import USERS_MAX, Entry, Surveyed
+from swarmcache.storage.index.rows import USERS_MAX, Entry, Surveyed
 from swarmcache.storage.layout.cache_places import check_places
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.replicas.replica_checks import no_pause

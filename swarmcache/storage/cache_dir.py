@@ -53,7 +53,8 @@ from swarmcache.storage.eviction.retention import Retention
 from swarmcache.storage.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.fs.disk_gate import DiskGate
 from swarmcache.storage.fs.user_tree import User, UserTree
-from swarmcache.storage.index.cache_index import CacheIndex, Replica
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.partial_store import PartialStore
@@ -140,11 +141,11 @@ class CacheDir:
             empty = not os.listdir(self.root.objects_fd)
         if empty:
             self.index.mark_complete()
-        elif self.index.lost:
+        elif self.index.database.lost:
             log.warning(
                 "the cache index in %s is %s: rebuilding it from the files; pins are lost",
                 self.root.own,
-                self.index.lost,
+                self.index.database.lost,
             )
 
     def close(self) -> None:
@@ -384,7 +385,7 @@ class CacheDir:
                 self.partials.tidy()
         finally:
             self._uses.flush(self.index.touch)
-            self.index.shorten_log()
+            self.index.database.shorten_log()
         self.registry.flush()
         self.registry.remove_replaced()
         self.evictor.remove_abandoned()
@@ -395,7 +396,7 @@ class CacheDir:
         Each ``next`` does a few milliseconds of work.
         """
         for _ in IndexRebuild(self.store).slices():
-            self.index.shorten_log()
+            self.index.database.shorten_log()
             yield
 
     def take_damaged(self) -> dict[bytes, Damaged | None]:

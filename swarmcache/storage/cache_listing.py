@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.storage.eviction.evictor import Evictor
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import Entry, Surveyed
+from swarmcache.storage.index.rows import Entry, Surveyed
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 YOUNG_HINT = "--unused-for 0 removes it"

@@ -24,7 +24,7 @@ from swarmcache.storage.directories.records.record import CachedDirectory, Large
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from swarmcache.storage.eviction.victims import in_slices
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import Surveyed
+from swarmcache.storage.index.rows import Surveyed
 
 
 @dataclass(frozen=True, slots=True)

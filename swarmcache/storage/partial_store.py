@@ -41,7 +41,7 @@ from swarmcache.storage.fs.disk_calls import (
 )
 from swarmcache.storage.fs.sparse import SparseWriter
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import Replica, Trust
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.layout.manifest_files import (
     SUFFIX,
     encode_header,

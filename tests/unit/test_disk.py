@@ -246,7 +246,7 @@ def test_a_vanished_index_means_a_lost_disk(root: Path) -> None:
     index = CacheIndex(str(root.parent / "index.sqlite"))
     for name in list(root.parent.iterdir()):
         name.rename(name.with_name("unmounted " + name.name))
-    for call in (index.sync, index.shorten_log):
+    for call in (index.database.sync, index.database.shorten_log):
         with pytest.raises(DiskFailed, match="is no longer there"):
             call()
     index.close()

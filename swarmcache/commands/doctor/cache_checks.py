@@ -42,7 +42,7 @@ from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, reserve, status_wit
 from swarmcache.storage.fs.in_use import UseCheck
 from swarmcache.storage.fs.own_directory import check_ours
 from swarmcache.storage.fs.user_tree import ACL_NAME, acl_for
-from swarmcache.storage.index.cache_index import Trust
+from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.layout.cache_root import open_cache_root
 
 _VERSION_ID = re.compile("[0-9a-f]{64}")

@@ -20,7 +20,7 @@ from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.replicas.user_links import Seen
 
 

@@ -21,7 +21,8 @@ from swarmcache.storage.downloads.commit import commit
 from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, write_all, write_file
 from swarmcache.storage.fs.user_tree import User, UserTree
-from swarmcache.storage.index.cache_index import CacheIndex, Replica, Trust
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.layout.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
 from swarmcache.storage.layout.object_files import ObjectFiles, mode_for, object_name
 from swarmcache.storage.space import Reservation

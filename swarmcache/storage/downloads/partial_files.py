@@ -31,7 +31,7 @@ from swarmcache.storage.fs.disk_calls import (
 )
 from swarmcache.storage.fs.disk_gate import DiskGate
 from swarmcache.storage.fs.user_tree import User, UserTree
-from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.manifest_files import (
     SUFFIX,
     decode_header,

@@ -32,7 +32,7 @@ from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.records.record import copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.victims import CountElsewhere, Kept, Search, in_slices
-from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import Demand, Measure

@@ -4,15 +4,6 @@ Opening takes the same time for ten replicas or a million, because triggers main
 Everything but the pins can be rebuilt from the objects and their manifests (``index_rebuild``), so
 an unreadable index is replaced by an empty one that is not ``complete``.
 
-A replica has one of three trust levels:
-
-* DOUBTFUL: unverified. The daemon was changing its links or name and may have crashed midway.
-* WRITTEN: complete and verified, but possibly only in the page cache.
-* DURABLE: fsync has succeeded.
-
-After a restart WRITTEN counts as DOUBTFUL, because a reboot or a remount may have lost the page
-cache.
-
 Invariant: a row is DOUBTFUL from before the first change to its object until after the last, so a
 crash never leaves a row that claims too much.
 """
@@ -20,178 +11,23 @@ crash never leaves a row that claims too much.
 from __future__ import annotations
 
 import os
-import sqlite3
-import threading
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
-from enum import IntEnum
+from contextlib import ExitStack
 from functools import lru_cache
 from typing import Any
-from urllib.parse import quote
 
 from blake3 import blake3
 
-from swarmcache.errors import DiskFailed, LocalError, NoSpace
-from swarmcache.storage.fs.disk_calls import Stamp, disk_errors
+from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.charge_tables import CHARGE_TABLES
+from swarmcache.storage.index.database import Database
+from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Surveyed, Trust
 from swarmcache.storage.index.steady_clock import ClockReading
 
-SCHEMA_VERSION = 2
-_DAMAGE_MARK = ".damaged"
 PAGE_ROWS = 1000  # per query of a full listing, so that no reader blocks a checkpoint
 # Rows per page of a listing with links and pins, at 6 us each: a lookup waits at most 2 ms.
 LISTED_ROWS = 256
 USER_PAGE_ROWS = 64  # of one user's copies: an eviction may read a page for each user
-USERS_MAX = 16  # users listed per file; each of their paths has up to 4 kB
-# SQLite's own default for its automatic checkpoint: 1000 pages of 4 KiB.
-LOG_SIZE_MAX_BYTES = 4 << 20
-# The log of a large index may grow to 1/LOG_SHARE of it, so that hot pages are checkpointed less
-# often. space.OVERHEAD_BYTES covers that.
-LOG_SHARE = 8
-_DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
-_DISK_FAILED = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_CANTOPEN)
-_NO_INDEX = (*_DAMAGED, sqlite3.SQLITE_ERROR)  # SQLITE_ERROR: it has foreign tables
-
-_SCHEMA = """
-BEGIN;
-CREATE TABLE replica (
-    version_id BLOB PRIMARY KEY,
-    path BLOB NOT NULL,
-    directory INTEGER NOT NULL, -- a digest of the directory of path, see _directory_key
-    chunk_size_bytes INTEGER NOT NULL,
-    stored_bytes INTEGER NOT NULL,
-    trust INTEGER NOT NULL,
-    boot_id BLOB NOT NULL, -- in which run of the daemon it was WRITTEN; once in which boot
-    size_bytes INTEGER NOT NULL,
-    mtime_ns INTEGER NOT NULL,
-    ctime_ns INTEGER NOT NULL,
-    inode INTEGER NOT NULL,
-    created_s REAL NOT NULL,
-    last_used_s REAL NOT NULL,
-    verified_s REAL NOT NULL
-);
-CREATE INDEX replica_by_path ON replica (path);
-CREATE INDEX replica_by_directory ON replica (directory);
-CREATE INDEX replica_by_use ON replica (last_used_s, version_id, stored_bytes);
-CREATE INDEX replica_by_check ON replica (verified_s, version_id);
-CREATE TABLE link (
-    version_id BLOB NOT NULL,
-    uid INTEGER NOT NULL,
-    name TEXT NOT NULL,
-    PRIMARY KEY (version_id, uid, name)
-) WITHOUT ROWID;
-CREATE TABLE pin (
-    version_id BLOB NOT NULL,
-    uid INTEGER NOT NULL,
-    PRIMARY KEY (version_id, uid)
-) WITHOUT ROWID;
-CREATE TABLE total (
-    file_count INTEGER NOT NULL,
-    stored_bytes INTEGER NOT NULL,
-    complete INTEGER NOT NULL -- whether every object on the disk is listed
-);
-INSERT INTO total VALUES (0, 0, 0);
-CREATE TRIGGER replica_added AFTER INSERT ON replica BEGIN
-    UPDATE total SET file_count = file_count + 1, stored_bytes = stored_bytes + NEW.stored_bytes;
-END;
-CREATE TRIGGER replica_removed AFTER DELETE ON replica BEGIN
-    UPDATE total SET file_count = file_count - 1, stored_bytes = stored_bytes - OLD.stored_bytes;
-    DELETE FROM link WHERE version_id = OLD.version_id;
-END;
-PRAGMA user_version = 2;
-COMMIT;
-"""
-
-
-# Added without a new schema version, since older releases ignore it.
-_CLOCK_TABLE = """
-CREATE TABLE IF NOT EXISTS clock (
-    wall_s REAL NOT NULL,
-    up_s REAL NOT NULL,
-    boot_id BLOB NOT NULL,
-    steady_since_s REAL NOT NULL
-)
-"""
-
-# For copies whose version id lacks the identity of the source; see ``daemon/sources/adoption.py``.
-# ``upgrade`` has the time at which a daemon that records identities first opened this index.
-_ADOPTION_TABLES = """
-CREATE TABLE IF NOT EXISTS upgrade (at_s REAL NOT NULL);
-CREATE TABLE IF NOT EXISTS adoption (
-    version_id BLOB PRIMARY KEY,
-    adopted_as BLOB NOT NULL
-) WITHOUT ROWID;
-CREATE TRIGGER IF NOT EXISTS adopted_removed AFTER DELETE ON replica BEGIN
-    DELETE FROM adoption WHERE version_id = OLD.version_id;
-END;
-"""
-
-
-class Trust(IntEnum):
-    """How far a replica can be trusted; see the module docstring."""
-
-    DOUBTFUL = 0
-    WRITTEN = 1
-    DURABLE = 2
-
-
-@dataclass(frozen=True, slots=True)
-class Replica:
-    """One row: a complete copy of a file version.
-
-    ``path``: the real path of the source. ``stored_bytes``: the disk space of the copy. ``stamp``:
-    the object's stat data, unless the row is DOUBTFUL. Times are seconds since the epoch.
-    ``verified_s``: when all chunks last matched their digests; 0 for never.
-    """
-
-    version_id: bytes
-    path: bytes
-    chunk_size_bytes: int
-    stored_bytes: int
-    trust: Trust
-    stamp: Stamp
-    created_s: float
-    last_used_s: float
-    verified_s: float
-
-    @property
-    def trusted(self) -> bool:
-        """Whether the copy may be served without being hashed again."""
-        return self.trust > Trust.DOUBTFUL
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """One replica in a listing, with the users who have links and the uids that pinned it.
-
-    At most ``USERS_MAX`` of each are listed. ``CacheListing`` sets ``root``, the cache directory.
-    """
-
-    replica: Replica
-    links: tuple[User, ...]
-    pinned_by: tuple[int, ...]
-    root: bytes = b""
-
-    @property
-    def copies(self) -> list[bytes]:
-        """The paths of the copies, one per user."""
-        users = (os.fsencode(user.name) for user in self.links)
-        return [b"/".join((self.root, user)) + self.replica.path for user in users]
-
-
-@dataclass(frozen=True, slots=True)
-class Surveyed:
-    """One replica in a survey of all. ``path``: real path of the source."""
-
-    version_id: bytes
-    path: bytes
-    size_bytes: int
-    last_used_s: float
-    pinned: bool
-
 
 _COLUMNS = (
     "r.version_id, r.path, r.chunk_size_bytes, r.stored_bytes, r.trust, r.boot_id,"
@@ -219,39 +55,25 @@ _OF_OTHERS = (
 
 _INSERT = "INSERT INTO replica VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _INSERT_IF_NEW = _INSERT.replace("INSERT", "INSERT OR IGNORE", 1)
+_LINK = "INSERT OR IGNORE INTO link VALUES (?, ?, ?)"
 
 
 class CacheIndex:
-    """The index file. Thread-safe. Every method raises LocalError if the file fails.
-
-    Reads and writes use separate connections, so a lookup never waits for a write or its fsync.
-    """
+    """The queries. Thread-safe. Every method raises LocalError if the file fails."""
 
     def __init__(self, path: str) -> None:
-        """Open the index. ``lost`` is why it had to be recreated; empty if it was not."""
-        self._path = path
+        self.database = database = Database(path)
+        self._rows, self._transaction = database.rows, database.transaction
+        self._write = database.write
         self._run_id = os.urandom(16)
-        self._read_lock = threading.Lock()
-        self._write_lock = threading.Lock()
-        self.lost = ""
-        try:
-            self._writer = self._open()
-        except _Unusable as reason:
-            self.lost = str(reason)
-            _remove(path)
-            self._writer = self._open()
-        with ExitStack() as stack, _sqlite_errors(path):
-            stack.callback(self._writer.close)
-            self._reader = stack.enter_context(closing(_connect(path)))
-            self._reader.execute("PRAGMA query_only = ON")
+        with ExitStack() as stack:
+            stack.callback(database.close)
             # Whether every object on the disk has a row.
             self.complete = bool(self._rows("SELECT complete FROM total")[0][0])
             stack.pop_all()
 
     def close(self) -> None:
-        with self._write_lock, self._read_lock:
-            self._reader.close()
-            self._writer.close()
+        self.database.close()
 
     def find(self, version_id: bytes) -> Replica | None:
         query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id = ?"  # noqa: S608 (constants)
@@ -337,12 +159,11 @@ class CacheIndex:
 
     def adopt(self, version_id: bytes, adopted_as: bytes) -> bool:
         """Bind a replica to another version id; False if it is absent or bound to a third."""
-        with self._transaction() as connection:
-            connection.execute(
-                "INSERT OR IGNORE INTO adoption"
-                " SELECT version_id, ? FROM replica WHERE version_id = ?",
-                (adopted_as, version_id),
-            )
+        self._write(
+            "INSERT OR IGNORE INTO adoption SELECT version_id, ? FROM replica WHERE version_id = ?",
+            adopted_as,
+            version_id,
+        )
         found = self.adoption(version_id)
         return found is not None and found[1] == adopted_as
 
@@ -402,11 +223,12 @@ class CacheIndex:
 
     def unlink(self, version_id: bytes, user: User) -> None:
         """Delete the record of a user's link."""
-        with self._transaction() as connection:
-            connection.execute(
-                "DELETE FROM link WHERE version_id = ? AND uid = ? AND name = ?",
-                (version_id, user.uid, user.name),
-            )
+        self._write(
+            "DELETE FROM link WHERE version_id = ? AND uid = ? AND name = ?",
+            version_id,
+            user.uid,
+            user.name,
+        )
 
     def count_below(self, directory: bytes) -> int:
         """The number of replicas whose source is anywhere below a directory, up to 1000."""
@@ -432,19 +254,18 @@ class CacheIndex:
     def kept(self, newest_s: float) -> tuple[int, int, int, int]:
         """Bytes used after ``newest_s``, bytes pinned, and the bytes and number of the rest.
 
-        Slow (0.1 s with a million replicas), so it has its own connection and does not block
-        lookups.
+        Slow (0.1 s with a million replicas).
         """
-        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
-            [sums] = connection.execute(
-                "SELECT (SELECT total(stored_bytes) FROM replica"
-                " WHERE last_used_s > ? AND version_id NOT IN (SELECT version_id FROM pin)),"
-                " (SELECT total(stored_bytes) FROM replica"
-                " WHERE version_id IN (SELECT version_id FROM pin)),"
-                " total(stored_bytes), count(*) FROM replica"
-                " WHERE last_used_s <= ? AND version_id NOT IN (SELECT version_id FROM pin)",
-                (newest_s, newest_s),
-            ).fetchall()
+        [sums] = self.database.slow_rows(
+            "SELECT (SELECT total(stored_bytes) FROM replica"
+            " WHERE last_used_s > ? AND version_id NOT IN (SELECT version_id FROM pin)),"
+            " (SELECT total(stored_bytes) FROM replica"
+            " WHERE version_id IN (SELECT version_id FROM pin)),"
+            " total(stored_bytes), count(*) FROM replica"
+            " WHERE last_used_s <= ? AND version_id NOT IN (SELECT version_id FROM pin)",
+            newest_s,
+            newest_s,
+        )
         young_bytes, pinned_bytes, others_bytes, others_count = map(int, sums)
         return young_bytes, pinned_bytes, others_bytes, others_count
 
@@ -466,7 +287,7 @@ class CacheIndex:
         name, count = ((), PAGE_ROWS) if user is None else ((user,), USER_PAGE_ROWS)
         after: tuple[float, bytes] = (-1.0, b"")
         while page := self._rows(query, *name, *after, newest_s, count):
-            yield [(last_used_s, version_id, size) for last_used_s, version_id, size in page]
+            yield page
             after = page[-1][:2]
 
     def usage(self) -> list[tuple[str, int, int]]:
@@ -491,13 +312,14 @@ class CacheIndex:
 
         As slow as ``kept``.
         """
-        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
-            [(count, total_bytes, largest_bytes)] = connection.execute(
-                "SELECT count(*), sum(stored_bytes), max(stored_bytes) FROM charge"
-                " WHERE name = ? AND last_used_s > ? AND last_used_s <= ?"
-                " AND version_id NOT IN (SELECT version_id FROM pin)",
-                (user, after_s, newest_s),
-            ).fetchall()
+        [(count, total_bytes, largest_bytes)] = self.database.slow_rows(
+            "SELECT count(*), sum(stored_bytes), max(stored_bytes) FROM charge"
+            " WHERE name = ? AND last_used_s > ? AND last_used_s <= ?"
+            " AND version_id NOT IN (SELECT version_id FROM pin)",
+            user,
+            after_s,
+            newest_s,
+        )
         return count, total_bytes or 0, largest_bytes or 0
 
     def wanted(
@@ -565,7 +387,7 @@ class CacheIndex:
                     [(each.version_id, requester) for each in replicas],
                 )
             connection.executemany(
-                "INSERT OR IGNORE INTO link VALUES (?, ?, ?)",
+                _LINK,
                 [(each.version_id, user.uid, user.name) for each in replicas for user in users],
             )
 
@@ -576,14 +398,12 @@ class CacheIndex:
                 added = connection.execute(_INSERT_IF_NEW, _new_row(replica)).rowcount
                 if added:
                     connection.executemany(
-                        "INSERT OR IGNORE INTO link VALUES (?, ?, ?)",
-                        [(replica.version_id, user.uid, user.name) for user in users],
+                        _LINK, [(replica.version_id, user.uid, user.name) for user in users]
                     )
 
     def mark_complete(self) -> None:
         """Record that every object on the disk has a row."""
-        with self._transaction() as connection:
-            connection.execute("UPDATE total SET complete = 1")
+        self._write("UPDATE total SET complete = 1")
         self.complete = True
 
     def doubt(self, version_id: bytes, users: Iterable[User] = ()) -> None:
@@ -593,10 +413,7 @@ class CacheIndex:
         """
         with self._transaction() as connection:
             connection.execute("UPDATE replica SET trust = 0 WHERE version_id = ?", (version_id,))
-            connection.executemany(
-                "INSERT OR IGNORE INTO link VALUES (?, ?, ?)",
-                [(version_id, user.uid, user.name) for user in users],
-            )
+            connection.executemany(_LINK, [(version_id, user.uid, user.name) for user in users])
 
     def settle(
         self,
@@ -620,16 +437,7 @@ class CacheIndex:
                 "UPDATE replica SET trust = ?, boot_id = ?, size_bytes = ?, mtime_ns = ?,"
                 " ctime_ns = ?, inode = ?, verified_s = coalesce(?, verified_s)"
                 " WHERE version_id = ?",
-                (
-                    trust,
-                    self._run_id,
-                    stamp.size_bytes,
-                    stamp.mtime_ns,
-                    stamp.ctime_ns,
-                    stamp.inode,
-                    verified_s,
-                    version_id,
-                ),
+                (trust, self._run_id, *_stamp_columns(stamp), verified_s, version_id),
             )
             for user in linked:
                 connection.execute(
@@ -651,17 +459,7 @@ class CacheIndex:
             connection.executemany(
                 "UPDATE replica SET trust = 1, boot_id = ?, size_bytes = ?, mtime_ns = ?,"
                 " ctime_ns = ?, inode = ? WHERE version_id = ?",
-                [
-                    (
-                        self._run_id,
-                        each.size_bytes,
-                        each.mtime_ns,
-                        each.ctime_ns,
-                        each.inode,
-                        version_id,
-                    )
-                    for version_id, each in stamps
-                ],
+                [(self._run_id, *_stamp_columns(each), version_id) for version_id, each in stamps],
             )
 
     def mark_durable(self, inodes: Mapping[bytes, int]) -> None:
@@ -695,10 +493,7 @@ class CacheIndex:
 
     def limit_uses(self, now_s: float) -> None:
         """Clamp last-use times that a wrong clock put in the future."""
-        with self._transaction() as connection:
-            connection.execute(
-                "UPDATE replica SET last_used_s = ? WHERE last_used_s > ?", (now_s, now_s)
-            )
+        self._write("UPDATE replica SET last_used_s = ? WHERE last_used_s > ?", now_s, now_s)
 
     def clock(self) -> ClockReading | None:
         """The last recorded clock reading, if any."""
@@ -716,23 +511,17 @@ class CacheIndex:
 
     def mark_verified(self, version_id: bytes, at_s: float) -> None:
         """Record that all chunks of the replica matched their digests."""
-        with self._transaction() as connection:
-            connection.execute(
-                "UPDATE replica SET verified_s = ? WHERE version_id = ?", (at_s, version_id)
-            )
+        self._write("UPDATE replica SET verified_s = ? WHERE version_id = ?", at_s, version_id)
 
     def pin(self, version_id: bytes, uid: int) -> None:
         """Pin a file version for a user, whether or not it is cached."""
-        with self._transaction() as connection:
-            connection.execute("INSERT OR IGNORE INTO pin VALUES (?, ?)", (version_id, uid))
+        self._write("INSERT OR IGNORE INTO pin VALUES (?, ?)", version_id, uid)
 
     def unpin(self, version_id: bytes, uid: int | None) -> None:
         """Remove one user's pin, or (None) all pins."""
-        with self._transaction() as connection:
-            connection.execute(
-                "DELETE FROM pin WHERE version_id = ? AND (? IS NULL OR uid = ?)",
-                (version_id, uid, uid),
-            )
+        self._write(
+            "DELETE FROM pin WHERE version_id = ? AND (? IS NULL OR uid = ?)", version_id, uid, uid
+        )
 
     def pinned_by(self, version_id: bytes) -> list[int]:
         """The uids that have pinned the file version."""
@@ -740,8 +529,7 @@ class CacheIndex:
         return [uid for (uid,) in rows]
 
     def delete(self, version_id: bytes) -> None:
-        with self._transaction() as connection:
-            connection.execute("DELETE FROM replica WHERE version_id = ?", (version_id,))
+        self._write("DELETE FROM replica WHERE version_id = ?", version_id)
 
     def delete_all(self, replicas: Iterable[Replica]) -> None:
         """Delete the rows of a few replicas, unless they were replaced meanwhile."""
@@ -750,40 +538,6 @@ class CacheIndex:
                 "DELETE FROM replica WHERE version_id = ? AND inode = ? AND created_s = ?",
                 [(each.version_id, each.stamp.inode, each.created_s) for each in replicas],
             )
-
-    def sync(self) -> None:
-        """Sync all rows to disk. Slow."""
-        log_path = self._path + "-wal"
-        with disk_errors(f"sync {log_path}"), _vanished(self._path):
-            # SQLite has no POSIX lock on this file, so closing the descriptor releases none.
-            fd = os.open(log_path, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
-        self.shorten_log()
-
-    def shorten_log(self) -> None:
-        """Checkpoint and truncate the write-ahead log if it is long. Slow then: it fsyncs.
-
-        Code that makes many changes must call this regularly. The log can restart only if no writer
-        appends during the end of the checkpoint, so writers are blocked for that part. A passive
-        checkpoint does most of the work first.
-        """
-        with disk_errors("stat the log of the cache index"), _vanished(self._path):
-            log_bytes = os.stat(self._path + "-wal").st_size
-            index_bytes = os.stat(self._path).st_size
-        if log_bytes <= max(LOG_SIZE_MAX_BYTES, index_bytes // LOG_SHARE):
-            return
-        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
-            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
-            with self._write_lock:
-                connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-
-    def _rows(self, query: str, *parameters: Any) -> list[tuple[Any, ...]]:
-        with self._read_lock, _sqlite_errors(self._path):
-            # fetchall, because an unfinished statement keeps its snapshot open.
-            return self._reader.execute(query, parameters).fetchall()
 
     def _ids(self, *, trusted: bool) -> Iterator[bytes]:
         """Scans all rows, so that each page takes the same time. An index on ``trust`` would change
@@ -814,83 +568,6 @@ class CacheIndex:
             tuple(int(uid) for uid in (row[-1] or "").split(",") if uid),
         )
 
-    @contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
-        with self._write_lock, _sqlite_errors(self._path):
-            self._writer.execute("BEGIN IMMEDIATE")
-            try:
-                yield self._writer
-                self._writer.execute("COMMIT")
-            except BaseException:
-                # After some failures (a full disk) SQLite has rolled back by itself.
-                with suppress(sqlite3.OperationalError):
-                    self._writer.execute("ROLLBACK")
-                raise
-
-    def _open(self) -> sqlite3.Connection:
-        """Open the write connection and check the schema. Raises _Unusable."""
-        if os.path.lexists(self._path + _DAMAGE_MARK):
-            raise _Unusable("damaged")
-        with ExitStack() as stack:
-            try:
-                connection = stack.enter_context(closing(_connect(self._path)))
-                self._prepare(connection)
-            except sqlite3.DatabaseError as error:
-                if _code(error) in _NO_INDEX:
-                    raise _Unusable(f"not readable ({error})") from error
-                raise _local_error(error, self._path) from error
-            stack.pop_all()
-        return connection
-
-    def _prepare(self, connection: sqlite3.Connection) -> None:
-        connection.execute("PRAGMA journal_mode = WAL").fetchall()
-        [(version,)] = connection.execute("PRAGMA user_version").fetchall()
-        if version == 0:
-            self.lost = self.lost or "missing"
-            connection.executescript(_SCHEMA)
-        elif version != SCHEMA_VERSION:
-            raise _Unusable(f"of schema {version}, but this release needs {SCHEMA_VERSION}")
-        connection.execute("SELECT file_count FROM total").fetchall()
-        connection.execute(_CLOCK_TABLE)
-        connection.executescript(_ADOPTION_TABLES)
-        if not connection.execute("SELECT 1 FROM upgrade").fetchall():
-            connection.execute("INSERT INTO upgrade VALUES (?)", (time.time(),))
-        if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'charge'").fetchall():
-            connection.executescript(CHARGE_TABLES)
-        # Created by older releases, and no longer used.
-        connection.execute("DROP INDEX IF EXISTS replica_by_trust")
-        # A commit must survive a crash of the process, not a power cut. NORMAL syncs only at
-        # checkpoints, which still keeps the file consistent after a power cut. ``sync`` makes rows
-        # durable.
-        connection.execute("PRAGMA synchronous = NORMAL")
-        connection.execute("PRAGMA wal_autocheckpoint = 0")  # ``shorten_log`` does checkpoints
-
-
-@contextmanager
-def _vanished(path: str) -> Iterator[None]:
-    """Report a missing log as a lost disk: it exists while the index is open."""
-    try:
-        yield
-    except FileNotFoundError as error:
-        raise DiskFailed(f"the cache index {path} is no longer there") from error
-
-
-class _Unusable(Exception):
-    """The index file cannot be used; the text completes "the index is ..."."""
-
-
-def _connect(path: str) -> sqlite3.Connection:
-    # Only one process uses the file (the daemon holds a lock), so the timeout is for checkpoints.
-    # With unix-excl, connections share the WAL index on the heap instead of in a mapped file, which
-    # would kill the daemon with SIGBUS after XFS has lost its disk.
-    return sqlite3.connect(
-        f"file:{quote(path)}?vfs=unix-excl",
-        uri=True,
-        timeout=10.0,
-        isolation_level=None,
-        check_same_thread=False,
-    )
-
 
 @lru_cache(maxsize=64)  # files come from few directories at a time
 def _directory_key(directory: bytes) -> int:
@@ -901,9 +578,12 @@ def _directory_key(directory: bytes) -> int:
     return int.from_bytes(blake3(directory).digest(8), "little") >> 1
 
 
+def _stamp_columns(stamp: Stamp) -> tuple[int, int, int, int]:
+    return stamp.size_bytes, stamp.mtime_ns, stamp.ctime_ns, stamp.inode
+
+
 def _new_row(replica: Replica) -> tuple[Any, ...]:
     assert replica.trust == Trust.DOUBTFUL, "a new row is doubtful until it is settled"
-    stamp = replica.stamp
     return (
         replica.version_id,
         replica.path,
@@ -912,47 +592,8 @@ def _new_row(replica: Replica) -> tuple[Any, ...]:
         replica.stored_bytes,
         replica.trust,
         b"",
-        stamp.size_bytes,
-        stamp.mtime_ns,
-        stamp.ctime_ns,
-        stamp.inode,
+        *_stamp_columns(replica.stamp),
         replica.created_s,
         replica.last_used_s,
         replica.verified_s,
     )
-
-
-@contextmanager
-def _sqlite_errors(path: str) -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.DatabaseError as error:
-        raise _local_error(error, path) from error
-
-
-def _local_error(error: sqlite3.DatabaseError, path: str) -> LocalError:
-    code = _code(error)
-    if code == sqlite3.SQLITE_FULL:
-        return NoSpace(f"no space for the cache index {path}")
-    if code in _DAMAGED:
-        # Leave a mark for the next start, which could otherwise find the corruption only by reading
-        # the whole file.
-        with disk_errors(f"mark {path} as damaged"):
-            os.close(os.open(path + _DAMAGE_MARK, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        return LocalError(f"the cache index {path} is corrupt; restart the daemon to rebuild it")
-    kind = DiskFailed if code in _DISK_FAILED else LocalError
-    return kind(f"the cache index {path} failed: {error}")
-
-
-def _code(error: sqlite3.DatabaseError) -> int:
-    """SQLite's primary result code; 0 for an error that the Python module raised by itself."""
-    code: int = getattr(error, "sqlite_errorcode", 0)
-    return code & 0xFF
-
-
-def _remove(path: str) -> None:
-    """Remove an unusable index. All but the pins can be rebuilt from the files."""
-    with disk_errors(f"remove {path}"):
-        for suffix in ("-wal", "-shm", "", _DAMAGE_MARK):
-            with suppress(FileNotFoundError):
-                os.unlink(path + suffix)

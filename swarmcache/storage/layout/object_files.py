@@ -21,7 +21,7 @@ from swarmcache.errors import LocalError
 from swarmcache.storage.fs.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
 from swarmcache.storage.fs.process_scan import FileId
 from swarmcache.storage.fs.quiet_read import digest_quietly, open_quietly
-from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.manifest_files import SUFFIX, decode_manifest, manifest_in
 
 READ_ONLY = 0o444

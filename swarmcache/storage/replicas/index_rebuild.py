@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, OPEN_READ, Stamp, disk_errors
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import Replica, Trust
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.layout.manifest_files import (
     MANIFEST_MAGIC,
     SUFFIX,

@@ -19,7 +19,7 @@ from typing import TypeVar
 
 from swarmcache.errors import LocalError
 from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, sync_file_system
-from swarmcache.storage.index.cache_index import Trust
+from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.layout.object_files import finish, object_name
 from swarmcache.storage.replicas.index_rebuild import SLICE_FILES
 from swarmcache.storage.replicas.replica_store import ReplicaStore
@@ -72,7 +72,7 @@ class ReplicaChecks:
         # The lock excludes linking, which would write back the previous trust level.
         with self._store.lock:
             self._index.mark_durable({version_id: inode})
-        self._index.sync()
+        self._index.database.sync()
 
     def make_all_durable(self, version_ids: Sequence[bytes]) -> None:
         """Like ``make_durable``, with one syncfs for all of them.
@@ -103,7 +103,7 @@ class ReplicaChecks:
             some = version_ids[start : start + SLICE_FILES]
             with self._store.lock:
                 self._index.mark_durable({each: inodes[each] for each in some})
-        self._index.sync()
+        self._index.database.sync()
 
     # --- verification -----------------------------------------------------------------------------
 
@@ -173,7 +173,7 @@ class ReplicaChecks:
         for version_id in self._index.untrusted_ids():
             if self._giving_way(self._recover, version_id, after_piece):
                 good.append(version_id)
-                self._index.shorten_log()
+                self._index.database.shorten_log()
             if len(good) >= RECOVERED_MAX or time.monotonic() > began_s + RECOVERED_S:
                 self._make_all_durable(good, self._index.doubt)
                 yield good

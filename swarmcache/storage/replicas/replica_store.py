@@ -25,7 +25,8 @@ from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.fs.disk_calls import LastUsesLock, Stamp, disk_errors
 from swarmcache.storage.fs.in_use import UseCheck, may_be_written
 from swarmcache.storage.fs.user_tree import User, UserTree
-from swarmcache.storage.index.cache_index import CacheIndex, Replica
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.layout.chunk_sources import OpenReplicas
 from swarmcache.storage.layout.object_files import ObjectFiles, object_name
@@ -271,6 +272,6 @@ class ReplicaStore:
             for replica in replicas:
                 self._half_dropped.pop(replica.version_id, None)
         try:
-            self.index.shorten_log()
+            self.index.database.shorten_log()
         except NoSpace as error:  # the next call will have more space
             log.info("%s", error)

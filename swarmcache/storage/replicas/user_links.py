@@ -19,7 +19,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import Replica, Trust
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.layout.object_files import object_name
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 

@@ -48,7 +48,7 @@ from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.disk_calls import clone
-from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.space import INODES_PER_COPY
 
 

@@ -28,7 +28,7 @@ from swarmcache.storage.directories.records.record import (
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import owner_of
 from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
-from swarmcache.storage.index.cache_index import Replica
+from swarmcache.storage.index.rows import Replica
 
 # The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
 MANIFEST_SHARE = 8192

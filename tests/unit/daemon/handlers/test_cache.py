@@ -51,7 +51,8 @@ from swarmcache.protocol.local import (
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.index.cache_index import LISTED_ROWS, Replica, Trust
+from swarmcache.storage.index.cache_index import LISTED_ROWS
+from swarmcache.storage.index.rows import Replica, Trust
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
 from tests.unit.storage.directories.test_directories import Tree

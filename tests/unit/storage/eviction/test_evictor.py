@@ -21,7 +21,8 @@ from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage import partial_store
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.fs import disk_calls
-from swarmcache.storage.index.cache_index import PAGE_ROWS, CacheIndex, Trust
+from swarmcache.storage.index.cache_index import PAGE_ROWS, CacheIndex
+from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,

@@ -19,7 +19,8 @@ from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.index.cache_index import CacheIndex, Replica, Trust
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill, make_old
 from tests.unit.storage.directories.test_directories import MIB, Tree
@@ -306,5 +307,5 @@ def test_the_charges_follow_every_change_and_are_added_to_an_older_index(tmp_pat
             older.execute(f"DROP {kind} IF EXISTS {name}")
     expected = {each: linked & set(users) for each, linked in expected.items()}
     with closing(CacheIndex(path)) as index:
-        assert not index.lost
+        assert not index.database.lost
         check(index)

@@ -15,7 +15,9 @@ import pytest
 
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.index.cache_index import LOG_SIZE_MAX_BYTES, SCHEMA_VERSION, CacheIndex
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.database import LOG_SIZE_MAX_BYTES
+from swarmcache.storage.index.schema import SCHEMA_VERSION
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
@@ -379,7 +381,7 @@ def test_the_index_log_stays_short_under_load(root: Path) -> None:
     while writer.is_alive():
         index.totals()
         changes_before = changes
-        index.shorten_log()
+        index.database.shorten_log()
         log_bytes = log.stat().st_size
         # The writer continues while this thread is delayed.
         written_since_bytes = (changes + 1 - changes_before) * change_bytes_max

@@ -11,7 +11,8 @@ import pytest
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.cache_index import CacheIndex, Trust
+from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.replicas import replica_checks
 from tests.support.disk_helpers import (
     CHUNK_BYTES,

@@ -1,0 +1,106 @@
+"""The tables of the cache index, and the upgrade of one that an older release has written."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+
+from swarmcache.storage.index.charge_tables import CHARGE_TABLES
+
+SCHEMA_VERSION = 2
+_SCHEMA = """
+BEGIN;
+CREATE TABLE replica (
+    version_id BLOB PRIMARY KEY,
+    path BLOB NOT NULL,
+    directory INTEGER NOT NULL, -- a digest of the directory of path, see _directory_key
+    chunk_size_bytes INTEGER NOT NULL,
+    stored_bytes INTEGER NOT NULL,
+    trust INTEGER NOT NULL,
+    boot_id BLOB NOT NULL, -- in which run of the daemon it was WRITTEN; once in which boot
+    size_bytes INTEGER NOT NULL,
+    mtime_ns INTEGER NOT NULL,
+    ctime_ns INTEGER NOT NULL,
+    inode INTEGER NOT NULL,
+    created_s REAL NOT NULL,
+    last_used_s REAL NOT NULL,
+    verified_s REAL NOT NULL
+);
+CREATE INDEX replica_by_path ON replica (path);
+CREATE INDEX replica_by_directory ON replica (directory);
+CREATE INDEX replica_by_use ON replica (last_used_s, version_id, stored_bytes);
+CREATE INDEX replica_by_check ON replica (verified_s, version_id);
+CREATE TABLE link (
+    version_id BLOB NOT NULL,
+    uid INTEGER NOT NULL,
+    name TEXT NOT NULL,
+    PRIMARY KEY (version_id, uid, name)
+) WITHOUT ROWID;
+CREATE TABLE pin (
+    version_id BLOB NOT NULL,
+    uid INTEGER NOT NULL,
+    PRIMARY KEY (version_id, uid)
+) WITHOUT ROWID;
+CREATE TABLE total (
+    file_count INTEGER NOT NULL,
+    stored_bytes INTEGER NOT NULL,
+    complete INTEGER NOT NULL -- whether every object on the disk is listed
+);
+INSERT INTO total VALUES (0, 0, 0);
+CREATE TRIGGER replica_added AFTER INSERT ON replica BEGIN
+    UPDATE total SET file_count = file_count + 1, stored_bytes = stored_bytes + NEW.stored_bytes;
+END;
+CREATE TRIGGER replica_removed AFTER DELETE ON replica BEGIN
+    UPDATE total SET file_count = file_count - 1, stored_bytes = stored_bytes - OLD.stored_bytes;
+    DELETE FROM link WHERE version_id = OLD.version_id;
+END;
+PRAGMA user_version = 2;
+COMMIT;
+"""
+
+
+# Added without a new schema version, since older releases ignore it.
+_CLOCK_TABLE = """
+CREATE TABLE IF NOT EXISTS clock (
+    wall_s REAL NOT NULL,
+    up_s REAL NOT NULL,
+    boot_id BLOB NOT NULL,
+    steady_since_s REAL NOT NULL
+)
+"""
+
+# For copies whose version id lacks the identity of the source; see ``daemon/sources/adoption.py``.
+# ``upgrade`` has the time at which a daemon that records identities first opened this index.
+_ADOPTION_TABLES = """
+CREATE TABLE IF NOT EXISTS upgrade (at_s REAL NOT NULL);
+CREATE TABLE IF NOT EXISTS adoption (
+    version_id BLOB PRIMARY KEY,
+    adopted_as BLOB NOT NULL
+) WITHOUT ROWID;
+CREATE TRIGGER IF NOT EXISTS adopted_removed AFTER DELETE ON replica BEGIN
+    DELETE FROM adoption WHERE version_id = OLD.version_id;
+END;
+"""
+
+
+class Unusable(Exception):
+    """The index file cannot be used; the text completes "the index is ..."."""
+
+
+def prepare(connection: sqlite3.Connection) -> bool:
+    """Create the tables that are missing; whether all were. Raises Unusable."""
+    [(version,)] = connection.execute("PRAGMA user_version").fetchall()
+    if version == 0:
+        connection.executescript(_SCHEMA)
+    elif version != SCHEMA_VERSION:
+        raise Unusable(f"of schema {version}, but this release needs {SCHEMA_VERSION}")
+    connection.execute("SELECT file_count FROM total").fetchall()
+    connection.execute(_CLOCK_TABLE)
+    connection.executescript(_ADOPTION_TABLES)
+    if not connection.execute("SELECT 1 FROM upgrade").fetchall():
+        connection.execute("INSERT INTO upgrade VALUES (?)", (time.time(),))
+    if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'charge'").fetchall():
+        connection.executescript(CHARGE_TABLES)
+    # Created by older releases, and no longer used.
+    connection.execute("DROP INDEX IF EXISTS replica_by_trust")
+    return not version
