@@ -1,4 +1,5 @@
-"""On-disk storage: the replicas, index and space account of one cache directory.
+"""What a node stores on its disks. ``swarmcache.disk`` is the facade.
 
-Start with ``cache_dir``. ``swarmcache.disk`` combines all directories of a node into one cache.
+Start with ``cache_dir``, which builds the parts of one cache directory. ``disk_set`` and
+``placement`` combine several. ``lease_journal`` and ``meeting_place`` are not part of the cache.
 """

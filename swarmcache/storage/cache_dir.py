@@ -388,7 +388,7 @@ class CacheDir:
             self.index.database.shorten_log()
         self.registry.flush()
         self.registry.remove_replaced()
-        self.evictor.remove_abandoned()
+        self.evictor.directories.remove_abandoned(self.evictor.newest_s())
 
     def list_objects(self) -> Iterator[None]:
         """Reconcile the index with the disk, right after start-up. Slow. Raises LocalError.

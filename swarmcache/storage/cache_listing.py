@@ -73,8 +73,7 @@ class CacheListing:
     def __init__(self, store: ReplicaStore, evictor: Evictor, min_age_s: float) -> None:
         self._root = store.root.path
         self._index = store.index
-        self._objects = store.objects
-        self._uses = store.uses
+        self._last_used_s = store.last_used_s
         self._evictor = evictor
         self._min_age_s = min_age_s
 
@@ -111,11 +110,6 @@ class CacheListing:
         if last_used_s > replica.last_used_s:
             replica = dataclasses.replace(replica, last_used_s=last_used_s)
         return dataclasses.replace(entry, replica=replica, root=self._root)
-
-    def _last_used_s(self, version_id: bytes) -> float:
-        """The last use according to the daemon's memory and the atime; 0 if neither has one."""
-        read_s = min(self._objects.read_s(version_id), time.time())
-        return max(self._uses.used_s(version_id), read_s)
 
     def survey(self, wanted: Callable[[bytes], bool]) -> Iterator[list[Surveyed]]:
         """All replicas whose source path is ``wanted``, in pages, some of which may be empty."""

@@ -153,9 +153,12 @@ class SpaceAccount:
 
     def usage_max_bytes(self) -> int:
         """``max_usage`` for this disk. Raises LocalError if the disk fails."""
+        return self.limits.max_usage(self._capacity_bytes())
+
+    def _capacity_bytes(self) -> int:
         with disk_errors("query the disk size"):
             disk = os.fstatvfs(self._fd)
-        return self.limits.max_usage(disk.f_blocks * disk.f_frsize)
+        return disk.f_blocks * disk.f_frsize
 
     def room_bytes(self) -> int:
         """How many more bytes the limits allow. Raises LocalError if the disk fails."""
@@ -279,8 +282,7 @@ class SpaceAccount:
         self, allowed: int, free: int, size_bytes: int, removal_helps: bool
     ) -> tuple[str, str]:
         """The name of the tighter limit, and what helps a file of this size against it."""
-        disk = os.fstatvfs(self._fd)
-        capacity_bytes = disk.f_blocks * disk.f_frsize
+        capacity_bytes = self._capacity_bytes()
         remove = "remove copies with 'swarmcache rm', or " if removal_helps else ""
         larger_disk = "put the cache on a larger disk (--cache-dir)"
         if allowed < free and self.limits.max_usage(capacity_bytes) < capacity_bytes:
@@ -333,11 +335,8 @@ class SpaceAccount:
 
     def user_max_bytes(self) -> int | None:
         """``max_usage_per_user`` for this disk, if it is set. Raises LocalError."""
-        if (max_usage := self.limits.users.max_usage) is None:
-            return None
-        with disk_errors("query the disk size"):
-            disk = os.fstatvfs(self._fd)
-        return max_usage(disk.f_blocks * disk.f_frsize)
+        max_usage = self.limits.users.max_usage
+        return None if max_usage is None else max_usage(self._capacity_bytes())
 
     def over_user_limit(self, demand: Demand) -> int:
         """By how many bytes ``demand`` would exceed ``max_usage_per_user``. Raises LocalError."""

@@ -6,5 +6,5 @@
     <cache.dir>/<user>/.swarmcache-evicted-*      what is left of an evicted copy
 
 Small files are plain read-only files in the copy and have no index row. Large files are ordinary
-replicas, which are held for as long as the copy exists.
+replicas, which are held for as long as the copy exists. Start with ``store``.
 """

@@ -189,11 +189,8 @@ class CopyCheck:
         if not expected:  # it is not written, or none of its files comes from the pack
             return expected is not None
         hasher = blake3()
-        for name, entry in self._listing.segment(index).items():
-            if entry.packed and not (record.is_writable(name) or name in record.large_files):
-                hasher.update(
-                    self._files.read_entry(record.root, entry, entry.size_bytes + 1) or b""
-                )
+        for entry in filter(record.is_plain, self._listing.segment(index).values()):
+            hasher.update(self._files.read_entry(record.root, entry, entry.size_bytes + 1) or b"")
         return hasher.digest() == expected
 
 

@@ -122,8 +122,7 @@ class Packs:
                 rest = rest[len(content) :]
         if not rest and (pack := Pack.of(data)).digest == manifest.digests[0]:
             return PackSource(pack)
-        names = (entry.name for entry in entries if entry.size_bytes)
-        if any(record.is_writable(name) or name in record.large_files for name in names):
+        if not all(record.is_plain(entry) for entry in entries if entry.size_bytes):
             with self._lock:
                 self._withdraw(cached, record.ids_of_pack(index))
         return None

@@ -107,11 +107,9 @@ def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry 
     record = cached.record
     with disk.visiting(record.user, f"look at the copy of {os.fsdecode(path)}") as files:
         entry = cached.entry_at(path) if cached.ready else None
-        if entry is None or not entry.packed or entry.name in record.large_files:
+        if entry is None or not record.is_plain(entry):
             return None
         disk.replicas.root.check_mounted()
-        if record.is_writable(entry.name):
-            return None
         check = CopyCheck(disk, record, cached.listing, files)
         intact = check.is_intact(cached.listing.index_of(entry.name), entry, files.status(path))
         return entry if intact and cached.record is record else None

@@ -1,1 +1,1 @@
-"""Files on their way to become replicas."""
+"""Partial files and batches, and the commit that makes them replicas."""

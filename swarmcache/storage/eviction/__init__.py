@@ -1,1 +1,1 @@
-"""Removes copies, for space or for their age."""
+"""Chooses the files and directories to evict, for space or for their age, and evicts the files."""

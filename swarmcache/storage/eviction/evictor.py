@@ -86,9 +86,9 @@ class Evictor:
         self._min_age_s = min_age_s
         self.hooks = EvictionHooks()
         self._pass_lock = threading.Lock()
-        links.newest_evictable_s = self._newest_s
+        links.newest_evictable_s = self.newest_s
 
-    def _newest_s(self) -> float:
+    def newest_s(self) -> float:
         """Copies that were used after this time are young."""
         job_start_s = self.hooks.job_start_s
         return time.time() - self._min_age_s if job_start_s is None else job_start_s
@@ -125,7 +125,7 @@ class Evictor:
         """A search among the copies last used by ``newest_s``; by default those not young."""
         now_s = time.time()
         if newest_s is None:
-            newest_s = self._newest_s()
+            newest_s = self.newest_s()
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
         count = self.hooks.count_elsewhere
         return Search(self._store, self.directories, newest_s, idle_s, measure, count)
@@ -142,7 +142,7 @@ class Evictor:
 
         An upper bound, because open files are not checked for.
         """
-        newest_s = self._newest_s()
+        newest_s = self.newest_s()
         if version_id is None:
             held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
             packs = self._registry.packs.spare.sizes()
@@ -159,7 +159,7 @@ class Evictor:
 
     def _unprotected(self) -> tuple[int, int]:
         """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
-        newest_s = self._newest_s()
+        newest_s = self.newest_s()
         _, _, size_bytes, count = self._index.kept(newest_s)
         for left in (each.left for each in self._registry.trash.bins()):
             size_bytes, count = size_bytes + left.size_bytes, count + copies_for(left.inodes)
@@ -177,7 +177,7 @@ class Evictor:
         directories_bytes = sum(
             each.stored_bytes for each in self.directories.summaries() if each.pinned
         )
-        _, replicas_bytes, _, _ = self._index.kept(self._newest_s())
+        _, replicas_bytes, _, _ = self._index.kept(self.newest_s())
         return replicas_bytes + directories_bytes
 
     def make_room(
@@ -254,7 +254,7 @@ class Evictor:
 
     def is_protected(self, version_id: bytes) -> bool:
         """Whether a replica is pinned or was used within ``min_age_s``. Raises LocalError."""
-        newest_s = self._newest_s()
+        newest_s = self.newest_s()
         used = self._uses.used_s(version_id) > newest_s
         return used or bool(self._index.wanted([version_id], newest_s))
 
@@ -333,10 +333,6 @@ class Evictor:
                 going = [version_id for version_id in some if version_id not in in_use]
                 removed += self._evict(going, newest_s, even_pinned=even_pinned)
         return removed
-
-    def remove_abandoned(self) -> None:
-        """Remove the extractions that no request will get again. Raises LocalError."""
-        self.directories.remove_abandoned(self._newest_s())
 
     def take_directories_away(
         self, directory_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False

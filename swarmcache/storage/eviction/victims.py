@@ -281,9 +281,7 @@ class Search:
         for last_used_s, version_id, stored_bytes in rows:
             if uses.held(version_id):
                 continue
-            now_s = time.time()  # a wrong clock may have left an atime in the future
-            read = min(self._store.objects.read_s(version_id), now_s)
-            used_s = max(uses.used_s(version_id), read, last_used_s)
+            used_s = max(self._store.last_used_s(version_id), last_used_s)
             if used_s > last_used_s:
                 read_s[version_id] = used_s
             if used_s <= min(newest_s, page_end_s):

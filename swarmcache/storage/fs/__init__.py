@@ -1,1 +1,1 @@
-"""Careful use of the local file system, without knowledge of replicas."""
+"""File system access: system calls, hung disks, users' directories, and which files are in use."""

@@ -1,1 +1,1 @@
-"""Complete files: their links, uses and checks."""
+"""Complete files: their links, uses, checks and removal, and the rebuild of their index."""

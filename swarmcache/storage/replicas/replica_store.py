@@ -15,6 +15,7 @@ import dataclasses
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -242,6 +243,12 @@ class ReplicaStore:
             self._damaged.pop(version_id, None)
 
     # --- for the evictor --------------------------------------------------------------------------
+
+    def last_used_s(self, version_id: bytes) -> float:
+        """The last use according to the daemon's memory and the atime; 0 if neither has one."""
+        # A wrong clock may have left an atime in the future.
+        read_s = min(self.objects.read_s(version_id), time.time())
+        return max(self.uses.used_s(version_id), read_s)
 
     @contextmanager
     def unused(self, version_ids: Sequence[bytes]) -> Iterator[set[bytes]]:

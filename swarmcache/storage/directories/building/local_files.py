@@ -1,5 +1,9 @@
 """Fills a pack from the files that the user already has on this node, in other copies or singly.
 
+``_locate`` finds each file by its path, in the snapshots of overlapping copies and then among the
+replicas. ``_read`` fills the pack from there. A copy has a checksum only for each whole segment, so
+its files stay unverified if that would take too much reading (``is_worth_verifying``).
+
 Invariants: a file is taken only if a request for it alone would be a hit. A pack is ``verified``,
 and may go to peers, only if every file taken has also matched a stored checksum.
 """
@@ -57,41 +61,29 @@ class Assembly:
 
 
 @dataclass(frozen=True, eq=False)
-class _Copy:
-    """Another copy, as it was when the build began."""
+class _OtherCopy:
+    """An overlapping copy, as it was when the build began."""
 
     disk: Registry
     record: Record
     listing: Listing
 
-    def listed(self, paths: list[bytes]) -> Iterator[tuple[bytes, Entry]]:
-        """Those of the sorted paths that have an entry; for a hard link, that of its file."""
-        prefix, listing = os.path.join(self.record.root, b""), self.listing
-        start, end = bisect_left(paths, prefix), bisect_left(paths, prefix[:-1] + b"0")
-        while start < end and listing.firsts:
-            index = max(0, listing.index_of(paths[start][len(prefix) :]))
-            following = listing.firsts[index + 1 : index + 2]
-            stop = bisect_left(paths, prefix + following[0], start, end) if following else end
-            entries = listing.segment(index)
-            for path in paths[start:stop]:
-                entry = entries.get(path[len(prefix) :])
-                if entry is not None and entry.kind is Kind.HARD_LINK:
-                    entry = listing.get(entry.target)
-                if entry is not None:
-                    yield path, entry
-            start = stop
-
-    def is_plain(self, entry: Entry) -> bool:
-        """Whether the checksum of its segment covers an entry."""
-        record, name = self.record, entry.name
-        return entry.packed and not (record.is_writable(name) or name in record.large_files)
+    def plain_files(self, paths: list[bytes]) -> Iterator[tuple[bytes, Entry]]:
+        """Those of the sorted paths at which it has a plain file, each with the file's entry."""
+        prefix = os.path.join(self.record.root, b"")
+        # "0" follows "/".
+        below = paths[bisect_left(paths, prefix) : bisect_left(paths, prefix[:-1] + b"0")]
+        for entry in self.listing.get_all([path.removeprefix(prefix) for path in below]):
+            file = self.listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
+            if file is not None and self.record.is_plain(file):
+                yield prefix + entry.name, file
 
     def read_verified(
         self, files: UserFiles, index: int, wanted: Collection[Entry]
     ) -> Iterator[tuple[Entry, bytes]]:
         """Files of a segment; none unless the whole segment has its checksum."""
         hasher, found = blake3(), []
-        for entry in filter(self.is_plain, self.listing.segment(index).values()):
+        for entry in filter(self.record.is_plain, self.listing.segment(index).values()):
             content = files.read(self.record.path_of(entry.name), entry.size_bytes + 1)
             if content is None or len(content) != entry.size_bytes:
                 return
@@ -113,26 +105,24 @@ class _Copy:
                     yield entry, content
 
 
-_Offsets = dict[Entry, list[int]]  # by the entry of another copy
-
-
 @dataclass
 class _Places:
-    """Where the files of one pack are. Offsets are those in that pack."""
+    """Where the files of one pack are. Each is known by its offset in that pack."""
 
     wanted: dict[int, Entry]
-    nowhere: dict[int, Entry]
-    segments: dict[tuple[_Copy, int], _Offsets] = field(default_factory=dict)
-    sizes: list[tuple[int, int]] = field(default_factory=list)  # see ``is_worth_verifying``
-    replicas: dict[int, tuple[Registry, Manifest]] = field(default_factory=dict)
+    not_found: dict[int, Entry]
+    # By copy and index of a segment there: the entries to read, and the offsets that each fills.
+    in_copies: dict[tuple[_OtherCopy, int], dict[Entry, list[int]]] = field(default_factory=dict)
+    in_replicas: dict[int, tuple[Registry, Manifest]] = field(default_factory=dict)
+    segment_sizes: list[tuple[int, int]] = field(default_factory=list)  # entries and bytes of each
 
-    def add(self, offset: int, copy: _Copy, entry: Entry) -> None:
-        index = copy.listing.index_of(entry.name)
-        if (copy, index) not in self.segments:
+    def found_in_copy(self, offset: int, copy: _OtherCopy, theirs: Entry) -> None:
+        index = copy.listing.index_of(theirs.name)
+        if (copy, index) not in self.in_copies:
             entries = len(copy.listing.segment(index))
-            self.sizes.append((entries, copy.record.pack_sizes.get(index, 0)))
-        self.segments.setdefault((copy, index), {}).setdefault(entry, []).append(offset)
-        del self.nowhere[offset]
+            self.segment_sizes.append((entries, copy.record.pack_sizes.get(index, 0)))
+        self.in_copies.setdefault((copy, index), {}).setdefault(theirs, []).append(offset)
+        del self.not_found[offset]
 
 
 class LocalFiles:
@@ -140,18 +130,18 @@ class LocalFiles:
 
     def __init__(self, disks: Sequence[Registry], source: DirectorySource, user: User) -> None:
         self._source, self._user = source, user
-        self._copies: list[_Copy] = []
-        self._with_replicas: list[Registry] = []
+        self._copies: list[_OtherCopy] = []
+        self._disks_with_replicas: list[Registry] = []
         for disk in disks:
             with disk.lock:
                 ready = [
-                    _Copy(disk, each.record, each.listing) for each in disk.all() if each.ready
+                    _OtherCopy(disk, each.record, each.listing) for each in disk.all() if each.ready
                 ]
             self._copies += [each for each in ready if self._overlaps(each.record)]
             with suppress(LocalError), disk.gate.visit():
                 index = disk.replicas.index
                 if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
-                    self._with_replicas.append(disk)
+                    self._disks_with_replicas.append(disk)
         self._copies.sort(key=lambda each: each.record.files, reverse=True)
 
     def _overlaps(self, record: Record) -> bool:
@@ -165,15 +155,15 @@ class LocalFiles:
     @property
     def may_exist(self) -> bool:
         """False if no pack can take anything. Does not block."""
-        return bool(self._copies or self._with_replicas)
+        return bool(self._copies or self._disks_with_replicas)
 
-    def whole(self, segment: Segment, is_spared: Callable[[Entry], bool]) -> Assembly | None:
+    def whole(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> Assembly | None:
         """A pack that lacks only files that the build does not need; their places are zeros."""
         places = self._locate(segment)
-        if not all(map(is_spared, places.nowhere.values())):
+        if not all(map(may_lack, places.not_found.values())):
             return None
         assembly = self._read(segment, places)
-        if not all(map(is_spared, assembly.missing.values())):
+        if not all(map(may_lack, assembly.missing.values())):
             return None
         for offset, entry in assembly.missing.items():
             assembly.data[offset : offset + entry.size_bytes] = bytes(entry.size_bytes)
@@ -183,27 +173,28 @@ class LocalFiles:
     def part(self, segment: Segment) -> Assembly | None:
         """As much of a pack as can be verified; None if that is nothing."""
         places = self._locate(segment)
-        if not is_worth_verifying(places.sizes):
-            places.segments.clear()
-        return self._read(segment, places) if places.segments or places.replicas else None
+        if not is_worth_verifying(places.segment_sizes):
+            places.in_copies.clear()
+        return self._read(segment, places) if places.in_copies or places.in_replicas else None
 
     # --- finding --------------------------------------------------------------------------------
 
     def _locate(self, segment: Segment) -> _Places:
         wanted, prefix = segment.files_by_offset(), os.path.join(self._source.root, b"")
         places = _Places(wanted, dict(wanted))
+        # A file that was reached through a link may be at the link's target too.
         offsets = {entry.source: offset for offset, entry in wanted.items() if entry.source}
         offsets |= {prefix + entry.name: offset for offset, entry in wanted.items()}
         paths = sorted(offsets)
         for copy in self._copies:
-            if not places.nowhere:
+            if not places.not_found:
                 break
             with suppress(LocalError), copy.disk.gate.visit():
-                for path, entry in copy.listed(paths):
-                    ours = places.nowhere.get(offsets[path])
-                    if ours is not None and is_same_file(ours, entry) and copy.is_plain(entry):
-                        places.add(offsets[path], copy, entry)
-        for disk in self._with_replicas:
+                for path, theirs in copy.plain_files(paths):
+                    ours = places.not_found.get(offsets[path])
+                    if ours is not None and is_same_file(ours, theirs):
+                        places.found_in_copy(offsets[path], copy, theirs)
+        for disk in self._disks_with_replicas:
             with suppress(LocalError), disk.gate.visit():
                 self._locate_replicas(disk, places)
         return places
@@ -211,21 +202,21 @@ class LocalFiles:
     def _locate_replicas(self, disk: Registry, places: _Places) -> None:
         """The user's link to a replica proves that the user may read it."""
         index, source = disk.replicas.index, self._source
-        for offset, entry in list(places.nowhere.items()):
+        for offset, entry in list(places.not_found.items()):
             ids = list(index.versions_of(entry.real_path(source.root)))
             linked = index.find_ready(ids, self._user) if ids else {}
             for version, manifest in filter(None, map(disk.replicas.objects.manifest, linked)):
                 if version.home == source.home and is_version(entry, version):
-                    places.replicas[offset] = (disk, manifest)
-                    del places.nowhere[offset]
+                    places.in_replicas[offset] = (disk, manifest)
+                    del places.not_found[offset]
                     break
 
     # --- reading --------------------------------------------------------------------------------
 
     def _read(self, segment: Segment, places: _Places) -> Assembly:
         assembly = Assembly(own_buffer(segment.pack_bytes), dict(places.wanted))
-        verify = is_worth_verifying(places.sizes)
-        for (copy, index), offsets in places.segments.items():
+        verify = is_worth_verifying(places.segment_sizes)
+        for (copy, index), offsets in places.in_copies.items():
             with suppress(LocalError), copy.disk.visiting(self._user, _DOING) as files:
                 read = copy.read_verified if verify else copy.read_intact
                 for entry, content in read(files, index, offsets):
@@ -233,7 +224,7 @@ class LocalFiles:
                     assembly.verified &= verify and bool(copy.record.pack_digest(index))
                     for offset in offsets[entry]:
                         assembly.put(offset, content)
-        for offset, (disk, manifest) in places.replicas.items():
+        for offset, (disk, manifest) in places.in_replicas.items():
             with suppress(LocalError):
                 assembly.put(offset, self._read_replica(disk, manifest, places.wanted[offset]))
         return assembly

@@ -1,1 +1,1 @@
-"""What keeps a copy, and how its files are removed."""
+"""What protects a copy from eviction, and how its files are replaced and removed."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from fnmatch import fnmatchcase
 from functools import lru_cache
+from itertools import groupby
 
 from blake3 import blake3
 from msgspec import Struct, structs
@@ -98,7 +99,7 @@ class Record(Struct, omit_defaults=True):
     # The version ids of replicas that requests for single files have put into the copy.
     guests: list[bytes] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
-    stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck._stamp``
+    stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck.stamps``
     # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
     marks: dict[bytes, bytes] = {}
     contents: dict[bytes, list[int]] = {}  # what 0.3.0 has instead: the CRC-32 of each name
@@ -153,6 +154,10 @@ class Record(Struct, omit_defaults=True):
             return always
         return any(fnmatchcase(each, glob) for glob in self.writable for each in (name, base))
 
+    def is_plain(self, entry: Entry) -> bool:
+        """Whether it is a read-only small file, which the checksum of its segment covers."""
+        return entry.packed and not (self.is_writable(entry.name) or entry.name in self.large_files)
+
     def writable_among(self, names: list[bytes]) -> set[bytes]:
         """``is_writable`` for many names, which is quick if none is."""
         if not self.writable and ALWAYS_WRITABLE not in b"/".join(names):
@@ -183,6 +188,12 @@ class Listing:
     def get(self, name: bytes) -> Entry | None:
         index = self.index_of(name)
         return self.segment(index).get(name) if index >= 0 else None
+
+    def get_all(self, names: list[bytes]) -> Iterator[Entry]:
+        """The entries that exist of these sorted names. Fetches each segment only once."""
+        for index, some in groupby(names, self.index_of):
+            if index >= 0:
+                yield from filter(None, map(self.segment(index).get, some))
 
     def indexes_below(self, directory: bytes) -> range:
         """The segments that may contain a directory or anything below it."""
