@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, cast
 
 from swarmcache.core.node import events
@@ -63,6 +64,10 @@ class PendingRequests:
         finally:
             if self._waiters.pop(number, None) is not None:
                 self._submit(events.RequestGone(number, cancel=cancel))
+
+    async def download(self, wanted: events.FileWanted) -> Any:
+        """``ask`` for a file version under a new number. Cancellation ends its download."""
+        return await self.ask(lambda it: self._submit(replace(wanted, request=it)), cancel=True)
 
     async def holders(
         self, version_ids: list[bytes], nodes_max: int = 0

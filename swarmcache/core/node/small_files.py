@@ -29,6 +29,8 @@ class SmallFiles:
         self, downloads: Downloads, session: Session, swarms: Swarms, leases: Leases
     ) -> None:
         self._downloads = downloads
+        self._wanted = downloads.wanted
+        self._pending_io = downloads.pending_io
         self._session = session
         self._swarms = swarms
         self._leases = leases
@@ -37,8 +39,8 @@ class SmallFiles:
 
     def awaited(self, version_id: bytes) -> Fetching | None:
         """The download that brings a file: that of its group, or else its own."""
-        group = self._downloads.wanted.get(self.groups.group_of(version_id) or b"")
-        return group or self._downloads.wanted.get(version_id)
+        group = self._wanted.get(self.groups.group_of(version_id) or b"")
+        return group or self._wanted.get(version_id)
 
     # --- batches ----------------------------------------------------------------------------------
 
@@ -47,8 +49,7 @@ class SmallFiles:
         fresh = {
             each.version_id: each  # a client may name a file twice
             for each in event.versions
-            if each.version_id not in self._downloads.wanted
-            and each.version_id not in self._downloads.pending_io
+            if each.version_id not in self._wanted and each.version_id not in self._pending_io
         }
         file_server = event.file_server if self._session.serves_groups else ""
         capacity = max(self.batches.capacity - self.groups.awaited_count, 0)
@@ -57,7 +58,7 @@ class SmallFiles:
             effects.append(ev.AnswerFiles(event.request))
             return
         for version in wanted:
-            self._downloads.pending_io.begin(version.version_id)
+            self._pending_io.begin(version.version_id)
         self.batches.want(replace(event, versions=wanted, file_server=file_server), now_s, effects)
 
     def fetch_ended(self, event: BatchEvent, now_s: float, effects: list[NodeEffect]) -> None:
@@ -65,9 +66,7 @@ class SmallFiles:
             self._swarms.unreachable.reached(event.node, data_port=True)
             count = len(event.version_ids)
             # ``Downloads.want`` has counted the files that a download waits for.
-            self._session.count_misses(
-                sum(it not in self._downloads.wanted for it in event.version_ids)
-            )
+            self._session.count_misses(sum(it not in self._wanted for it in event.version_ids))
             self._session.count_chunks(count, event.size_bytes)
             self._session.send(control.Replicas(event.version_ids), effects)
         elif isinstance(event, ev.FilesCorrupt):
@@ -83,9 +82,7 @@ class SmallFiles:
         outages = self._swarms.unreachable.current(now_s)
         avoided.update(node for node, outage in outages.items() if outage.data_port)
         for group, batch in self.batches.holders_received(message, avoided, now_s, effects):
-            if group.version_id in self._downloads.pending_io or self._leases.reads(
-                group.version_id
-            ):
+            if group.version_id in self._pending_io or self._leases.reads(group.version_id):
                 # An earlier attempt has not ended yet, or its read hangs.
                 self.batches.group_ended(group.version_id, now_s, effects)
                 for member_id in group.member_ids:
@@ -116,9 +113,7 @@ class SmallFiles:
     ) -> None:
         """If these chunks are of a group, their files are now replicas."""
         for member_id in self.groups.received(version_id, chunks):
-            self._session.count_misses(
-                member_id not in self._downloads.wanted
-            )  # see ``fetch_ended``
+            self._session.count_misses(member_id not in self._wanted)  # see ``fetch_ended``
             self._downloads.answer_blocked(member_id, now_s, effects)
             self._downloads.end_io(member_id, effects)
 
@@ -126,7 +121,7 @@ class SmallFiles:
         self, group: Group, complete: bool, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """The download of a group is published or abandoned."""
-        if complete or group.version_id not in self._downloads.pending_io:
+        if complete or group.version_id not in self._pending_io:
             self.close_group(group.version_id, effects)
         if complete:
             self.groups.serve(group.version_id, group.member_ids, now_s)
@@ -150,9 +145,8 @@ class SmallFiles:
         if member_ids and not self.groups.is_open(version_id):
             self.groups.serve(version_id, member_ids, now_s)
             effects.append(ev.KeepGroup(version_id, member_ids))
-            self._session.send(
-                control.Replicas([version_id]), effects
-            )  # a ``Leave`` may be under way
+            # A ``Leave`` may be under way.
+            self._session.send(control.Replicas([version_id]), effects)
 
     def forget_groups(self, ids: list[bytes], now_s: float, effects: list[NodeEffect]) -> None:
         for version_id in ids:

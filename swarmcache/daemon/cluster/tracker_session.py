@@ -329,9 +329,6 @@ class TrackerClient:
 
         why = await _receive(link, take)
         late.cancel()
-        await self._ask_ended(node, link, why, answered)
-
-    async def _ask_ended(self, node: str, link: Link, why: SwarmcacheError, answered: bool) -> None:
         if not answered:
             self._shell.handle(NodeUnreachable(node))
         elif self.link is link:

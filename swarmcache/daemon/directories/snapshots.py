@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from dataclasses import replace
 
 from blake3 import blake3
 
@@ -106,9 +105,7 @@ class SnapshotTransfers:
             return data
         chunk_size_bytes = choose_chunk_size(version.size_bytes)
         event = FileWanted(0, version, file_server, user, chunk_size_bytes, can_read=False)
-        answer = await self._context.pending.ask(
-            lambda number: self._submit(replace(event, request=number)), cancel=True
-        )
+        answer = await self._context.pending.download(event)
         if isinstance(answer, AnswerOriginal):
             raise NotCached(answer.reason, reason_code=answer.reason_code)
         if (data := await self._load(version.version_id)) is None:

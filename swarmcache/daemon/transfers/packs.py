@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import islice
 
 from swarmcache.base.clock import now_s
@@ -119,9 +119,7 @@ class PackTransfers:
             event.stall_factor = PACK_STALL_FACTOR if self._context.state.session.connected else 1
             self._readers.setdefault(version.version_id, []).append(read)
         try:
-            answer = await self._context.pending.ask(
-                lambda number: self._submit(replace(event, request=number)), cancel=True
-            )
+            answer = await self._context.pending.download(event)
         finally:
             if reader is not None:
                 self._readers[version.version_id].remove(read)

@@ -1,6 +1,6 @@
 """BitTorrent-style chunk scheduling for one download: requests to peers, and announcements.
 
-``state.py`` feeds in the events and returns the resulting messages as effects.
+``downloads.py`` feeds in the events and returns the resulting messages as effects.
 
 A chunk is missing, in flight (requested from one or more peers), being read (in a range leased to
 this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a run of
