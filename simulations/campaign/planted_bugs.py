@@ -301,10 +301,11 @@ BUGS = (
     ),
     PlantedBug(
         "a lost node's slots are freed immediately",
-        "core.tracker.grants:Grants.void_ranges",
-        "leased = self.ranges[lease_id]",
-        "leased = self.ranges[lease_id]\n"
-        "        self._servers.ledger(leased.file_server).leases[lease_id].until_s = now_s",
+        "core.tracker.state:TrackerState._lose_node",
+        "reading = ",
+        "for leased in map(self._grants.ranges.get, node.leases):\n"
+        "        self._servers.ledger(leased.file_server).leases[leased.lease_id].until_s = now_s\n"
+        "    reading = ",
     ),
     PlantedBug(
         "a restarted tracker knows nothing of leases",
