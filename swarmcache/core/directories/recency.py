@@ -80,6 +80,7 @@ class Recency:
 
     def __init__(self) -> None:
         self.claims: dict[bytes, Claim] = {}  # by the id of the copy
+        self._first_seen_s: dict[bytes, float] = {}  # likewise: since when its scans have agreed
         self.generation = 0  # grows with each change of the claims
         self.marked_s = -math.inf  # the latest mark
         # By path: the time, and the digest of a snapshot that is known to agree.
@@ -87,6 +88,8 @@ class Recency:
         self._everywhere_s = -math.inf
 
     def claim(self, key: bytes, claim: Claim) -> None:
+        if key not in self.claims or self.claims[key].digest != claim.digest:
+            self._first_seen_s[key] = claim.ended_s
         self.claims[key] = claim
         self.generation += 1
 
@@ -94,6 +97,7 @@ class Recency:
         """A copy is gone. The files that it shared with others stay, and so does their age."""
         if (claim := self.claims.pop(key, None)) is not None:
             self.generation += 1
+            del self._first_seen_s[key]
             marked_s, digest = self._marks.get(claim.root, (-math.inf, b""))
             agrees = digest == claim.digest or marked_s <= claim.began_s
             self.mark(claim.root, claim.ended_s, claim.digest if agrees else b"")
@@ -116,10 +120,11 @@ class Recency:
         """Whether an entry that was reached through a link out of the directory may replace a link.
 
         A parent's copy has put the link there, so it shows whatever is cached of ``entry.source``.
+        A scan that has only confirmed the parent's snapshot has cached nothing later.
         """
         source, began_s = entry.source, claim.began_s
-        others = (each for each in self.claims.values() if each.digest != claim.digest)
-        later = [each for each in others if each.ended_s > began_s and each.covers(source)]
+        others = (each for key, each in self.claims.items() if self._first_seen_s[key] > began_s)
+        later = [each for each in others if each.digest != claim.digest and each.covers(source)]
         if entry.kind is Kind.DIRECTORY:
             marks = (at_s for path, (at_s, _) in self._marks.items() if is_within(path, source))
             changed = bool(later) or any(at_s > began_s for at_s in marks)

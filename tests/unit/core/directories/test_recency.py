@@ -88,3 +88,15 @@ def test_a_forgotten_mark_still_protects_its_path(monkeypatch):
     known.mark(b"/other", 6)
 
     assert known.is_marked(PATH, 4, b"digest") and not known.is_marked(PATH, 5, b"digest")
+
+
+def test_a_linked_directory_is_copied_unless_its_parent_has_changed_since_the_scan():
+    linked = Entry(b"link", Kind.DIRECTORY, source=b"/d/target")
+    known, ours = Recency(), claim(b"/d/sub", [linked], 2, 4, digest=b"ours")
+    known.claim(b"parent", claim(b"/d", [], 0, 1))
+
+    known.claim(b"parent", claim(b"/d", [], 3, 5))
+    assert known.may_copy_target(ours, linked)
+
+    known.claim(b"parent", claim(b"/d", [], 5, 6, digest=b"changed"))
+    assert not known.may_copy_target(ours, linked)
