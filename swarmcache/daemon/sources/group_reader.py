@@ -1,6 +1,6 @@
 """Reads a leased range of a group from a file server: whole files, into memory.
 
-The pieces of all files share one window (see ``source_reader.py``), so the server is kept as busy
+The pieces of all files share one window (see ``reader.py``), so the server is kept as busy
 as by one large file. The thread that reads the last piece of a file checks that the source is
 unchanged, and hashes the file. Finished chunks are stored beside the reads, several at a time.
 """
