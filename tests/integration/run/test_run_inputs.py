@@ -320,3 +320,13 @@ def test_older_directories_that_are_moved_into_the_cache_are_saved(socket, tmp_p
 
     expected = {"D/one/deep/result": "1", f"by-path{tmp_path}/d.out/result": "2"}
     assert saved_below(tmp_path) == expected, done.stderr
+
+
+def test_hard_links_and_results_in_a_prefetched_neighbour_are_saved(socket, tmp_path):
+    write(tmp_path, {"d/a": "a", "d/ckpt/old": "o"})
+    task = "printf 1 | tee {F}.last $(dirname {F})/ckpt/new; sleep .05; ln {F}.last {F}.best"
+
+    done = run(tmp_path, "--data=F=d/a", "--prefetch=d/ckpt", "sh", "-c", task, socket=socket)
+
+    expected = {f"by-path{tmp_path}/d/{name}": "1" for name in ("a.last", "a.best", "ckpt/new")}
+    assert saved_below(tmp_path) == expected, done.stderr

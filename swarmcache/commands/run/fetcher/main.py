@@ -1,7 +1,7 @@
-"""The program that brings a job's inputs to one node; see ``prefetch``, which starts it.
+"""The program that brings a job's inputs to one node; ``agent/prefetch.py`` starts it.
 
-It reads ``Fetch`` from stdin and writes reports to stdout. Afterwards it keeps the copies that the
-job was given open, until stdin ends.
+It reads ``Fetch`` from stdin and writes reports to stdout. With a permanent daemon it then keeps
+the job's copies open until stdin ends.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _PROBLEMS_MAX = 5
 _WAIT_COLUMNS_MAX = 100
 _TICK_S = 0.01  # the clock of file times lags by up to this much
 _TOO_MANY = (
-    f"its directory is large, so only the {neighbours.LINKS_MAX:,} most similar names are beside"
+    f"it has many neighbours, so only the {neighbours.LINKS_MAX:,} most similar names are beside"
     " the copy"
 )
 

@@ -50,14 +50,12 @@ def link_neighbours(
     """
     if any(copy.startswith(each + b"/") for each in current):
         return True
-    name, left, complete = os.path.basename(source), LINKS_MAX, True
+    name, left = os.path.basename(source), LINKS_MAX
     # A neighbour that is a directory may be in the cache with only some of its files.
     pending = deque([(os.path.dirname(copy), os.path.dirname(source))])
     while pending and left > 0:
         ours, theirs = pending.popleft()
         names = _closest_first(theirs, name)
-        if ours == os.path.dirname(copy):
-            complete = len(names) <= left
         outdated = False
         # What an earlier job has left here may be gone from the source.
         for each in dict.fromkeys([*names[:left], *_names(ours, left)]):
@@ -74,7 +72,7 @@ def link_neighbours(
             siblings = Siblings(printed, requested, user_directory_of(ours), end_s)
             siblings.remove_outdated(connections, replaced=True)
         left -= len(names)
-    return complete
+    return left >= 0 and not pending
 
 
 def _names(directory: bytes, count_max: int) -> list[bytes]:

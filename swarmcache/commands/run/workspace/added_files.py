@@ -13,10 +13,11 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import cached_property
 from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
-from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.base.locations import LINK_MTIME_NS, OWN_DIRECTORY
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.protocol.run import Input, Kind
 
@@ -65,9 +66,12 @@ class Search:
         self, copies: Sequence[Copy], links: Sequence[bytes], editable: bytes, began_ns: int
     ) -> None:
         self._roots = {copy.path: copy for copy in copies}
-        self._given = {
-            c.path: c for c in copies if c.input.is_linked and not c.input.is_environment
-        }
+        data = [copy for copy in copies if not copy.input.is_environment]
+        self._named = {copy.path: copy for copy in data if copy.input.is_linked}
+        # The job reaches the copy of a ``--prefetch`` path if that lies beside one of its own.
+        parents = tuple({os.path.dirname(path) + b"/" for path in self._named})
+        near = (c for c in data if c.path.startswith(parents) and c.path not in self._named)
+        self._given = self._named | {copy.path: copy for copy in near}
         self._links, self._editable, self._began_ns = links, editable, began_ns
         self._moved: dict[bytes, bool] = {}  # by directory
         self._on_progress: Callable[[], object] = lambda: None
@@ -95,23 +99,18 @@ class Search:
             ):
                 unpacked.frombytes(file.read())
         marks, folder = set(unpacked), each.name.encode() or b"prefetch"
-        for path, status in self._walk(copy.path, lambda path: path not in self._given):
+        for path, status in self._walk(copy.path, lambda path: path not in self._named):
             if self._is_new(path, status, copy.since_ns) and _mark(path, status) not in marks:
                 name = path[len(copy.path) + 1 :] or os.path.basename(path)
                 original = path.removeprefix(top) if top else b""
-                yield AddedFile(
-                    path,
-                    each.option,
-                    Zone.FILE if path == copy.path else Zone.INSIDE,
-                    name,
-                    folder + b"/" + name,
-                    original,
-                )
+                zone = Zone.FILE if path == copy.path else Zone.INSIDE
+                saved_as = folder + b"/" + name if each.is_linked else _BY_PATH + original
+                yield AddedFile(path, each.option, zone, name, saved_as, original)
 
     def _beside(self) -> Iterator[AddedFile]:
         """What is new in the directories above the copies, and in those that the job has used."""
         above: dict[bytes, tuple[bytes, Copy]] = {}
-        for path, copy in {os.path.dirname(c.path): c for c in self._given.values()}.items():
+        for path, copy in {os.path.dirname(c.path): c for c in self._named.values()}.items():
             top, directory = user_directory_of(path), path
             while top and directory.startswith(top):
                 if directory == path or directory not in above:
@@ -129,12 +128,9 @@ class Search:
 
         for directory, (top, copy) in above.items():
             for path, status in self._walk(directory, is_used):
-                is_replica = status.st_nlink > 1 and not was_written(status)
-                if self._is_new(path, status, since_ns) and not is_replica:
-                    name, original = (
-                        os.path.relpath(path, os.path.dirname(copy.path)),
-                        path[len(top) :],
-                    )
+                if self._is_new(path, status, since_ns) and not self._is_replica(status):
+                    name = os.path.relpath(path, os.path.dirname(copy.path))
+                    original = path[len(top) :]
                     option = copy.input.option
                     yield AddedFile(path, option, Zone.BESIDE, name, _BY_PATH + original, original)
 
@@ -160,6 +156,17 @@ class Search:
         for path, _ in self._walk(replaced := top + b"/" + REPLACED_DIRECTORY, lambda _: True):
             name = path[len(replaced) :]
             yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
+
+    def _is_replica(self, status: os.stat_result) -> bool:
+        """Whether a ``get`` or ``cp`` has put this file here, and it is unchanged."""
+        if status.st_nlink == 1 or was_written(status):
+            return False
+        return not status.st_mode & stat.S_IWUSR or status.st_ino in self._editable_replicas
+
+    @cached_property
+    def _editable_replicas(self) -> set[int]:
+        own = self._editable and os.path.join(self._editable, os.fsencode(OWN_DIRECTORY))
+        return {status.st_ino for _, status in self._walk(own, lambda _: True)}
 
     def _is_new(self, path: bytes, status: os.stat_result, since_ns: int) -> bool:
         """The files of a directory that the job has moved here have kept their times."""
@@ -187,7 +194,7 @@ class Search:
 
 
 def mark_unpacked(links: bytes, each: Input, copy: bytes) -> None:
-    """Record the files of an archive, which have no originals to compare with. Raises OSError."""
+    """Record the sizes and mtimes of unpacked files, which have no originals. Raises OSError."""
     with open(_marks_path(links, each), "wb") as file:
         array("q", (_mark(*found) for found in _walk(copy, lambda _: True))).tofile(file)
 
