@@ -1,7 +1,7 @@
 """The messages between the coordinator of ``run`` and its agents, one line of JSON each.
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
-all tasks, so all agents get the same lines. An agent sends ``Hello``, ``Linked``, ``Serving``,
+all tasks, so all agents get the same lines. A node sends ``Hello``, ``Linked``, ``Serving``,
 many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``, amid many ``Leaving``. Its
 output may be mixed with other text, such as a login banner or a traceback.
 """
@@ -119,7 +119,7 @@ class Plan(Message):
 
 
 class Fetch(Message):
-    """From an agent to its client. ``directories``: those of the node's links.
+    """From an agent to its fetcher. ``directories``: those of the node's links.
 
     ``hold``: protect the copies from eviction. ``has_daemon``: False if its failure was reported.
     """
@@ -132,7 +132,7 @@ class Fetch(Message):
 
 
 class Join(Message):
-    """The tracker's address. The agent that offered it runs the tracker.
+    """The tracker's address. The server that offered it runs the tracker.
 
     With ``--share`` the offers are the daemons' addresses, and this one is the job's delegate.
     """
@@ -156,7 +156,7 @@ class Stop(Message):
 
 
 class Hello(Message):
-    """The agent is running, and offers to run the tracker at this address (empty: no offer)."""
+    """From the agent, without an address. Then from its server, which offers to run the tracker."""
 
     host: str
     tracker: str
@@ -169,7 +169,7 @@ class Linked(Message):
 
 
 class Serving(Message):
-    """The daemon accepts clients. Repeated, not ``advanced``, while its client says nothing."""
+    """The daemon accepts clients. Repeated, not ``advanced``, while the fetcher says nothing."""
 
     advanced: bool = True
 
@@ -188,7 +188,7 @@ class Fetching(Message):
 
 
 class Cached(Message):
-    """From a client to its agent: a copy of the input with this index, and when it was complete."""
+    """From a fetcher to its agent: a copy of the input with this index, and its time."""
 
     index: int
     path: bytes

@@ -1,1 +1,1 @@
-"""The daemon's side of caching a directory: see ``protocol/directories.py`` and ``snapshots.py``."""
+"""The daemon's side of caching a directory: see ``protocol/directories.py``."""

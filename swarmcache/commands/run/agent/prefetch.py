@@ -1,7 +1,7 @@
 """The part of an agent that has the job's inputs fetched, and relays the reports on that.
 
-All nodes fetch at the same time, so they form one swarm per file. The client is a process of its
-own (``fetch``), because its mount may hang.
+All nodes fetch at the same time, so they form one swarm per file. The fetcher is a process of its
+own, because its mount may hang.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class Swarm:
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 process_group=0,  # out of the reach of Ctrl-C
-                preexec_fn=ignore_job_signals,  # noqa: PLW1509 (no threads)
+                preexec_fn=ignore_job_signals,  # noqa: PLW1509 (it takes no lock)
             )
         except OSError as error:
             self._handle(launched)
