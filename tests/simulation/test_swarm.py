@@ -175,7 +175,7 @@ def test_a_swarm_whose_last_range_is_adopted_does_not_wait_for_a_slot():
         return site
 
     assert run().read_bytes == MIB
-    function = "core.tracker.state:TrackerState._adopt"
+    function = "core.tracker.grants:Grants._adopt_range"
     bug = PlantedBug("the slot request stays", function, "self._swarms.reclaim(swarm)", "pass")
     with planted(bug), pytest.raises(AssertionError):
         run()
