@@ -199,8 +199,10 @@ class ControlPlane:
                 self._runtime.file_server.split_by.add(partition)
 
     def _heal(self, partition: Partition) -> None:
-        if partition in (split_by := self._runtime.file_server.split_by):
-            self._engine.at(self._engine.now_s + HANDOVER_S, split_by.discard, partition)
+        if partition in (server := self._runtime.file_server).split_by:
+            server.split_by.remove(partition)
+            server.healed.add(partition)
+            self._engine.at(self._engine.now_s + HANDOVER_S, server.healed.discard, partition)
         self._wires.end(partition)
         for name in sorted(partition.senders - {TRACKER}):
             for fetch in list(self._transfers.serving[self._runtime.nodes[name]]):

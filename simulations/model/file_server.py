@@ -6,9 +6,10 @@ independently of the tracker. With ``cost_per_reader`` c, n readers share ``rate
 
 The server, or one node's mount of it, can hang: requests then stay outstanding until it resumes.
 
-Invariant, checked for each new reader: at most ``readers_max`` transfers run concurrently. The one
-exception is that of the lease design: a piece that was requested under a lease, has taken longer
-than ``LEASE_MARGIN_S``, and whose lease has expired on its holder's clock.
+Invariant, checked for each new reader: at most ``slots_max`` transfers run concurrently, on each
+side of a partition that has two trackers. The one exception is that of the lease design: a piece
+that was requested under a lease, has taken longer than ``LEASE_MARGIN_S``, and whose lease has
+expired on its holder's clock.
 """
 
 from __future__ import annotations
@@ -51,8 +52,10 @@ class FileServer:
         self.up = Link("file server", settings.rate)
         self.down = Link("file server, writes", settings.rate)
         self.slots_max = settings.slots_max
-        # Partitions with a tracker on each side, until ``HANDOVER_S`` after they have healed.
+        # The partitions with a tracker on each side, and those that have healed in the last
+        # ``HANDOVER_S``, in which a node may hold a slot of either tracker.
         self.split_by: set[Partition] = set()
+        self.healed: set[Partition] = set()
         self.readers: dict[Reader, None] = {}
         self.readers_peak = 0
         self.checked = 0
@@ -68,7 +71,7 @@ class FileServer:
     @property
     def readers_max(self) -> int:
         """The slot limit of the whole cluster. Each side of a partition has its own slots."""
-        return self.slots_max * (2 if self.split_by else 1)
+        return self.slots_max * (2 if self.split_by or self.healed else 1)
 
     def enter(self, reader: Reader, now_s: float) -> None:
         """Add a reader. Raises SimulationFailed if that exceeds the slot limit."""
@@ -76,7 +79,15 @@ class FileServer:
         count = len(self.readers)
         self.checked += 1
         if count > self.slots_max:
-            count -= sum(self._is_remainder(each, now_s) for each in self.readers)
+            names = [each.node.name for each in self.readers if not self._is_remainder(each, now_s)]
+            count = len(names)
+            for partition in self.split_by:
+                side = max(Counter(name in partition.senders for name in names).values(), default=0)
+                if side > self.slots_max:
+                    raise SimulationFailed(
+                        f"{side} readers of {self.name} on one side of a partition at"
+                        f" {now_s:.6f} s, but {self.slots_max} slots"
+                    )
         if count > self.readers_max:
             raise SimulationFailed(
                 f"{count} readers of {self.name} at {now_s:.6f} s, but {self.readers_max} slots"

@@ -21,6 +21,7 @@ from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica, content_digest
 from simulations.model.settings import ClusterSettings
 from simulations.model.source_reads import RangeReading
+from simulations.model.wires import Partition
 from simulations.scenarios.basic import bound_s, flash_crowd
 from simulations.scenarios.disturbed import tracker_lost
 from simulations.scenarios.workloads import racks
@@ -402,6 +403,20 @@ def test_one_reader_above_the_slots_ends_the_simulation() -> None:
 
     with pytest.raises(SimulationFailed, match="3 readers"):
         cluster.file_server.enter(third, 0.0)
+
+
+def test_one_side_of_a_partition_cannot_use_the_slots_of_the_other() -> None:
+    cluster = Cluster(small(nodes=4, slots_max=1))
+    names = [node.name for node in cluster.node_list]
+    cluster.file_server.split_by.add(Partition(frozenset(names[:2]), frozenset(names[2:])))
+    read, layout = ReadRange(b"v" * 32, lease_id=1, first=0, count=1), ChunkLayout(MiB, MiB)
+    first, second, other, _ = (RangeReading(node, read, layout, 0.0) for node in cluster.node_list)
+    cluster.file_server.enter(first, 0.0)
+    cluster.file_server.enter(other, 0.0)
+    cluster.file_server.leave(other)
+
+    with pytest.raises(SimulationFailed, match=r"2 readers .* on one side"):
+        cluster.file_server.enter(second, 0.0)
 
 
 def test_a_wrong_chunk_on_a_disk_is_found() -> None:
