@@ -19,6 +19,9 @@ Only the file route shares a copy among users. It also takes what a selection le
 directory falls back to a mirror if it is inside the cache, if the daemon is of version 0.2.0, or
 if the client cannot start a thread.
 
+The Python API has no bundles. Both of its clients first request all paths as files, and send only
+the rest through the routes: see ``tries_files_first``.
+
 Imported on every cache hit: see ``local_socket.py``.
 """
 

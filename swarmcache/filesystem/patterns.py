@@ -59,18 +59,12 @@ def expand(
 
 
 def pair(
-    fs: Any,
-    source: Any,
-    destination: Any,
-    recursive: bool,
-    maxdepth: int | None,
-    *,
-    removing: bool = False,
+    fs: Any, source: Any, destination: Any, recursive: bool, maxdepth: int | None
 ) -> tuple[list[str], list[str]]:
     """Return the sources of a copy, and the destination of each."""
     if isinstance(source, list) and isinstance(destination, list):
         return source, destination
-    sources = expand(fs, source, recursive, maxdepth, removing=removing)
+    sources = expand(fs, source, recursive, maxdepth)
     single = isinstance(source, str)
     if single and (not recursive or maxdepth is not None):
         sources = [each for each in sources if not fs.isdir(each)]
@@ -79,7 +73,7 @@ def pair(
     destination = stringify_path(destination)
     if not single or not isinstance(destination, str):
         keeps_name = False
-    elif is_pattern(fs, source, removing=removing):
+    elif is_pattern(fs, source):
         keeps_name = len(sources) == 1
     else:
         content_only = os.path.basename(source) in ("", "..")

@@ -412,7 +412,7 @@ class Registered(Message, tag="registered"):
     for ``doctor`` to name while the tracker is down.
     """
 
-    lease_s: float
+    lease_s: float  # unused, but released nodes require it
     until_s: float
     adopted: list[int] = []
     seeds: Seeds = []

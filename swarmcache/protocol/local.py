@@ -98,7 +98,7 @@ class LookUp(Request, tag="look_up"):
 class GetTree(Request, tag="get_tree"):
     """Cache a directory as a whole. Attached: the directory, and a socket for the session.
 
-    Reply: ``End`` at once. Everything else happens in the session: see ``trees.py``.
+    Reply: ``End`` at once. Everything else happens in the session: see ``directories.py``.
     """
 
     @property

@@ -18,7 +18,7 @@ import msgspec
 
 from swarmcache.client.calls.threads import POLL_S
 
-STOP_S = 0.3  # for a cancelled downloader to remove its files; less than ``calls.CLEANUP_S``
+STOP_S = 0.3  # for a cancelled downloader to remove its files; less than a call's ``CLEANUP_S``
 _MAIN = (
     "import sys; sys.path[:0] = sys.argv[2:]\n"
     "from swarmcache.client.hub.downloader import main; main(int(sys.argv[1]))"

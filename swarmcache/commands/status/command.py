@@ -1,4 +1,4 @@
-"""``swarmcache status``. Its text is in ``status_tables``."""
+"""``swarmcache status``. Its text is in ``tables.py``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The one interface of file, group and pack transfers, and the choice between them.
 
-To the state machine all three are file versions. They differ in where their bytes go: into a
+All three are swarmed as file versions. They differ in where their bytes go: into a
 partial file, into the replicas of a group's files, or into memory.
 """
 

@@ -20,7 +20,7 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS
-from swarmcache.commands.run.agent.prefetch import Prefetch
+from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
 from swarmcache.commands.run.agent.saving import save_added_files
 from swarmcache.commands.run.job_processes import users_of_swarm
 from swarmcache.commands.run.processes import die_with
@@ -126,10 +126,10 @@ def _supervise(plan: Plan, node: _Node, unread: bytes) -> Lifetime:
 
 
 class _Node:
-    """The links, the server and the prefetch. A node without a server still has the other two."""
+    """The links, the server and the fetcher. A node without a server still has the other two."""
 
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
-        self._plan, self._prefetch, self._environ = plan, Prefetch(), dict(os.environ)
+        self._plan, self._fetcher, self._environ = plan, FetcherProcess(), dict(os.environ)
         bases = cache_bases(plan, os.environ) if plan.daemons else []
         parents, is_needed = socket_places(), needed_by_jobs(plan.name)
         searched = [each.path for each in parents + bases]
@@ -138,9 +138,7 @@ class _Node:
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: _Server | None = None
         self._editable, self._began_ns = b"", time.time_ns()
-        self._lacks_daemon = not (plan.daemons or has_daemon)
-        if self._lacks_daemon:
-            send_problem("its permanent daemon does not answer", fatal=True)
+        self._has_daemon = has_daemon  # the permanent one, or the server until it exits
         if plan.daemons:
             # If no daemon comes up, the client must not turn to that of another run.
             self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
@@ -154,35 +152,37 @@ class _Node:
                     self._editable = bytes(directories.cache.resolve())
             except (SwarmcacheError, OSError) as error:
                 send_problem(str(error), fatal=True)
+        elif not has_daemon:
+            send_problem("its permanent daemon does not answer", fatal=True)
 
     @property
     def fetched(self) -> bool:
-        return self._prefetch.done
+        return self._fetcher.done
 
     @property
     def fds(self) -> list[int]:
         """Call ``advance`` when one of these is readable."""
-        if self.server is None or self._prefetch.started:
-            return self._prefetch.fds
+        if self.server is None or self._fetcher.started:
+            return self._fetcher.fds
         return [self.server.ready_fd]
 
     def advance(self) -> None:
-        failed = self._plan.daemons and (self.server is None or self.server.check())
-        gone = failed or self._lacks_daemon
-        if not self._prefetch.started and (gone or self.server is None or self.server.is_ready()):
+        plan, starting = self._plan, False
+        if self.server is not None:
+            self._has_daemon = not self.server.check()
+            starting = self._has_daemon and not self.server.is_ready()
+        if not (starting or self._fetcher.started):
             # The daemon of a swarm evicts nothing that its job was given.
-            hold = self._plan.options.hands_over and not self._plan.daemons
-            order = messages.Fetch(
-                self._plan.options, self._links, hold, self._plan.editable, not gone
-            )
-            self._prefetch.start(order, self._environ)
-        self._prefetch.advance()
+            hold = plan.options.hands_over and not plan.daemons
+            order = messages.Fetch(plan.options, self._links, hold, plan.editable, self._has_daemon)
+            self._fetcher.start(order, self._environ)
+        self._fetcher.advance()
 
     def stop(self, wait_max_s: float) -> None:
-        """Until the added files are saved, the client holds the copies and the daemon serves."""
-        search = Search(self._prefetch.copies, self._links, self._editable, self._began_ns)
+        """Until the added files are saved, the fetcher holds the copies and the daemon serves."""
+        search = Search(self._fetcher.copies, self._links, self._editable, self._began_ns)
         save_added_files(self._plan, search, self._environ)
-        self._prefetch.close()
+        self._fetcher.close()
         if self.server is not None:
             self.server.stop(wait_max_s)
 

@@ -22,9 +22,9 @@ from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, BadOption, report
 from swarmcache.commands.run import job
 from swarmcache.commands.run.coordinator import background, slurm
+from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
 from swarmcache.commands.run.coordinator.launcher import Launcher
-from swarmcache.commands.run.coordinator.launchers import find_launchers
 from swarmcache.commands.run.coordinator.resolving import resolved
 from swarmcache.commands.run.coordinator.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.coordinator.swarm import Swarm

@@ -70,7 +70,8 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
         command += [f"--het-group={group}"] if len(counts) > 1 else []
         first = sum(counts[:group])
         nodes = [f"node {first + index} of the job" for index in range(count)]
-        launchers.append(Launcher([*command, *agent_command()], nodes, kept, True, None, exclusive))
+        command += agent_command()
+        launchers.append(Launcher(command, nodes, kept, labelled=True, exclusive=exclusive))
     return [replace(launchers[0], fallback=local)] if only_here else launchers
 
 

@@ -1,4 +1,4 @@
-"""The program that brings a job's inputs to one node; ``agent/prefetch.py`` starts it.
+"""The program that brings a job's inputs to one node; ``agent/fetcher_process.py`` starts it.
 
 It reads ``Fetch`` from stdin and writes reports to stdout. With a permanent daemon it then keeps
 the job's copies open until stdin ends.
@@ -20,6 +20,7 @@ import msgspec
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
@@ -173,7 +174,7 @@ class _Fetcher:
         for answer in cached if self._order.hold and each.is_linked else ():
             # The job names only a link. A copy that is open stays, also if the daemon restarts.
             os.open(answer, os.O_RDONLY)
-        is_bundle = each.path.lower().endswith(b".bundle")
+        is_bundle = may_be_bundle(each.path, None)
         if each.name and os.path.isfile(copy) and not (each.pinned or is_bundle):
             self._files[index] = cached[0]
         elif each.is_linked:

@@ -19,8 +19,8 @@ from swarmcache.commands.run import processes, reports
 from swarmcache.commands.run.agent import saving
 from swarmcache.commands.run.agent import supervisor as agent
 from swarmcache.commands.run.coordinator import slurm
+from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.launcher import local_launcher
-from swarmcache.commands.run.coordinator.launchers import find_launchers
 from swarmcache.commands.run.coordinator.swarm import Swarm
 from swarmcache.commands.run.server.limits import space_settings
 from swarmcache.commands.run.server.log import FirstAttempts, Forwarder

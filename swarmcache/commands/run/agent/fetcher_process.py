@@ -19,18 +19,18 @@ from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Fetch, Input, Ready
 
-_CLIENT = "swarmcache.commands.run.fetcher.main"
+_FETCHER = "swarmcache.commands.run.fetcher.main"
 
 
-class Prefetch:
+class FetcherProcess:
     """Call ``start`` once, then ``advance`` regularly and whenever one of ``fds`` is readable.
 
-    Invariant: ``Ready`` is sent once, also if the client dies.
+    Invariant: ``Ready`` is sent once, also if the fetcher dies.
     """
 
     def __init__(self) -> None:
         self.started = self.done = False
-        self._client: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._inputs: list[Input] = []
         self.copies: list[Copy] = []
         self._received = b""
@@ -39,7 +39,7 @@ class Prefetch:
 
     @property
     def fds(self) -> list[int]:
-        stdout = None if self._client is None or self.done else self._client.stdout
+        stdout = None if self._process is None or self.done else self._process.stdout
         return [] if stdout is None else [stdout.fileno()]
 
     def start(self, order: Fetch, environ: Mapping[str, str]) -> None:
@@ -49,8 +49,8 @@ class Prefetch:
             self._finish()
             return
         try:
-            self._client = subprocess.Popen(
-                [*python_module(_CLIENT), str(os.getpid()), repr(self._began_s)],
+            self._process = subprocess.Popen(
+                [*python_module(_FETCHER), str(os.getpid()), repr(self._began_s)],
                 env=environ,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -59,22 +59,22 @@ class Prefetch:
         except OSError as error:
             self._fail(str(error.strerror))
             return
-        assert self._client.stdin is not None
+        assert self._process.stdin is not None
         os.set_blocking(self.fds[0], False)
         with suppress(BrokenPipeError):  # its output says why
-            self._client.stdin.write(messages.encode(order))
-            self._client.stdin.flush()
+            self._process.stdin.write(messages.encode(order))
+            self._process.stdin.flush()
 
     def advance(self) -> None:
         for fd in self.fds:
             with suppress(BlockingIOError):
                 self._relay(os.read(fd, 1 << 16))
-        if self.fds and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:
+        if self.fds and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:  # it may hang
             self._send(messages.Serving(advanced=False))
 
     def close(self) -> None:
-        if self._client is not None:
-            self._client.kill()  # without waiting for it, since its mount may hang
+        if self._process is not None:
+            self._process.kill()  # without waiting for it, since its mount may hang
 
     def _relay(self, data: bytes) -> None:
         *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
