@@ -415,8 +415,8 @@ BUGS = (
     PlantedBug(
         "an unresponsive writer is promised more time",
         "core.node.writes:Writes._advance",
-        "if write.unanswered or write.turn_over:",
-        "if write.turn_over:",
+        "if write.unanswered:",
+        "if False:",
     ),
     PlantedBug(
         "the slot of a client that is gone is not given back",

@@ -75,6 +75,10 @@ class Write:
         """When the last write must have ended, unless the promise is renewed."""
         return self.promised_until_s + PIECE_S
 
+    @property
+    def is_renewable(self) -> bool:
+        return not self.turn_over and self.hung_since_s is None
+
 
 class Writes:
     """All writes of one node."""
@@ -248,12 +252,12 @@ class Writes:
         """The tracker has replied: update every client that has acknowledged its last message."""
         self.tick(now_s, effects)
         for write in self._writes.values():
-            if write.unanswered or write.turn_over:
+            if write.unanswered:
                 continue
-            if write.lease_id is None:
+            if write.lease_id is None:  # the end of its turn may have crossed its ``EndWrite``
                 self._send_slot(write, None, effects)
             # An expired lease may have been reassigned.
-            elif now_s < write.promised_until_s and write.hung_since_s is None:
+            elif now_s < write.promised_until_s and write.is_renewable:
                 self._send_slot(write, until_s, effects)
 
     # --- one file -------------------------------------------------------------------------------
@@ -276,7 +280,6 @@ class Writes:
             self._session.send(EndWrite(write.write_id), effects)
         write.claimed = False
         write.lease_id = None
-        write.turn_over = False
 
     def _send_slot(self, write: Write, until_s: float | None, effects: list[NodeEffect]) -> None:
         if until_s is not None:

@@ -211,6 +211,16 @@ def test_a_hung_writer_loses_its_slot_and_asks_again_when_it_makes_progress():
     assert of(WantWrite, resumed) and of(Heartbeat, resumed)[0].hung is UNSET
 
 
+def test_a_hung_writer_asks_again_if_the_end_of_its_turn_crossed_the_return_of_its_slot():
+    bench = NodeBench()
+    write_id, since_s = bench.begin(), bench.now_s
+    assert of(EndWrite, write(bench, 2 * HUNG_S, since_s))
+
+    write(bench, 1, since_s, turns_over=[write_id])
+
+    assert of(WantWrite, write(bench, 2, None))
+
+
 def test_a_hung_writer_that_exits_is_no_longer_reported():
     bench = NodeBench()
     bench.begin()
