@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
-from contextlib import closing
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.files.source import open_source
 from swarmcache.errors import SourceUnreadable
 
 MARKER_MAX_BYTES = 4096
+PAUSE_MAX_S = 1.0  # between two writes of a save, as when it fetches the next tensor from a GPU
 GROWN = "its source is still growing, and was copied as a log, up to the length that it had"
 # Binary formats that only grow: those of training metrics and of trajectories.
 _LOG_NAME = re.compile(rb"tfevents|\.(log|wandb|dcd|edr|trr|xtc)$")
@@ -40,6 +43,21 @@ def is_log(path: bytes) -> bool:
             return not _BINARY.search(os.pread(source.fd, _SAMPLE_BYTES, 0))
     except (OSError, SourceUnreadable):
         return False
+
+
+def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
+    """Give a save that was pausing while its file was read the time to write again."""
+    with IMPORTING:  # 7 ms, which the copy of a single file is spared
+        from swarmcache.storage.fs.in_use import may_be_written
+
+    wait_s, now_s = 0.0, time.time()
+    for path, status in files:
+        if (left_s := min(status.st_mtime - now_s, 0.0) + PAUSE_MAX_S) > wait_s:
+            with suppress(OSError):
+                if may_be_written(os.path.realpath(path)) and not is_log(path):
+                    wait_s = left_s
+    if wait_s:
+        time.sleep(wait_s)
 
 
 def has_grown(before: os.stat_result, after: os.stat_result) -> bool:

@@ -44,6 +44,7 @@ from swarmcache.client.cp.source_changes import (
     is_log,
     is_rewritten,
     outdated,
+    wait_for_writers,
 )
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import LATER_MTIME, TAKEN, real_place
@@ -187,6 +188,7 @@ class TreeCopy:
             if (source, target) not in self._done:
                 yield self._fail(source, target, "it was removed during the copy", unit)
         files = [(each, unit) for unit in self._units for each in unit.files]
+        wait_for_writers((file.outcome.source, file.source_status) for file, _ in files)
         histories = []
         for file, unit in files:
             source, last = file.outcome.source, file.source_status

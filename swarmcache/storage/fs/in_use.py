@@ -89,7 +89,7 @@ class UseCheck:
         return set(names) - {name for name, file in files.items() if _is_seen(file, scan)}
 
 
-def may_be_written(name: str, directory_fd: int) -> bool:
+def may_be_written(name: str | bytes, directory_fd: int | None = None) -> bool:
     """Whether a process has the file open or mapped for writing.
 
     Also False on a file system without leases. Raises OSError.

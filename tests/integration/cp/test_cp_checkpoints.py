@@ -9,13 +9,14 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import fsspec
 import pytest
 
 import swarmcache
 from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.cp import publication, staging, temp_files
+from swarmcache.client.cp import publication, source_changes, staging, temp_files
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES
 from swarmcache.client.daemon_client import Client
@@ -331,6 +332,20 @@ def test_the_output_of_a_running_program_is_copied(local, tmp_path, redirection,
     assert (tmp_path / "output").read_bytes() == b"step\n"
     assert [note for each in outcomes for note in each.notes] == [GROWN]
     assert "the source has changed since" in [each.not_registered for each in outcomes]
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_a_save_that_pauses_during_the_whole_copy_is_noticed(local, tmp_path, monkeypatch, is_open):
+    (model := local / "model.pt").write_bytes(bytes(SHARD_BYTES))
+    later = SimpleNamespace(time=time.time, sleep=lambda _: append(model, b"\0"))
+    monkeypatch.setattr(source_changes, "time", later)
+    monkeypatch.setattr(source_changes, "PAUSE_MAX_S", 1000.0)
+
+    with model.open("ab" if is_open else "rb"):
+        outcomes = cp(local, tmp_path / "new")
+
+    assert (tmp_path / "new").exists() != is_open
+    assert ("still being written" in str(errors(outcomes))) == is_open
 
 
 @pytest.mark.parametrize("content", ["f", "first", "other", "another run"])
