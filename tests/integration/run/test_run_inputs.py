@@ -2,9 +2,11 @@
 
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 import tarfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -259,6 +261,34 @@ def test_a_file_finds_the_current_state_of_its_neighbours(node, tmp_path):
     assert done.stdout == "doc lib s.bam s.bam.bai s.bam.csi\nnewer newer newer old old "
     task = "find $(swarmcache get --strict d) -type l"
     assert run(tmp_path, "sh", "-c", task, socket=node.socket).stdout == ""
+
+
+@pytest.mark.parametrize("pending", [False, True])
+def test_a_database_with_a_write_ahead_log_gives_all_its_rows(pending, tmp_path):
+    query = """import os, sqlite3, sys
+print(sqlite3.connect(sys.argv[1]).execute("select * from t").fetchall())
+print(os.path.realpath(sys.argv[1]))"""
+    with closing(sqlite3.connect(tmp_path / "a.db")) as database:
+        database.executescript("pragma journal_mode=wal; create table t(x); insert into t select 7")
+        if not pending:
+            database.execute("pragma wal_checkpoint(truncate)")
+
+        done = run(tmp_path, "--data=F=a.db", sys.executable, "-c", query, "{F}")
+
+    assert done.returncode == 0, done.stderr
+    rows, place = done.stdout.splitlines()
+    assert rows == "[(7,)]"
+    assert (place == f"{tmp_path}/a.db", "a.db-wal" in done.stderr) == (pending, pending)
+
+
+def test_a_result_is_reported_with_the_input_whose_name_it_shares(tmp_path):
+    write(tmp_path, {"d/first": "1", "d/second": "2"})
+    options = ["--data=A=d/first", "--data=B=d/second"]
+
+    done = run(tmp_path, *options, "sh", "-c", "echo | tee {A}.out {B}.out")
+
+    assert "--data A: the job wrote 'first.out' beside" in done.stderr
+    assert "--data B: the job wrote 'second.out' beside" in done.stderr
 
 
 def test_the_files_of_a_prefix_are_cached(socket, tmp_path):

@@ -189,6 +189,9 @@ class _Fetcher:
         if index not in self._members:  # a program may resolve a link first
             sources.setdefault(answer.copy_path, os.path.realpath(path))
         try:
+            if journal := os.fsdecode(neighbours.journal_of(path)):
+                self._warn(index, f"{journal!r} has changes to it; using the original path")
+                return
             with Client() as client:
                 for ours, theirs in sources.items():
                     if not neighbours.link_neighbours(

@@ -8,6 +8,7 @@ that entry is requested.
 from __future__ import annotations
 
 import os
+import re
 import stat
 import time
 from collections import deque
@@ -20,6 +21,7 @@ from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.files.link_names import replace_link
 from swarmcache.client.files.siblings import Siblings
+from swarmcache.commands.run.workspace.added_files import shared_start
 
 # Each node lists the directory, which takes an NFS call for about every 200 names.
 LISTED_MAX = 20_000
@@ -30,6 +32,8 @@ _USUAL_SUFFIXES = (
     b".amb .ann .bai .bwt .crai .csi .dict .fai .gzi .idx .pac .sa .tbi .bim .fam"
     b" .aux.xml .cpg .dbf .hdr .jgw .json .msk .ovr .pgw .prj .shx .tfw .wld"
 ).split()
+# SQLite refuses links to these, and follows a link to the database to find its own.
+_OF_DATABASE = re.compile(rb"-(wal|journal|shm)$")
 
 
 def members_of(prefix: bytes) -> list[bytes]:
@@ -39,6 +43,12 @@ def members_of(prefix: bytes) -> list[bytes]:
     with suppress(OSError), os.scandir(directory) as entries:
         return sorted(e.path for e in entries if e.name.startswith(starts) and e.is_file())
     return []
+
+
+def journal_of(path: bytes) -> bytes:
+    """The file with the changes that an SQLite database lacks so far, if there is one."""
+    journals = (os.path.realpath(path) + suffix for suffix in (b"-wal", b"-journal"))
+    return next((each for each in journals if os.path.isfile(each) and os.path.getsize(each)), b"")
 
 
 def link_neighbours(
@@ -60,7 +70,7 @@ def link_neighbours(
         # What an earlier job has left here may be gone from the source.
         for each in dict.fromkeys([*names[:left], *_names(ours, left)]):
             path, original = os.path.join(ours, each), os.path.join(theirs, each)
-            if path in current:
+            if path in current or ((stem := _OF_DATABASE.sub(b"", each)) != each and stem in names):
                 continue
             if not os.path.islink(path) and os.path.isdir(path):
                 pending.append((path, original))
@@ -89,8 +99,7 @@ def _closest_first(directory: bytes, name: bytes) -> list[bytes]:
         stems = {name, os.path.splitext(name)[0]}
         guesses = (stem + suffix for stem in stems for suffix in _USUAL_SUFFIXES)
         names += [each for each in guesses if os.path.lexists(os.path.join(directory, each))]
-    shared = {each: os.path.commonprefix([each, name]) for each in names}  # noqa: RUF071
-    return sorted(shared, key=lambda each: (-len(shared[each]), each))
+    return sorted({*names}, key=lambda each: (-shared_start(each, name), each))
 
 
 def _link(path: bytes, original: bytes, *, listed: bool) -> bool:

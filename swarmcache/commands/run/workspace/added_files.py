@@ -109,13 +109,12 @@ class Search:
 
     def _beside(self) -> Iterator[AddedFile]:
         """What is new in the directories above the copies, and in those that the job has used."""
-        above: dict[bytes, tuple[bytes, Copy]] = {}
-        for path, copy in {os.path.dirname(c.path): c for c in self._named.values()}.items():
-            top, directory = user_directory_of(path), path
-            while top and directory.startswith(top):
-                if directory == path or directory not in above:
-                    above[directory] = top, copy
-                directory = os.path.dirname(directory)
+        above: dict[bytes, bytes] = {}  # the user's directory of each
+        for directory in sorted({os.path.dirname(path) for path in self._named}):
+            top, each = user_directory_of(directory), directory
+            while top and each.startswith(top):
+                above[each], each = top, os.path.dirname(each)
+        inputs = {copy.input.option: copy.path for copy in self._named.values()}
         since_ns = min((copy.since_ns for copy in self._given.values()), default=0)
 
         def is_used(path: bytes) -> bool:
@@ -126,12 +125,12 @@ class Search:
                 return True
             return status.st_mtime_ns > since_ns and not _is_reserved(os.path.dirname(path))
 
-        for directory, (top, copy) in above.items():
+        for directory, top in above.items():
             for path, status in self._walk(directory, is_used):
                 if self._is_new(path, status, since_ns) and not self._is_replica(status):
-                    name = os.path.relpath(path, os.path.dirname(copy.path))
+                    _, option = max((shared_start(path, at), name) for name, at in inputs.items())
+                    name = os.path.relpath(path, os.path.dirname(inputs[option]))
                     original = path[len(top) :]
-                    option = copy.input.option
                     yield AddedFile(path, option, Zone.BESIDE, name, _BY_PATH + original, original)
 
     def _among_links(self) -> Iterator[AddedFile]:
@@ -230,6 +229,11 @@ def _walk(top: bytes, enter: Callable[[bytes], bool]) -> Iterator[tuple[bytes, o
                         yield entry.path, status
             except OSError:
                 continue
+
+
+def shared_start(one: bytes, other: bytes) -> int:
+    """How many bytes two names begin with alike."""
+    return len(os.path.commonprefix([one, other]))  # noqa: RUF071
 
 
 def _is_reserved(path: bytes) -> bool:
