@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 import typer
 
@@ -79,11 +78,10 @@ def timeout_option(help_text: str, min_s: float = 0) -> Any:
     return typer.Option(parser=parse, metavar="DURATION", help=help_text)
 
 
-@contextmanager
-def usage_errors() -> Iterator[None]:
-    """Turn ``BadOption`` into typer's usage error."""
+def execute(prepare: Callable[..., Callable[[], int]], parameters: dict[str, Any]) -> NoReturn:
+    """Run a command as the fast parser does. ``prepare`` has the typer command's parameters."""
     try:
-        yield
+        raise typer.Exit(prepare(**parameters)())
     except BadOption as error:
         raise typer.BadParameter(str(error), param_hint=error.option) from error
 

@@ -12,8 +12,8 @@ from swarmcache.commands.options import (
     ConfigOption,
     ProgressOption,
     SocketOption,
+    execute,
     timeout_option,
-    usage_errors,
 )
 
 app = typer.Typer()
@@ -54,15 +54,4 @@ def cp(
     Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
     stderr and its DST is unchanged. The others were copied, unless -r withheld them.
     """
-    with usage_errors():
-        run = prepare_cp(
-            paths,
-            recursive=recursive,
-            bundle=bundle,
-            register=register,
-            timeout=timeout,
-            progress=progress,
-            socket=socket,
-            config_file=config_file,
-        )
-        raise typer.Exit(run())
+    execute(prepare_cp, locals())

@@ -12,8 +12,8 @@ from swarmcache.commands.options import (
     MaxStaleOption,
     ProgressOption,
     SocketOption,
+    execute,
     timeout_option,
-    usage_errors,
 )
 
 app = typer.Typer()
@@ -46,14 +46,4 @@ def env(
     Exit code 0: the printed path is usable. 1: DIR is missing or unreadable, or is an archive that
     failed. 2: usage error. 3: with --strict, DIR was not cached.
     """
-    with usage_errors():
-        run = prepare_env(
-            directory,
-            strict=strict,
-            timeout=timeout,
-            max_stale=max_stale,
-            progress=progress,
-            socket=socket,
-            config_file=config_file,
-        )
-    raise typer.Exit(run())
+    execute(prepare_env, locals())

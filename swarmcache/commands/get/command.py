@@ -16,8 +16,8 @@ from swarmcache.commands.options import (
     ProgressOption,
     SocketOption,
     WritableOption,
+    execute,
     timeout_option,
-    usage_errors,
 )
 
 app = typer.Typer()
@@ -73,20 +73,4 @@ def get(
     Exit code 0: every printed path is usable. 1: a FILE is missing or unreadable; the other paths
     are still printed. 2: usage error. 3: with --strict, a FILE was not cached.
     """
-    with usage_errors():
-        run = prepare_get(
-            files,
-            strict=strict,
-            timeout=timeout,
-            progress=progress,
-            nul=nul,
-            bundle=bundle,
-            all_or_nothing=all_or_nothing,
-            max_stale=max_stale,
-            writable=writable,
-            extract=extract,
-            extract_limit=extract_limit,
-            socket=socket,
-            config_file=config_file,
-        )
-    raise typer.Exit(run())
+    execute(prepare_get, locals())

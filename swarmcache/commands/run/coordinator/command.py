@@ -10,8 +10,8 @@ from swarmcache.commands.options import (
     ExtractLimitOption,
     MaxStaleOption,
     WritableOption,
+    execute,
     timeout_option,
-    usage_errors,
 )
 from swarmcache.commands.run.coordinator.main import (
     START_TIMEOUT_S,
@@ -127,25 +127,7 @@ def run(
     be met, so COMMAND was not started, or files that it wrote could not be saved,
     2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
     """
-    with usage_errors():
-        prepared = prepare_run(
-            command,
-            env=env,
-            data=data,
-            extract=extract,
-            max_stale=max_stale,
-            writable=writable,
-            extract_limit=extract_limit,
-            prefetch=prefetch,
-            share=share,
-            encrypt=encrypt,
-            hosts=hosts,
-            cache_dir=cache_dir,
-            keep_cache=keep_cache,
-            interface=interface,
-            start_timeout=start_timeout,
-        )
-    raise typer.Exit(prepared())
+    execute(prepare_run, locals())
 
 
 @app.command()
@@ -167,18 +149,7 @@ def start(
     Exit code 0: at least one node is ready. 1: none is, or --encrypt cannot be met.
     2: usage error.
     """
-    with usage_errors():
-        prepared = prepare_start(
-            prefetch=prefetch,
-            share=share,
-            encrypt=encrypt,
-            hosts=hosts,
-            cache_dir=cache_dir,
-            keep_cache=keep_cache,
-            interface=interface,
-            start_timeout=start_timeout,
-        )
-    raise typer.Exit(prepared())
+    execute(prepare_start, locals())
 
 
 @app.command()
