@@ -23,13 +23,15 @@ class Kind(StrEnum):
     ARCHIVE = "archive"
     ENVIRONMENT = "environment"
     PACKED_ENVIRONMENT = "packed environment"
+    MOUNT = "mount"
 
 
 class Input(msgspec.Struct, frozen=True):
     """A path that each node caches before the command starts.
 
-    ``name``: under which the job gets it; empty for ``--prefetch``. ``path`` is absolute, or an
-    ``hf://`` name until that is resolved. ``pinned``: the result of that, which ``hub`` encodes.
+    ``name``: under which the job gets it; empty for ``--prefetch`` and ``--mount``. ``path`` is
+    absolute, or an ``hf://`` name until that is resolved. ``pinned``: the result of that, which
+    ``hub`` encodes.
     """
 
     kind: Kind
@@ -40,12 +42,13 @@ class Input(msgspec.Struct, frozen=True):
     @property
     def original(self) -> bytes | None:
         """What a node without a copy reads instead. An archive has no such path."""
-        return self.path if self.kind in (Kind.DATA, Kind.ENVIRONMENT) else None
+        return self.path if self.kind in (Kind.DATA, Kind.ENVIRONMENT, Kind.MOUNT) else None
 
     @property
     def is_linked(self) -> bool:
-        """Whether the job reaches it through the node's ``links``."""
-        return bool(self.name or self.pinned) or not self.path.startswith(b"/")
+        """Whether the job reaches it through the node's directory of ``links``."""
+        is_hub_name = bool(self.pinned) or not self.path.startswith(b"/")
+        return bool(self.name) or is_hub_name or self.kind is Kind.MOUNT
 
     @property
     def is_environment(self) -> bool:
@@ -57,7 +60,7 @@ class Input(msgspec.Struct, frozen=True):
         if self.is_environment:
             return "--env"
         if not self.name:
-            return "--prefetch"
+            return "--mount" if self.kind is Kind.MOUNT else "--prefetch"
         return f"--{'data' if self.kind is Kind.DATA else 'extract'} {self.name}"
 
 
@@ -82,6 +85,10 @@ class Options(msgspec.Struct):
     def hands_over(self) -> bool:
         """Whether the job gets paths, for which the nodes need links."""
         return any(each.is_linked for each in self.inputs)
+
+    @property
+    def mounts(self) -> bool:
+        return any(each.kind is Kind.MOUNT for each in self.inputs)
 
 
 class Plan(Message):
@@ -115,7 +122,7 @@ class Plan(Message):
     def editable(self) -> bool:
         """Whether the copies are writable. A kept cache must be so for all the jobs that use it."""
         has_data = any(each.name and not each.is_environment for each in self.options.inputs)
-        return self.daemons and (has_data or self.options.keep_cache)
+        return self.daemons and (has_data or self.options.mounts or self.options.keep_cache)
 
 
 class Fetch(Message):
