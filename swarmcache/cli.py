@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 # These handle signals themselves or start other programs, so they need the main thread.
 _IN_MAIN_THREAD = (
-    *("run", "start", "stop", "daemon", "tracker", "demo"),
+    *("run", "exec", "start", "stop", "daemon", "tracker", "demo"),
     *("setup", "status", "submit", "install-cf"),
 )
 
@@ -65,9 +65,9 @@ def main() -> int:
 
 def _run_command() -> int:
     if sys.argv[1:2] == ["run"]:
-        from swarmcache.commands.run.coordinator.arguments import with_repeated_prefetch
+        from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
 
-        sys.argv[2:] = with_repeated_prefetch(sys.argv[2:])
+        sys.argv[2:] = with_repeated_paths(sys.argv[2:])
     if (values := fast_parser.parse(sys.argv[1:])) is not None:
         try:
             return fast_parser.prepare(sys.argv[1], values)()

@@ -22,6 +22,8 @@ SYSTEM_CONFIG = "/etc/swarmcache/config.toml"
 SWARMS_DIRS = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108
 SWARM_SOCKET_NAME = "daemon.sock"
 NO_JOB = "none"
+# In the environment of a job with ``run --mount``: the name of its swarm.
+MOUNTS_VARIABLE = "_SWARMCACHE_MOUNTS"
 CONFIG_FILE_MAX_BYTES = 1 << 20
 # In a cache directory: the daemon's own files. Every other reserved name begins like this.
 OWN_DIRECTORY = ".swarmcache"
@@ -172,9 +174,14 @@ def sockets_meant_by(path: str, environ: Mapping[str, str], uid: int) -> list[st
     if not is_swarm_socket(path, uid):
         return [path]
     parent, name, file = path.rsplit("/", 2)
-    if _is_another_job(_owner_in(name, uid), jobs_of(environ)):
+    if is_of_another_job(name, environ, uid):
         return []
     return [path, *(f"{other}/{name}/{file}" for other in SWARMS_DIRS if other != parent)]
+
+
+def is_of_another_job(swarm: str, environ: Mapping[str, str], uid: int) -> bool:
+    """Whether a process with these variables must not use the swarm with this name."""
+    return _is_another_job(_owner_in(swarm, uid), jobs_of(environ))
 
 
 def _is_another_job(owner: str, jobs: list[str]) -> bool:

@@ -126,6 +126,12 @@ class Answer(str):
         return self
 
 
+class MountedAnswer(Answer):
+    """The path of a source over which ``run --mount`` has mounted its copy, until the job ends."""
+
+    __slots__ = ()
+
+
 class Progress:
     """The progress of one file.
 

@@ -14,7 +14,7 @@ import os
 from contextlib import ExitStack, suppress
 from itertools import islice
 
-from swarmcache.client.answers import Answer
+from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
 from swarmcache.client.calls.threads import GRACE_S
 from swarmcache.client.connection.local_socket import Connections, reason_of
@@ -167,11 +167,12 @@ def _answer(connections: Connections, bundle: Bundle, answers: list[Answer]) -> 
     path, error_text = original, bundle.error_text
     if not error_text and not cached:
         error_text = "none of its files is cached" if answers else "it lists no files"
-    if not error_text:
+    cached_here = [answer for answer in cached if not isinstance(answer, MountedAnswer)]
+    if not error_text and cached_here:
         found = dict(zip(bundle.members, answers, strict=True))
         lines = [os.fsencode(found[line].path) if line in found else line for line in bundle.lines]
         try:
-            path = write_result(_directory_of(cached), os.path.basename(original), lines)
+            path = write_result(_directory_of(cached_here), os.path.basename(original), lines)
         except OSError as error:
             error_text = f"the list of its copies cannot be written: {reason_of(error)}"
             bundle.reason_code = ReasonCode.COPY_UNUSABLE

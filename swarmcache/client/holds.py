@@ -16,7 +16,7 @@ from collections import deque
 from contextlib import ExitStack
 from itertools import chain, count
 
-from swarmcache.client.answers import Answer
+from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.calls.threads import GRACE_S, TimedOut, call
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
@@ -100,6 +100,8 @@ class HoldRequest:
     def advance(self, answer: Answer | None) -> Hold | None:
         """Return the result, or None if the caller must ``get`` the path and pass in that
         answer."""
+        if isinstance(answer, MountedAnswer):
+            return Hold(answer, lambda: None)
         if answer is not None and not answer.cached:
             return Hold(answer)
         try:

@@ -17,7 +17,7 @@ mirror     a directory, file by file  as files
 
 Only the file route shares a copy among users. It also takes what a selection leaves out. A
 directory falls back to a mirror if it is inside the cache, if the daemon is of version 0.2.0, or
-if the client cannot start a thread.
+if the client cannot start a thread. A path that ``run --mount`` has mounted needs no route.
 
 The Python API has no bundles. Both of its clients first request all paths as files, and send only
 the rest through the routes: see ``tries_files_first``.
@@ -30,6 +30,7 @@ from __future__ import annotations
 import os
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.client.calls.names import is_hub_name, may_be_bundle
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import is_directory
@@ -95,6 +96,15 @@ def _expand(request: Request) -> Iterator[Answer]:
 
 
 def _route(request: Request) -> Iterator[Answer]:
+    if MOUNTS_VARIABLE not in os.environ:
+        return _route_originals(request)
+    with IMPORTING:
+        from swarmcache.client.mounted import get_unless_mounted
+
+    return get_unless_mounted(request, _route_originals)
+
+
+def _route_originals(request: Request) -> Iterator[Answer]:
     if request.per_file:
         return _get_mirrors(request)
     if _may_select(request) or any(map(is_directory, request.paths)):
@@ -162,6 +172,8 @@ def tries_files_first(request: Request) -> bool:
 
     That saves most calls a ``stat``, and ``aio.py`` a thread.
     """
+    if MOUNTS_VARIABLE in os.environ:
+        return False
     return not _may_select(request) and not any(map(is_hub_name, request.paths))
 
 

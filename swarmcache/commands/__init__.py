@@ -12,6 +12,7 @@ from swarmcache.errors import ConfigError, SwarmcacheError
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_NOT_CACHED = 3
+EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND = 126, 127  # as in a shell
 
 
 class BadOption(Exception):

@@ -13,7 +13,7 @@ from swarmcache.errors import SwarmcacheError
 
 # The commands of each module, in the order of the manual. Each module has a typer ``app``.
 COMMANDS = {
-    "run.coordinator.command": ("run", "start", "stop"),
+    "run.coordinator.command": ("run", "exec", "start", "stop"),
     "get.command": ("get",),
     "env.command": ("env",),
     "cp.command": ("cp",),
@@ -34,7 +34,7 @@ COMMANDS = {
 # The sections of ``--help``.
 GROUPS = {
     "In a job": ("run", "get", "env", "cp"),
-    "More for jobs": ("start", "stop", "submit", "prefetch", "status", "doctor", "demo"),
+    "More for jobs": ("exec", "start", "stop", "submit", "prefetch", "status", "doctor", "demo"),
     "The cache": ("ls", "rm", "pin", "unpin", "verify", "path", "locate", "hosts"),
     "For admins": ("setup", "config", "daemon", "tracker", "monitoring", "replicas", "forget"),
     "CacheManager": ("cf", "install-cf"),

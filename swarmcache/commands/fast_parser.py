@@ -86,13 +86,14 @@ START: Options = {
 }
 RUN: Options = {
     **START,
+    "--mount": ("mount", str),
     "--env": ("env", str),
     "--data": ("data", str),
     "--extract": ("extract", str),
     **{option: GET[option] for option in ("--max-stale", "--writable", "--extract-limit")},
 }
 # The arguments of these parameters are collected. Of any other, the last one counts.
-_REPEATABLE = ("writable", "prefetch", "env", "data", "extract")
+_REPEATABLE = ("writable", "prefetch", "mount", "env", "data", "extract")
 # For each command: its module, which has ``prepare_COMMAND``; its options; the parameter of its
 # operands, and whether it takes several.
 COMMANDS: dict[str, tuple[str, Options, str, bool]] = {
@@ -100,6 +101,7 @@ COMMANDS: dict[str, tuple[str, Options, str, bool]] = {
     "env": ("env.main", ENV, "directory", False),
     "cp": ("cp.main", CP, "paths", True),
     "run": ("run.coordinator.main", RUN, "command", True),
+    "exec": ("run.task.enter", {}, "command", True),
     "start": ("run.coordinator.main", START, "", False),
     "stop": ("run.coordinator.main", {}, "", False),
 }

@@ -10,7 +10,7 @@ import os
 from collections.abc import Sequence
 from functools import partial
 
-from swarmcache.client.answers import Answer
+from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.archives.get import get_extracted
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.environments import packed
@@ -58,7 +58,7 @@ def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> A
     if not is_environment(source):
         return Answer(asked, source, reason=NO_ENVIRONMENT, reason_code=ReasonCode.UNCACHEABLE)
     copy = get(asked, list(unneeded))
-    if not copy.cached:
+    if not copy.cached or isinstance(copy, MountedAnswer):
         return copy
     try:
         layer = Layer(os.fsencode(copy))

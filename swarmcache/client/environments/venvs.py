@@ -66,15 +66,13 @@ def plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Getters)
     config = read(os.path.join(layer.copy, CONFIG))
     settings = _settings(config)
     executable = _base_executable(source, settings)
-    # As in the module ``site``.
-    isolated = settings.get(b"include-system-site-packages", b"true").lower() != b"true"
     config, note = relocation.text(config), ""
     # The scan keeps a link to the node's own system, and caches the target of any other.
     scanned = source != layer.copy
     kept = scanned and os.path.realpath(layer.copy + b"/bin/python") == executable
     if not kept and not executable.startswith(SYSTEM_PREFIXES):
         try:
-            executable = _plan_base(layer, executable, get, isolated)
+            executable = _plan_base(layer, executable, get, _is_isolated(settings))
             config = _with_base(config, executable)
         except (NotCached, SourceUnreadable) as error:
             note = f"its base Python runs from the original path: {error}"
@@ -82,6 +80,39 @@ def plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Getters)
     for name in interpreters(layer):
         layer.override(name, Link(executable))
     return note
+
+
+def base_python(source: bytes) -> tuple[list[bytes], dict[bytes, list[bytes]]]:
+    """The interpreter and the ``_libraries`` of a venv's base Python, by their real paths.
+
+    Both are empty for the node's own Python, and for conda. Raises OSError, ValueError.
+    """
+    if not is_venv(source, source):
+        return [], {}
+    settings = _settings(read(os.path.join(source, CONFIG)))
+    if (executable := _base_executable(source, settings)).startswith(SYSTEM_PREFIXES):
+        return [], {}
+    prefix = os.path.dirname(os.path.dirname(executable))
+    libraries = _libraries(prefix, _is_isolated(settings)).items()
+    return [executable], {real_path_of(os.path.join(prefix, name)): it for name, it in libraries}
+
+
+def _libraries(prefix: bytes, isolated: bool) -> dict[bytes, list[bytes]]:
+    """The directories with a standard library, each with what the venv does not need of it."""
+    standard = {
+        each: sorted(glob.glob(b"py*/os.py", root_dir=os.path.join(prefix, each)))[:UNNEEDED_MAX]
+        for each in _LIBRARIES
+    }
+    return {
+        each: [os.path.dirname(name) + b"/site-packages" for name in found if isolated]
+        for each, found in standard.items()
+        if found
+    }
+
+
+def _is_isolated(settings: dict[bytes, bytes]) -> bool:
+    """As in the module ``site``."""
+    return settings.get(b"include-system-site-packages", b"true").lower() != b"true"
 
 
 def _settings(config: bytes) -> dict[bytes, bytes]:
@@ -108,15 +139,7 @@ def _plan_base(layer: Layer, executable: bytes, get: Getters, isolated: bool) ->
     packages. Raises NotCached, SourceUnreadable, OSError.
     """
     prefix = os.path.dirname(os.path.dirname(executable))
-    standard = {
-        each: sorted(glob.glob(b"py*/os.py", root_dir=os.path.join(prefix, each)))[:UNNEEDED_MAX]
-        for each in _LIBRARIES
-    }
-    unneeded = {
-        each: [os.path.dirname(name) + b"/site-packages" for name in found if isolated]
-        for each, found in standard.items()
-        if found
-    }
+    unneeded = _libraries(prefix, isolated)
     packages = [os.path.join(top, each) for top in unneeded for each in unneeded[top]]
     marks = [each for each in (CONDA_META, b"envs", b"pkgs") if lexists(os.path.join(prefix, each))]
     if marks == [CONDA_META] and not is_venv(prefix, prefix):

@@ -22,10 +22,15 @@ _PLACEHOLDER = re.compile(rf"(?<!\$)\{{({_VARIABLE})\}}")
 
 
 def parse_inputs(
-    prefetch: Sequence[str], data: Sequence[str], extract: Sequence[str], env: Sequence[str]
+    prefetch: Sequence[str],
+    data: Sequence[str],
+    extract: Sequence[str],
+    env: Sequence[str],
+    mount: Sequence[str] = (),
 ) -> list[Input]:
     """Raises BadOption."""
     inputs = [Input(Kind.DATA, _source(text, "--prefetch")) for text in prefetch]
+    inputs += [Input(Kind.MOUNT, _source(os.path.expanduser(text), "--mount")) for text in mount]
     for option, kind, texts in (("--data", Kind.DATA, data), ("--extract", Kind.ARCHIVE, extract)):
         for text in texts:
             name, equals, path = text.partition("=")
@@ -71,6 +76,28 @@ def misspelt(command: Sequence[str], names: Collection[str]) -> list[tuple[str, 
     return [
         (each, unused[each.lower()]) for each in sorted(typed - {*names}) if each.lower() in unused
     ]
+
+
+def bypassed(command: Sequence[str], inputs: Sequence[Input], directory: str) -> list[str]:
+    """A warning for each input whose original the command names. ``directory``: the current one.
+
+    A command that has ``{NAME}`` or ``$NAME`` too may well write its results to the original.
+    """
+    text = " ".join(command)
+    # A bare word may be anything, but a relative path has a slash or a suffix.
+    words = [word for word in {*command, *re.split(r"[\s=,:;'\"]", text)} if {*"/."} & {*word}]
+    paths = [os.path.normpath(os.path.join(directory, word)) + "/" for word in words]
+    lines = []
+    for each in inputs:
+        original = os.path.normpath(os.fsdecode(each.path))
+        is_named = any(path.startswith(original + "/") for path in paths)
+        if each.name and each.original and is_named and not re.search(rf"[${{]{each.name}\b", text):
+            remedy = "omit the path" if each.is_environment else f"write {{{each.name}}}"
+            lines.append(
+                f"{each.option}: the command names {original!r}, which is on the file server:"
+                f" {remedy}, or use --mount"
+            )
+    return lines
 
 
 def substituted(command: Sequence[str], paths: Mapping[str, str]) -> list[str]:

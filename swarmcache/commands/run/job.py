@@ -10,10 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from swarmcache.commands import report
+from swarmcache.commands import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, report
 from swarmcache.commands.run.processes import JOB_SIGNALS, die_with
 
-EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND = 126, 127  # as in a shell
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
 _SI_KERNEL = 0x80
 

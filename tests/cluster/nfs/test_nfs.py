@@ -147,3 +147,18 @@ def test_a_daemon_with_its_cache_on_an_overlay_over_tmpfs_serves_and_stops_clean
     get = 'echo content >/local/file; cat "$(swarmcache get --strict /local/file)"'
 
     assert nfs_cluster.run(OWN_DAEMON.format(cache="/srv/cache", script=get)) == "content"
+
+
+def test_an_index_beside_mounted_files_reaches_the_other_node(nfs):
+    nfs.n1.run("mkdir set; head -c 2M /dev/urandom >set/reads; echo chr1 >set/names")
+    mounted = "swarmcache run --start-timeout 240 --mount set -- bash -ec"
+    check = "mountpoint -q set/reads; mountpoint -q set/names; cat set/reads >/dev/null"
+    before = nfs.served_bytes()
+    wait = "echo waiting; until ls set | grep -q index; do sleep 1; done"
+    reader = nfs.n2.start(f"{mounted} '{wait}; {check}; cat set/index'")
+    nfs.guest.wait_until(lambda: "waiting" in reader.stdout, 240, "the reader")
+
+    nfs.n1.run(f"{mounted} '{check}; swarmcache cp set/names set/index'")
+
+    assert reader.output().split() == ["waiting", "chr1"]
+    assert nfs.served_bytes() - before < 1.1 * (2 << 20)

@@ -154,6 +154,8 @@ class _Node:
                 send_problem(str(error), fatal=True)
         elif not has_daemon:
             send_problem("its permanent daemon does not answer", fatal=True)
+        if plan.options.mounts and self._links:
+            _hold_namespace(self._links[-1], stack)
 
     @property
     def fetched(self) -> bool:
@@ -185,6 +187,13 @@ class _Node:
         self._fetcher.close()
         if self.server is not None:
             self.server.stop(wait_max_s)
+
+
+def _hold_namespace(directory: bytes, stack: ExitStack) -> None:
+    from swarmcache.commands.run.mounts import namespace
+
+    if obstacle := namespace.create(os.fsdecode(directory), stack):
+        send_problem(f"--mount: {obstacle}, so the job reads the originals: use --data and --env")
 
 
 class _Server:

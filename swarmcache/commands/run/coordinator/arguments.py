@@ -1,4 +1,4 @@
-"""Lets ``--prefetch`` take the several words that a shell makes of a pattern."""
+"""Lets ``--prefetch`` and ``--mount`` take the several words that a shell makes of a pattern."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 from swarmcache.commands.fast_parser import RUN
 
 
-def with_repeated_prefetch(words: list[str]) -> list[str]:
+def with_repeated_paths(words: list[str]) -> list[str]:
     """Turn ``--prefetch A B -- COMMAND`` into ``--prefetch A --prefetch B -- COMMAND``.
 
     The ``--`` is optional and may belong to the command. So B counts as a path only if it could
@@ -25,7 +25,7 @@ def with_repeated_prefetch(words: list[str]) -> list[str]:
             if option in RUN and not (equals or isinstance(RUN[option][1], bool)):
                 value, count = words[index + 1], 2
             environment = value if option == "--env" else environment
-        elif option == "--prefetch" and _is_data(word, result[-1], environment):
+        elif option in ("--prefetch", "--mount") and _is_data(word, result[-1], environment):
             result.append(option)
         else:
             break

@@ -1,4 +1,4 @@
-"""The options of ``run``, ``start`` and ``stop`` for typer. Add new ones to ``fast_parser`` too."""
+"""The options of ``run``, ``exec``, ``start`` and ``stop``. Add new ones to ``fast_parser`` too."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ from swarmcache.commands.run.coordinator.main import (
     prepare_start,
     prepare_stop,
 )
+from swarmcache.commands.run.task.enter import prepare_exec
 
 app = typer.Typer()
 
+CommandArgument = Annotated[list[str], typer.Argument(metavar="-- COMMAND...", show_default=False)]
 HostsOption = Annotated[
     str | None,
     typer.Option(metavar="A,B", help="Use these hosts, through ssh, instead of the job's nodes."),
@@ -68,6 +70,15 @@ InterfaceOption = Annotated[
 StartTimeoutOption = Annotated[
     float, timeout_option("Stop waiting for a node that is silent so long.", min_s=1)
 ]
+MountOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATH",
+        show_default=False,
+        help="Cache this file, directory, Python environment, prefix, pattern, bundle or hf://"
+        " name, and mount the copy read-only at the original path. May be repeated.",
+    ),
+]
 EnvOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -97,7 +108,8 @@ ExtractOption = Annotated[
 
 @app.command(context_settings={"allow_interspersed_args": False})
 def run(
-    command: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", show_default=False)],
+    command: CommandArgument,
+    mount: MountOption = None,
     env: EnvOption = None,
     data: DataOption = None,
     extract: ExtractOption = None,
@@ -119,15 +131,29 @@ def run(
     copies the given paths to all nodes, runs COMMAND and removes everything. It needs no settings
     and no root. If this node has a daemon already, that one is used.
 
-    Each path that COMMAND gets is valid on every node. On a node that cannot cache it, it leads to
-    the original. Files that COMMAND writes in or beside a copy are saved in a new directory below
-    the current one. Problems are reported on stderr.
+    With --mount, COMMAND and the tasks of srun use their usual paths, and new files go to the file
+    server. With --data, --extract and --env they get other paths, which are valid on every node;
+    files that they write there are saved in a new directory below the current one. A node that
+    cannot cache a path reads the original. Problems are reported on stderr.
 
-    The exit code is COMMAND's, or 1: an input other than --prefetch is unusable or --encrypt cannot
+    The exit code is COMMAND's, or 1: --data, --extract or --env is unusable or --encrypt cannot
     be met, so COMMAND was not started, or files that it wrote could not be saved,
     2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
     """
     execute(prepare_run, locals())
+
+
+@app.command("exec", context_settings={"allow_interspersed_args": False})
+def exec_(command: CommandArgument) -> None:
+    """Run a task that sees the copies of "run --mount".
+
+    For tasks that ssh or another launcher starts; those of srun see them anyway. Outside such a
+    job it just runs COMMAND.
+
+    The exit code is COMMAND's, or 2: usage error, 126: COMMAND cannot be executed, 127: it was not
+    found.
+    """
+    execute(prepare_exec, locals())
 
 
 @app.command()

@@ -9,11 +9,14 @@ import sysconfig
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.client.hub.variables import RUN_VARIABLE
 from swarmcache.commands import report
 from swarmcache.commands.run.coordinator.exports import with_exports
 from swarmcache.commands.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.commands.run.job import Context
+from swarmcache.commands.run.task import srun
+from swarmcache.commands.run.task.enter import entering
 from swarmcache.commands.run.workspace import links
 from swarmcache.protocol.run import Input
 
@@ -49,6 +52,10 @@ def invocation(
 
         result |= variables(command, inputs, directory, result)
     result |= {**own, **_own_command(result)}
+    # Without links on all nodes, one of them may lack the program that enters.
+    swarm = own.get(MOUNTS_VARIABLE) if directory else None
+    if swarm and "SLURM_JOB_ID" in result:
+        result |= srun.wrapper_variables(result["PATH"])
     for typed, name in misspelt(command, paths):
         report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")
     changed = {name for name, value in result.items() if environ.get(name) != value}
@@ -56,7 +63,14 @@ def invocation(
     words, result = with_exports(
         substituted(command, paths), result, {"PATH", *own, *paths, *changed}
     )
-    return words, context._replace(environ=result)
+    return _entering(swarm, words, result) if swarm else words, context._replace(environ=result)
+
+
+def _entering(swarm: str, words: list[str], environ: Mapping[str, str]) -> list[str]:
+    """A launcher stays outside the namespace, where its setuid helpers work."""
+    if words[0].endswith("/srun") and "SLURM_JOB_ID" in environ:  # it bypasses the wrapper
+        return [words[0], *srun.rewritten(words[1:], environ)]
+    return words if os.path.basename(words[0]) in ("srun", "ssh") else [*entering(swarm), *words]
 
 
 def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:

@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 import msgspec
 
 from swarmcache.base.locations import (
+    MOUNTS_VARIABLE,
     SWARM_SOCKET_NAME,
     SWARMS_DIRS,
     job_of,
@@ -19,7 +20,7 @@ from swarmcache.base.locations import (
     swarm_prefix,
 )
 from swarmcache.client import prefetched
-from swarmcache.commands import EXIT_FAILED, BadOption, report
+from swarmcache.commands import EXIT_FAILED, EXIT_NOT_FOUND, BadOption, report
 from swarmcache.commands.run import job
 from swarmcache.commands.run.coordinator import background, slurm
 from swarmcache.commands.run.coordinator.hosts import find_launchers
@@ -28,7 +29,7 @@ from swarmcache.commands.run.coordinator.launcher import Launcher
 from swarmcache.commands.run.coordinator.resolving import resolved
 from swarmcache.commands.run.coordinator.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.coordinator.swarm import Swarm
-from swarmcache.commands.run.inputs import absolute, parse_inputs
+from swarmcache.commands.run.inputs import absolute, bypassed, parse_inputs
 from swarmcache.commands.run.job_processes import SWARM_VARIABLE, users_of_swarm
 from swarmcache.commands.run.processes import allow_descriptors
 from swarmcache.commands.run.running_daemon import (
@@ -44,7 +45,7 @@ from swarmcache.commands.run.workspace.link_directories import (
 from swarmcache.commands.run.workspace.places import socket_places
 from swarmcache.core.run import handover
 from swarmcache.core.run.coordinator import Coordinator
-from swarmcache.protocol.run import Input, Options, Plan
+from swarmcache.protocol.run import Input, Kind, Options, Plan
 
 START_TIMEOUT_S = 60.0
 
@@ -52,6 +53,7 @@ START_TIMEOUT_S = 60.0
 def prepare_run(
     command: list[str],
     *,
+    mount: list[str] | None = None,
     env: list[str] | None = None,
     data: list[str] | None = None,
     extract: list[str] | None = None,
@@ -68,7 +70,7 @@ def prepare_run(
     start_timeout: float = START_TIMEOUT_S,
 ) -> Callable[[], int]:
     """Validate the options and return the function that runs the command. Raises BadOption."""
-    inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [])
+    inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
     if max_stale is not None or writable or extract_limit is not None:
         from swarmcache.commands.get.main import directory_options, extract_limit_bytes
@@ -105,11 +107,14 @@ def prepare_stop() -> Callable[[], int]:
 def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
-        return job.EXIT_NOT_FOUND
+        return EXIT_NOT_FOUND
     plan, launchers = _prepare(hosts, options)
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
-    if options.writable and not plan.daemons and any(each.original for each in options.inputs):
+    for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
+        report(line)
+    edited = any(each.original and each.kind is not Kind.MOUNT for each in options.inputs)
+    if options.writable and edited and not plan.daemons:
         report(
             "--writable: with a permanent daemon your jobs on a node share these files, and one"
             " without this option discards the changes"
@@ -229,6 +234,8 @@ def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) ->
     own = {SWARM_VARIABLE: plan.name} if plan.stays else {}
     if plan.daemons:
         own["SWARMCACHE_SOCKET"] = _socket_of(plan)
+    if plan.options.mounts:
+        own[MOUNTS_VARIABLE] = plan.name
     if plan.stays and any(launcher.exclusive for launcher in launchers):
         own["SLURM_OVERLAP"] = "1"
     if paths := [each.path for each in plan.options.inputs]:

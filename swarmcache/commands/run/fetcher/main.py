@@ -10,15 +10,16 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, count, islice
 from typing import NoReturn
 
 import msgspec
 
 from swarmcache.api import Client
+from swarmcache.base.job_mounts import RECORD
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.connection.local_socket import reason_of
@@ -26,6 +27,7 @@ from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.commands.run.fetcher import neighbours
+from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.commands.run.processes import allow_descriptors, die_with
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace import links
@@ -64,6 +66,7 @@ class _Fetcher:
         self._waits: dict[int, str] = {}  # by request
         self._advanced = False
         self._problems = 0
+        self._mount: Callable[[], None] = lambda: None
 
     def run(self) -> None:
         # A request gets its files before its directories, and would tell their size too late.
@@ -71,6 +74,8 @@ class _Fetcher:
         directories: list[int] = []
         requests = [files, directories]
         for index, each in enumerate(self._inputs):
+            if each.kind is Kind.MOUNT:
+                continue
             is_absent = each.kind is Kind.DATA and not os.path.lexists(each.path)
             if is_absent and (members := neighbours.members_of(each.path)):
                 self._members[index] = members
@@ -82,6 +87,8 @@ class _Fetcher:
             else:
                 requests.append([index])
         threads = [threading.Thread(target=self._get, args=(each,)) for each in requests if each]
+        if self._has_namespace():
+            threads.append(threading.Thread(target=self._get_mounts))
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -92,6 +99,42 @@ class _Fetcher:
         for index, answer in self._files.items():
             self._link_file(index, answer)
         self._send_progress()
+        self._mount()
+
+    def _has_namespace(self) -> bool:
+        return any(os.path.islink(f"{os.fsdecode(it)}/{RECORD}") for it in self._order.directories)
+
+    def _get_mounts(self) -> None:
+        from swarmcache.commands.run.fetcher.mounting import Mounting
+        from swarmcache.commands.run.mounts.table import Table
+
+        indexes = [index for index, each in enumerate(self._inputs) if each.kind is Kind.MOUNT]
+        requests, warn = count(len(self._inputs)), partial(self._warn, indexes[0])
+
+        def get(paths: list[bytes], unneeded: list[bytes]) -> Iterator[Answer]:
+            note = partial(self._note, number := next(requests), GetTally())
+            with Client() as client:
+                request = Request(client.connections, paths, None, note)
+                request.options = DirectoryOptions(self._stale_s())
+                request.options.unneeded = unneeded
+                for answer in get_answers(request):
+                    if self._order.hold and answer.cached:
+                        os.open(answer, os.O_RDONLY)
+                    yield answer
+            self._waits[number] = ""
+
+        mounting = Mounting(Table(self._order.options.writable, self._advance), get, warn)
+        try:
+            mounting.fetch([self._inputs[index].path for index in indexes])
+            self._mount = partial(mounting.mount, self._order.directories[-1])
+        except Exception as error:
+            warn(f"{_text_of(error)}; using the originals")
+
+    def _advance(self) -> None:
+        self._advanced = True
+
+    def _stale_s(self) -> float:
+        return self._order.options.max_stale_s + time.monotonic() - self._began_s
 
     def _send_progress(self) -> None:
         figures, advanced, self._advanced = list(self._figures.values()), self._advanced, False
@@ -117,7 +160,7 @@ class _Fetcher:
                 del left[0]
             client.close()
         except Exception as error:
-            text = str(error) if isinstance(error, SwarmcacheError) else repr(error)
+            text = _text_of(error)
             for index in left:
                 if self._inputs[index].original is None:
                     _refuse(index, text)
@@ -137,8 +180,7 @@ class _Fetcher:
     def _answers(
         self, client: Client, first: Input, paths: list[bytes], note: Callable[[Progress], None]
     ) -> Iterable[Answer]:
-        options = self._order.options
-        stale_s = options.max_stale_s + time.monotonic() - self._began_s
+        options, stale_s = self._order.options, self._stale_s()
         request = Request(client.connections, paths, None, note)
         if first.kind is Kind.DATA:
             request.options = DirectoryOptions(stale_s, options.writable)
@@ -164,6 +206,8 @@ class _Fetcher:
         if not (cached := [answer for answer in answers if answer.cached]):
             return
         copy, since_ns = os.fsencode(cached[0]), time.time_ns()
+        if each.is_environment and (text := lack_of_bytecode(copy, each.path)):
+            self._warn(index, text)
         if each.kind is Kind.ARCHIVE and directories:
             with suppress(OSError):  # a chmod then counts as a change
                 mark_unpacked(directories[0], each, copy)
@@ -231,6 +275,10 @@ def _problem_of(each: Input) -> str:
         if os.path.islink(python) and not os.path.exists(python):  # the next in PATH would run
             return f"its base Python is missing: {os.fsdecode(os.path.realpath(python))}"
     return ""
+
+
+def _text_of(error: Exception) -> str:
+    return str(error) if isinstance(error, SwarmcacheError | OSError) else repr(error)
 
 
 def _refuse(index: int, text: str) -> None:

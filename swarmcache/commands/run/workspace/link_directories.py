@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from swarmcache.base.job_mounts import LINKS_SUFFIX
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.workspace.directories import stable_directory, temporary_directory
 from swarmcache.commands.run.workspace.places import Place, socket_places
@@ -21,11 +22,11 @@ def make_links(plan: Plan, parents: Sequence[Place], stack: ExitStack) -> list[b
     """
     if not plan.options.hands_over:
         return []
-    paths = (place.path / (plan.name + links.SUFFIX) for place in parents)
+    paths = (place.path / (plan.name + LINKS_SUFFIX) for place in parents)
     directories = [path for path in paths if _make(path, plan, stack)]
     if directories:
         with suppress(OSError, DirectoryUnusable):
-            stable = stable_directory(directories[0].parent, links.SUFFIX, plan.name, stack)
+            stable = stable_directory(directories[0].parent, LINKS_SUFFIX, plan.name, stack)
             links.point_at_originals(bytes(stable), plan.options.inputs)
             directories.insert(0, stable)
     return list(map(bytes, directories))
@@ -34,7 +35,7 @@ def make_links(plan: Plan, parents: Sequence[Place], stack: ExitStack) -> list[b
 def has_agents_links(directory: str, plan: Plan) -> bool:
     """Whether an agent on this host has made this directory, which all agents have reported."""
     with suppress(OSError):
-        return Path(directory).with_name(plan.name + links.SUFFIX).lstat().st_uid == os.geteuid()
+        return Path(directory).with_name(plan.name + LINKS_SUFFIX).lstat().st_uid == os.geteuid()
     return False
 
 

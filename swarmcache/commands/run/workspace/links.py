@@ -24,8 +24,6 @@ from collections.abc import Mapping, Sequence
 
 from swarmcache.protocol.run import Input, Kind
 
-SUFFIX = ".paths"
-
 
 def path_for_job(directory: bytes, each: Input) -> bytes:
     """The path of an input, given a node's directory of links."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.commands.run.coordinator.arguments import with_repeated_prefetch
+from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
 
 
 @pytest.fixture(autouse=True)
@@ -17,13 +17,13 @@ def files(tmp_path, monkeypatch):
 def test_the_words_of_a_pattern_are_all_prefetched():
     words = "--env v --prefetch a.tar b.tar ./c.tar --keep-cache -- cat b.tar"
 
-    result = " ".join(with_repeated_prefetch(words.split()))
+    result = " ".join(with_repeated_paths(words.split()))
 
     assert result == words.replace("b.tar ./c.tar", "--prefetch b.tar --prefetch ./c.tar")
 
 
 def test_further_paths_may_be_missing():
-    words = with_repeated_prefetch(["--prefetch", "/d/a", "/d/b.pt", "c.pt", "--", "job"])
+    words = with_repeated_paths(["--prefetch", "/d/a", "/d/b.pt", "c.pt", "--", "job"])
 
     assert words.count("--prefetch") == 3
 
@@ -43,4 +43,4 @@ def test_further_paths_may_be_missing():
     ],
 )
 def test_other_command_lines_keep_their_meaning(line):
-    assert with_repeated_prefetch(line.split()) == line.split()
+    assert with_repeated_paths(line.split()) == line.split()

@@ -1,0 +1,1 @@
+"""``run --mount`` on a node: the agent holds a namespace, and the fetcher mounts the copies."""

@@ -1,0 +1,134 @@
+"""Makes the mounts of a ``Table``, from inside the job's namespace.
+
+Invariant: no copy is ever writable at the path of its original.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import tempfile
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from itertools import islice
+
+from swarmcache.base.copies import is_alike, user_directory_of
+from swarmcache.base.job_mounts import POINTS
+from swarmcache.commands.run.mounts.sources import parents_of
+from swarmcache.commands.run.mounts.table import Table
+from swarmcache.commands.run.reports import send, send_problem
+from swarmcache.commands.run.system_calls import bind, make_read_only, unmount
+from swarmcache.core.run.mounts import MOUNTS_MAX
+from swarmcache.protocol.run import Serving
+
+_THREADS = 16  # each mount waits for a lookup at the file server
+_NAMED_MAX = 4
+_SECRET_MAX_BYTES = 16 << 10
+
+
+class Mounter:
+    """Create it outside, where root's files show their owner. ``directory``: that of the links."""
+
+    def __init__(self, table: Table, directory: str) -> None:
+        self._table, self._directory = table, os.fsencode(directory)
+        self._read_only: dict[bytes, bytes] = {}  # a mount of each of the user's cache directories
+        for copy in [*table.files.values(), *(each.copy for each in table.wholes.values())]:
+            if not copy.startswith(tuple(self._read_only)):
+                self._read_only[user_directory_of(copy) + b"/"] = b""
+        self._claims: dict[bytes, bytes] = {}  # by real path: the first name that led there
+        self._points: list[bytes] = []
+        self._failures: dict[str, list[bytes]] = {}  # by cause
+
+    def run(self) -> None:
+        """Reports the paths that stay the originals. Raises OSError."""
+        table = self._table
+        wholes = [each for each in sorted(table.wholes) if not self._is_covered(each)]
+        files = iter(table.files)
+        with ExitStack() as stack:
+            for top in self._read_only:
+                self._mount_read_only(top, stack)
+            # The files come first, while their paths still lead through the original directories.
+            self._for_each(self._mount_file, islice(files, max(0, MOUNTS_MAX - len(wholes))))
+            self._for_each(self._mount_whole, wholes)
+        if rest := list(files):
+            self._failures[f"a job has at most {MOUNTS_MAX:,} mounts"] = rest
+        with open(os.path.join(self._directory, POINTS.encode()), "ab") as file:
+            points = [*reversed(self._points), *(each + b"/" for each in table.tops)]
+            file.write(b"".join(each + b"\0" for each in points))
+        for cause, paths in self._failures.items():
+            send_problem(f"--mount: using the original of {_listed(paths)}: {cause}", kind=cause)
+        if named := [e for e in {*wholes} & {*self._points} if not table.wholes[e].is_library]:
+            send_problem(
+                f"--mount: too many files to mount singly, so the job cannot create files in"
+                f" {_listed(named)}"
+            )
+
+    def _mount_read_only(self, top: bytes, stack: ExitStack) -> None:
+        point = tempfile.mkdtemp(prefix=b".swarmcache-", dir=self._directory)
+        bind(top, point)
+        stack.callback(unmount, point)
+        make_read_only(point)
+        self._read_only[top] = point
+
+    def _for_each(self, mount: Callable[[bytes], None], paths: Iterable[bytes]) -> None:
+        def attempt(path: bytes) -> None:
+            try:
+                mount(path)
+            except FileNotFoundError:  # the original is gone, or another job has added the copy
+                pass
+            except OSError as error:
+                self._failures.setdefault(str(error.strerror), []).append(path)
+
+        with ThreadPoolExecutor(_THREADS) as pool:
+            for done, _ in enumerate(pool.map(attempt, paths)):
+                if done % 256 == 0:
+                    send(Serving())
+
+    def _is_covered(self, real: bytes) -> bool:
+        return any(each in self._table.wholes for each in parents_of(real))
+
+    def _mount_file(self, path: bytes) -> None:
+        copy = self._table.files[path]
+        with ExitStack() as stack:
+            original = _opened(path, stack)
+            real, status = os.readlink(original), os.stat(original)
+            is_first = self._claims.setdefault(real, path) == path
+            if not is_first or self._is_covered(real) or _is_secret(real, status):
+                return
+            if not is_alike(os.stat(copy), status):
+                raise OSError(0, "changed since it was copied")
+            self._bind(copy, original, real)
+
+    def _mount_whole(self, real: bytes) -> None:
+        whole = self._table.wholes[real]
+        with ExitStack() as stack:
+            original = _opened(real, stack)
+            self._bind(whole.copy, original, real)
+            for name in whole.originals:
+                with suppress(FileNotFoundError):
+                    bind(original + b"/" + name, real + b"/" + name)
+
+    def _bind(self, copy: bytes, original: bytes, real: bytes) -> None:
+        top = next(each for each in self._read_only if copy.startswith(each))
+        bind(os.path.join(self._read_only[top], copy[len(top) :]), original)
+        self._points.append(real)
+
+
+def _opened(path: bytes, stack: ExitStack) -> bytes:
+    """A name for an original that needs no further lookup, and that no mount hides."""
+    fd = os.open(path, os.O_PATH)
+    stack.callback(os.close, fd)
+    return b"/proc/self/fd/%d" % fd
+
+
+def _is_secret(path: bytes, status: os.stat_result) -> bool:
+    """A key or token is more private than its directory, and a copy would not keep its mode."""
+    others = stat.S_IRGRP | stat.S_IROTH
+    is_private = status.st_size <= _SECRET_MAX_BYTES and not status.st_mode & others
+    return is_private and bool(os.stat(os.path.dirname(path)).st_mode & others)
+
+
+def _listed(paths: list[bytes]) -> str:
+    more = f" and {len(paths) - _NAMED_MAX:,} more" if len(paths) > _NAMED_MAX else ""
+    return ", ".join(map(os.fsdecode, sorted(paths)[:_NAMED_MAX])) + more

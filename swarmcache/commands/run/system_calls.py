@@ -1,0 +1,73 @@
+"""The system calls for namespaces and mounts, which Python 3.11 lacks. All raise OSError.
+
+A process with several threads can neither create nor join a namespace.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+
+_CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
+_MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_SLAVE = 1, 32, 4096, 16384, 1 << 19
+_MNT_DETACH = 2
+_SIGPIPE, _SIGXFSZ = 13, 25  # importing ``signal`` would take a third of a task's start
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _mount(source: bytes | None, target: bytes, flags: int) -> None:
+    _check(_libc.mount(source, target, None, ctypes.c_ulong(flags), None))
+
+
+def unshare() -> None:
+    """Move into a new mount namespace, which receives the host's mounts and passes none back.
+
+    Root needs no user namespace, in which it would lose its access to other users' files.
+    """
+    uid, gid = os.geteuid(), os.getegid()
+    if uid != 0 or _libc.unshare(_CLONE_NEWNS) != 0:
+        _check(_libc.unshare(_CLONE_NEWUSER | _CLONE_NEWNS))
+        maps = {"setgroups": "deny", "uid_map": f"{uid} {uid} 1", "gid_map": f"{gid} {gid} 1"}
+        for name, text in maps.items():
+            with open(f"/proc/self/{name}", "w") as file:
+                file.write(text)
+    _mount(None, b"/", _MS_REC | _MS_SLAVE)
+
+
+def join(holder: int, namespace: str) -> None:
+    """Join the namespaces of a process, if its mount namespace still has this name."""
+    with (
+        open(f"/proc/{holder}/ns/user", "rb", 0) as user,
+        open(f"/proc/{holder}/ns/mnt", "rb", 0) as mounts,
+    ):
+        if f"mnt:[{os.fstat(mounts.fileno()).st_ino}]" != namespace:
+            raise OSError(errno.ESRCH, os.strerror(errno.ESRCH))
+        if not os.path.samefile(user.fileno(), "/proc/self/ns/user"):
+            _check(_libc.setns(user.fileno(), _CLONE_NEWUSER))
+        _check(_libc.setns(mounts.fileno(), _CLONE_NEWNS))
+
+
+def bind(source: bytes, target: bytes) -> None:
+    """The new mount is read-only if the mount of ``source`` is."""
+    _mount(source, target, _MS_BIND)
+
+
+def make_read_only(point: bytes) -> None:
+    locked = os.statvfs(point).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)
+    _mount(None, point, _MS_REMOUNT | _MS_BIND | _MS_RDONLY | locked)
+
+
+def unmount(point: bytes) -> None:
+    _check(_libc.umount2(point, _MNT_DETACH))
+
+
+def restore_signals() -> None:
+    """Python ignores these two, and a program that it executes would inherit that."""
+    for number in (_SIGPIPE, _SIGXFSZ):
+        _libc.signal(number, None)

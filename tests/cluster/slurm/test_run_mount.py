@@ -1,0 +1,81 @@
+"""`run --mount` with real Slurm, Open MPI and ssh, as an ordinary user."""
+
+import os
+import re
+import subprocess
+
+import pytest
+
+from tests.support.run_site import site_with, wait_for_text
+
+pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
+
+# The messages are large enough for single-copy transfers between the ranks of a node.
+RING = r"""
+#include <mpi.h>
+#include <stdlib.h>
+static char data[1 << 20];
+int main(int count, char **words) {
+    int rank;
+    MPI_Init(&count, &words);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    MPI_Sendrecv_replace(data, sizeof data, MPI_CHAR, (rank + 1) % 4, 0, (rank + 3) % 4, 0,
+                         MPI_COMM_WORLD, MPI_STATUS_IGNORE);
+    MPI_Finalize();
+    return system("./probe mpi");
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with site_with(2, tmp_path_factory.mktemp("site")) as site:
+        yield site
+
+
+@pytest.fixture
+def file(site):
+    """The program `probe` reads it, and prints whether that was a copy."""
+    path = site.box.put(os.urandom(4).hex(), os.urandom(2 << 20))
+    (site.shared / "probe").write_text(
+        f"#!/bin/sh\ncat {path} >/dev/null && mountpoint -q {path} && is=copy\n"
+        'echo "$1 $(hostname) ${is:-original}"\n'
+    )
+    (site.shared / "probe").chmod(0o755)
+    return path
+
+
+def lines_of(site, script):
+    _, output = site.submit(f"{script}\necho exit $?", f"--chdir={site.shared}")
+    text = wait_for_text(output, "exit ")
+    site.wait_until_clean()
+    return sorted(re.sub(r"swarmcache: (copying to|2 nodes) .*\n", "", text).splitlines())
+
+
+def test_all_tasks_read_copies_and_a_submitted_job_reads_the_originals(site, file):
+    script = """./probe script; srun -n 2 ./probe srun; srun --export=NONE probe bare
+    PATH=${PATH/$PWD:} srun -N1 -w node2 probe here
+    ssh node2 "SSH_CONNECTION=1 swarmcache exec -- probe ssh"; /usr/bin/ssh -TG node2 >/dev/null
+    sbatch -Q -N2 -o child.out --wrap "srun ./probe child" """
+    setting = "mount -t tmpfs -o mode=755 none /etc/ssh; cd /etc/ssh; touch a.conf"
+    site.first.run(["sh", "-ec", f"{setting}; echo 'Include *.conf' >ssh_config"])
+
+    lines = lines_of(site, f"swarmcache run --mount {file} -- bash -ec '{script}'")
+
+    assert lines == [
+        *("bare node1 copy", "bare node2 copy", "exit 0", "here node2 copy", "script node1 copy"),
+        *("srun node1 copy", "srun node2 copy", "ssh node2 copy"),
+    ]
+    child = wait_for_text(site.shared / "child.out", "child", 2)
+    assert sorted(child.splitlines()) == ["child node1 original", "child node2 original"]
+
+
+def test_open_mpi_runs_two_ranks_on_each_node_without_a_warning(site, file):
+    compile_ring = ["mpicc", "-xc", "-", "-o", site.shared / "ring"]
+    subprocess.run(compile_ring, input=RING, text=True, check=True)
+    mpirun = "mpirun --oversubscribe --bind-to none --map-by ppr:2:node ./ring"
+
+    lines = lines_of(site, f"swarmcache run --mount {file} -- {mpirun}")
+
+    assert lines == ["exit 0", *["mpi node1 copy"] * 2, *["mpi node2 copy"] * 2]
+    assert site.box.file_server.bytes_read(file) == 2 << 20

@@ -1,0 +1,246 @@
+"""`run --mount` on this machine. A file is a copy if its file system is read-only."""
+
+import json
+import os
+import random
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from swarmcache.core.run.mounts import BUDGET
+from tests.integration.run.test_run_inputs import SWARMCACHE, node, run  # noqa: F401
+from tests.support.box import wait_until
+from tests.support.mock_hub import fill_cache
+
+pytestmark = pytest.mark.slow
+
+LARGE = (1 << 20) + 1
+LIST = """
+import json, os, sys, zlib
+files = [f"{top}/{name}" for top, _, names in os.walk("nfs", followlinks=True) for name in names]
+print(json.dumps({
+    path: [zlib.crc32(open(path, "rb").read()), bool(os.statvfs(path).f_flag & os.ST_RDONLY)]
+    if os.path.isfile(path) else [os.path.exists(path), False]
+    for path in files
+}))
+"""
+
+
+@pytest.fixture(autouse=True)
+def user_namespaces():
+    if subprocess.run(["unshare", "-Urm", "true"], check=False).returncode:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no user namespaces")
+
+
+def put(top, *names, size=10):
+    for name in names:
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_bytes(os.urandom(size))
+        (top / name).chmod(0o644)
+
+
+def crowd(directory):
+    put(directory, *(f"{number}.jpg" for number in range(BUDGET + 1)))
+
+
+def originals_under(directory, *options, **keywords):
+    """Check that a job sees all files below `nfs` as they are. Returns the unmounted ones."""
+    command = [sys.executable, "-IS", "-c", LIST]
+    expected = json.loads(subprocess.check_output(command, cwd=directory))
+    done = run(directory, *options, "--", *command, **keywords)
+    assert done.returncode == 0, done.stderr
+    seen = json.loads(done.stdout)
+    assert {path: it[0] for path, it in seen.items()} == {p: it[0] for p, it in expected.items()}
+    return {path.removeprefix("nfs/") for path, it in seen.items() if not it[1]}, done.stderr
+
+
+@pytest.mark.smoke
+def test_each_kind_of_path_is_mounted_and_nothing_else(tmp_path):
+    nfs = tmp_path / "nfs"
+    put(nfs, "file", "dir/a/b", "idx.1", "idx_2", "s1.tar", "s2.tar", "x.npy", "y.npy", "listed")
+    put(nfs, "other", "idx2")
+    (tmp_path / "all.bundle").write_text(f"{nfs}/listed\n")
+    fill_cache(nfs / "hub", {"config": b"{}", "weights": os.urandom(LARGE)})
+    paths = ["nfs/file", "nfs/dir", "nfs/idx", "nfs/s*.tar", "all.bundle", "hf://org/model", "typo"]
+    options = [*(f"--mount={each}" for each in paths), "--mount", "nfs/x.npy", "nfs/y.npy"]
+
+    originals, said = originals_under(tmp_path, *options, HF_HUB_CACHE=str(nfs / "hub"))
+
+    assert {it for it in originals if "/refs/" not in it and "/trees/" not in it} == {
+        "other",
+        "idx2",
+    }
+    assert f"--mount: '{tmp_path}/typo': No such file" in said and said.count("--mount") == 1
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_tree_with_links_of_all_kinds_is_read_from_the_cache(tmp_path, node, seed):  # noqa: F811
+    rng, nfs = random.Random(seed), tmp_path / "nfs"
+    places = [nfs / each for each in ("top", "top/a", "top/a/b", "far/away/c", "far/away/c/d")]
+    for place in places:
+        put(place, "small")
+        put(place, "large", size=LARGE)
+    crowd(places[[0, 1, 3, 4][seed]])
+    (nfs / "top/linked").symlink_to("../far/away/c")
+    put(tmp_path, "outside", size=LARGE)
+    targets = [place / name for place in places for name in ("small", "large")]
+    for number, target in enumerate([*targets, tmp_path / "outside"] * 3):
+        link = rng.choice(places) / f"link{number}"
+        if rng.random() < 0.3:
+            link.hardlink_to(target)
+        else:
+            link.symlink_to(rng.choice([target, os.path.relpath(target, link.parent)]))
+
+    originals, said = originals_under(tmp_path, "--mount=nfs/top", socket=seed % 2 and node.socket)
+
+    assert {each for each in originals if each.startswith("top/")} == set(), said
+
+
+def test_what_a_job_must_write_or_cannot_copy_stays_the_original(tmp_path):
+    nfs = tmp_path / "nfs"
+    crowd(nfs / "set/many")
+    put(nfs, "uv.lock", "s.bai", "token", "set/many/lock.mdb", "set/many/out/old")
+    put(nfs, "a.lock", size=0)
+    (nfs / "token").chmod(0o600)
+    nfs.chmod(0o755)
+    os.mkfifo(nfs / "set/pipe")
+    with closing(sqlite3.connect(nfs / "db")) as database:
+        database.executescript("pragma journal_mode=wal; create table t(x)")
+
+        originals, _ = originals_under(
+            tmp_path, "--mount=nfs", "--writable=*.bai", "--writable=out"
+        )
+
+    assert originals == {
+        *("a.lock", "s.bai", "token", "db", "db-wal", "db-shm"),
+        *("set/pipe", "set/many/lock.mdb", "set/many/out/old"),
+    }
+
+
+def test_new_files_reach_the_source_and_other_writes_fail(tmp_path):
+    crowd(tmp_path / "nfs/many")
+    put(tmp_path / "nfs", "few/a")
+    before = (tmp_path / "nfs/few/a").read_bytes()
+    script = """echo 1 >../new; echo 2 >../few/new
+    for each in 'echo >new' 'echo >>0.jpg' 'echo >../few/a' 'mv ../new ../few/a' 'rm ../few/a'
+    do sh -c "$each" || echo refused; done"""
+    options = [f"--cache-dir={tmp_path}/cache", f"--mount={tmp_path}/nfs"]
+
+    done = run(tmp_path / "nfs/many", *options, "sh", "-c", script)
+
+    assert done.stdout == "refused\n" * 5
+    assert done.stderr.count(f"cannot create files in {tmp_path}/nfs/many\n") == 1
+    results = [(tmp_path / "nfs" / each).read_bytes() for each in ("new", "few/new", "few/a")]
+    assert results == [b"1\n", b"2\n", before] and "saved" not in done.stderr
+
+
+def test_a_venv_brings_its_base_python_and_lack_of_bytecode_is_reported(tmp_path):
+    nfs, packages = tmp_path / "nfs", "lib/python3.11/site-packages"
+    put(nfs / "base", "bin/python3.11", "lib/python3.11/os.py", "lib/python3.11/json/a.py")
+    put(nfs, f"base/{packages}/unused.py", f"project/.venv/{packages}/toy/__init__.py")
+    venv = nfs / "project/.venv"
+    (venv / "pyvenv.cfg").write_text(f"home = {nfs}/base/bin\ninclude-system-site-packages = false")
+    (venv / "bin").mkdir()
+    (venv / "bin/python").symlink_to(nfs / "base/bin/python3.11")
+
+    originals, said = originals_under(tmp_path, "--mount=nfs/project")
+    relocated = run(tmp_path, f"--env={venv}", "echo", "nfs/project/.venv/bin/python")
+
+    assert originals == {f"base/{packages}/unused.py"}
+    assert f"'{venv}' has no bytecode" in said and said.count("--mount") == 1
+    assert "has no bytecode" in relocated.stderr and "--env: the command names" in relocated.stderr
+
+
+def test_the_command_inherits_what_it_does_without_mounts(tmp_path):
+    put(tmp_path, "file")
+    script = """id -u; id -g; pwd -P; umask; ulimit -a; ls /proc/self/fd; env | grep -v SWARMCACHE_
+    grep -E '^(SigIgn|SigBlk|CapEff)' /proc/self/status; kill -USR1 $$"""
+
+    plain, mounted = (
+        run(tmp_path, option, "file", "bash", "-c", script) for option in ("--prefetch", "--mount")
+    )
+
+    assert mounted.returncode == plain.returncode == -signal.SIGUSR1
+    assert sorted(mounted.stdout.splitlines()) == sorted(plain.stdout.splitlines())
+
+
+@pytest.mark.parametrize(("program", "code"), [("false", 1), ("absent", 127), ("/etc/passwd", 126)])
+def test_exec_outside_a_job_just_runs_the_command(program, code):
+    assert subprocess.call([SWARMCACHE, "exec", "--", program], env={"PATH": os.defpath}) == code
+
+
+def test_get_cp_and_the_api_work_inside(tmp_path):
+    nfs = tmp_path / "nfs"
+    put(tmp_path, "nfs/a", "other")
+    (nfs / "conda-meta").mkdir()
+    (tmp_path / "a.bundle").write_text(f"{nfs}/a\n")
+    program = """
+import swarmcache
+with swarmcache.hold("nfs/a").check() as path:
+    print(path, *swarmcache.iter_files(["nfs/a"]), swarmcache.get("nfs"))"""
+    script = f"""swarmcache get --strict nfs/a nfs other; {sys.executable} -c '{program}'
+    swarmcache cp --no-register nfs/a nfs/b; swarmcache env nfs; swarmcache get --strict a.bundle"""
+
+    done = run(tmp_path, "--mount=nfs", "sh", "-ec", script)
+
+    assert done.returncode == 0 and "nfs" not in done.stderr, done.stderr
+    lines = done.stdout.splitlines()
+    assert lines.pop(2).startswith(f"{tmp_path}/cache/")
+    assert lines == [
+        f"{nfs}/a",
+        str(nfs),
+        f"{nfs}/a {nfs}/a {nfs}",
+        str(nfs),
+        f"{tmp_path}/a.bundle",
+    ]
+    assert sorted(os.listdir(nfs)) == ["a", "b", "conda-meta"]
+    assert (nfs / "b").read_bytes() == (nfs / "a").read_bytes()
+
+
+def test_a_process_that_outlives_the_job_gets_the_originals_back(tmp_path):
+    crowd(tmp_path / "nfs")
+    script = "(until [ -e go ]; do sleep .1; done; ls nfs | wc -l >a; mv a count) >log 2>&1 &"
+
+    run(tmp_path, "--mount=nfs", "sh", "-c", script)
+    (tmp_path / "go").touch()
+
+    wait_until((tmp_path / "count").exists, 60, "the process")
+    assert int((tmp_path / "count").read_text()) == BUDGET + 1
+
+
+def on_node_with(setting, directory, script):
+    """Run a script as a user, after root of a private namespace has run `setting`."""
+    lines = f"{setting}; exec unshare --map-user=1234 --map-group=1234 sh -c '{script}'"
+    environ = {"PATH": f"{SWARMCACHE.parent}:{os.defpath}", "SWARMCACHE_SOCKET": "/no/daemon"}
+    command = ["unshare", "-Urm", "sh", "-ec", lines]
+    return subprocess.run(
+        command, env=environ, cwd=directory, capture_output=True, text=True, check=False
+    )
+
+
+def test_without_user_namespaces_the_job_reads_the_originals_and_nothing_is_copied(tmp_path):
+    (tmp_path / "file").write_text("rows")
+    limit = "echo 1 >/proc/sys/user/max_user_namespaces"
+
+    done = on_node_with(limit, tmp_path, "swarmcache run --mount file cat file")
+
+    assert (done.returncode, done.stdout) == (0, "rows")
+    (line,) = (each for each in done.stderr.splitlines() if "--mount" in each)
+    assert "turned off" in line and "--data and --env" in line
+    assert "got 0 B from the file server" in done.stderr
+
+
+def test_programs_stay_the_originals_if_the_cache_cannot_run_them(tmp_path):
+    put(tmp_path, "nfs/data", "cache/x")
+    shutil.copy(Path("/bin/touch"), tmp_path / "nfs")
+    script = "swarmcache run --cache-dir cache --mount nfs nfs/touch nfs/data"
+
+    done = on_node_with("mount -t tmpfs -o noexec,nosuid,noatime none cache", tmp_path, script)
+
+    assert "mounted noexec" in done.stderr and "Read-only file system" in done.stderr

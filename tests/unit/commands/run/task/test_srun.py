@@ -1,0 +1,46 @@
+"""Where the wrapper of srun puts the step that enters the namespace. "@" marks the place."""
+
+import os
+
+import pytest
+
+from swarmcache.commands.run.task.enter import entering
+from swarmcache.commands.run.task.srun import rewritten
+
+SWARM = f"swarmcache-{os.geteuid()}-job-7-abcd"
+JOB = {"SLURM_JOB_ID": "7", "_SWARMCACHE_MOUNTS": SWARM, "PATH": "/nowhere"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "@ train -n 2",
+        "-n 2 -N2 -lu -J train @ train",
+        "-lc 4 -K1 -K @ train",
+        "--exclusive --mem 4G --pty @ train --mem 1",
+        "--unbuf --job-n train --of-a-plugin=1 -- @ train",
+        "-n1 @ serve : -n 4 @ train",
+        "-n1 : -n4 @ train",
+        "--jobid 7 @ train",
+        "swarmcache exec -- train",
+        "--version",
+        "--mem",
+    ],
+)
+def test_each_program_enters(line, capsys):
+    words = rewritten(line.replace("@ ", "").split(), JOB)
+
+    assert " ".join(words) == line.replace("@", " ".join(entering(SWARM)))
+    assert rewritten(words, JOB) == words and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "option", ["--of-a-plugin", "-Y", "--multi-prog", "--container-image=x", "--jobid=8"]
+)
+def test_arguments_that_it_cannot_change_are_passed_on_with_a_message(option, capsys):
+    assert rewritten([option, "a", "b"], JOB) == [option, "a", "b"]
+    assert f"with {option.partition('=')[0]}, the tasks" in capsys.readouterr().err
+
+
+def test_a_job_that_was_submitted_from_inside_is_left_alone():
+    assert rewritten(["train"], JOB | {"SLURM_JOB_ID": "8"}) == ["train"]

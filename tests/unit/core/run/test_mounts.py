@@ -1,0 +1,50 @@
+"""Which directories are mounted whole."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmcache.core.run.mounts import Directory, choose
+
+
+def tree(name, files=0, *children):
+    return Directory(name.encode(), files, children=list(children))
+
+
+def wholes(top):
+    choose(top)
+    return [each.path.decode() for each in top.visible() if each.whole]
+
+
+def test_only_the_crowded_parts_of_a_dataset_are_whole():
+    train = tree("train", 0, *(tree(f"class{number}", 500) for number in range(100)))
+    top = tree("top", 3, tree("images", 1, train, tree("val", 2500), tree("test", 900)))
+
+    assert wholes(top) == ["train", "val"]
+
+
+def test_the_top_stays_real_unless_it_is_crowded_itself():
+    assert wholes(tree("top", 1, *(tree(name, 900) for name in "abcd"))) == ["a"]
+    assert wholes(tree("top", 5000, tree("a", 10))) == ["top"]
+
+
+def directories(children):
+    blocked = st.sampled_from([False] * 9 + [True])
+    return st.builds(
+        Directory, st.just(b""), st.integers(0, 40), blocked=blocked, children=children
+    )
+
+
+def below(top):
+    return [top, *(each for child in top.children for each in below(child))]
+
+
+@given(st.recursive(directories(st.builds(list)), lambda it: directories(st.lists(it, max_size=5))))
+def test_the_budget_holds_without_covering_a_blocked_directory(top):
+    blocked = {id(each) for each in below(top) if each.blocked}
+
+    choose(top, 30)
+
+    covered = {id(each) for it in top.visible() if it.whole for each in below(it)}
+    assert top.mounts == sum(1 if each.whole else each.files for each in top.visible())
+    assert covered.isdisjoint(blocked) and (top.mounts <= 30 or blocked)
+    assert not covered or sum(each.files for each in below(top)) > 30
