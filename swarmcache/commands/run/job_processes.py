@@ -15,7 +15,8 @@ from swarmcache.commands.run.processes import HELPER_VARIABLE
 # In the environment of the job's command: the name of its swarm.
 SWARM_VARIABLE = "_SWARMCACHE_SWARM"
 # Slurm's cgroup of a job. It also reveals the processes that have cleared their environment.
-_JOB_CGROUP = re.compile(rb"/job_\d+/")
+# Since 26.05 its name in cgroup v2 is the job's SLUID, such as s8FJ2K0M4QT100.
+_JOB_CGROUP = re.compile(rb"/job_\d+/|/s[0-9A-Z]{13}/(?=step_)")
 
 
 class JobProcesses:

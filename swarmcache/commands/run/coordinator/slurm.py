@@ -21,6 +21,8 @@ from swarmcache.commands.run.processes import agent_command
 # Other variables describe the job's own tasks (--gpus-per-task, --mem-per-cpu, --output ...), and
 # srun would apply them to the agents.
 _VARIABLES_KEPT = re.compile(r"SLURM_(CONF(_SERVER)?|JOB_ID|JWT|TMPDIR|\w*CLUSTER(_NAME)?)")
+# Those of pyxis would put the agents into the job's container.
+_PREFIXES_DROPPED = ("SLURM_", "SRUN_", "PYXIS_", "_SLURM_SPANK_OPTION_pyxis_")
 _OPTIONS = (
     "--job-name=swarmcache",
     # Leave the memory and the GPUs available to the job's steps.
@@ -34,6 +36,9 @@ _OPTIONS = (
 _DETACHED = ("/bin/sh", "-c", 'exec 3<&0; { "$@"; exit; } <&3 3<&- &', "sh")
 # Steps overlap by default before the first version. Before the second, both sides must agree to.
 _OVERLAP_OPTION_SINCE, _OVERLAP_ONE_SIDED_SINCE = (20, 11), (22, 5)
+# Slingshot has resources for only a few steps on a node, and TCP needs none of them. An earlier
+# plugin rejects the word.
+_NO_VNI_SINCE = (23, 2)
 _VERSION_WAIT_MAX_S = 10.0
 
 
@@ -61,12 +66,13 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
     kept = {
         name: value
         for name, value in environ.items()
-        if not name.startswith(("SLURM_", "SRUN_")) or _VARIABLES_KEPT.fullmatch(name)
+        if not name.startswith(_PREFIXES_DROPPED) or _VARIABLES_KEPT.fullmatch(name)
     }
     launchers: list[Launcher] = []
     for group, count in enumerate(counts):
         command = [*_DETACHED, "srun", f"--nodes={count}", f"--ntasks={count}", *_OPTIONS]
         command += ["--overlap"] if version >= _OVERLAP_OPTION_SINCE else []
+        command += ["--network=no_vni"] if version >= _NO_VNI_SINCE else []
         command += [f"--het-group={group}"] if len(counts) > 1 else []
         first = sum(counts[:group])
         nodes = [f"node {first + index} of the job" for index in range(count)]
