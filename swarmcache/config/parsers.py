@@ -133,6 +133,21 @@ def parse_path(value: object) -> Path:
     return Path(value)
 
 
+def parse_job_path(value: object) -> str:
+    """Parse a path whose variables stay, since only a job has them. Raises ValueError."""
+    parse_path(value)
+    if not str(value).startswith(("/", "$", "~")):
+        raise ValueError("an absolute path")
+    return str(value)
+
+
+def parse_interface(value: object) -> str:
+    """Parse the name of a network interface. Raises ValueError."""
+    if not (isinstance(value, str) and re.fullmatch(r"[\w.-]{1,15}", value, re.ASCII)):
+        raise ValueError('the name of one network interface, such as "ib0"')
+    return value
+
+
 def parse_paths(value: object) -> tuple[Path, ...]:
     """Parse a path or a list of distinct paths. Raises ValueError."""
     values = list(value) if isinstance(value, (list, tuple)) else [value]

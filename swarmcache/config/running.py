@@ -16,7 +16,7 @@ from swarmcache.config.origins import from_file, without_settings
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.status import RunningSettings
 
-NOT_THE_DAEMONS = ("tracker", "cf")
+NOT_THE_DAEMONS = ("tracker", "cf", "run")
 UNSET = "nothing"
 
 

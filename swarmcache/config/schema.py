@@ -35,6 +35,8 @@ from swarmcache.config.parsers import (
     parse_daemon_address,
     parse_encryption,
     parse_gossip_rate,
+    parse_interface,
+    parse_job_path,
     parse_label,
     parse_max_age,
     parse_path,
@@ -159,6 +161,13 @@ class GetSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     immutable: Annotated[tuple[Path, ...], parse_prefixes_or_empty] = ()
 
 
+class RunSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A site's disk and network for ``run`` and ``start``. None leaves the choice to them."""
+
+    cache_dir: Annotated[str | None, or_none(parse_job_path, "auto")] = None
+    interface: Annotated[str | None, or_none(parse_interface, "auto")] = None
+
+
 class CfSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Settings of ``cf``. With ``strict``, it exits 3 if the printed path is not cached."""
 
@@ -180,6 +189,7 @@ class Config(Struct, frozen=True, kw_only=True):
     gossip: GossipSettings
     get: GetSettings
     cf: CfSettings
+    run: RunSettings = RunSettings()
     file: Path | None = None
 
     @property
@@ -257,4 +267,5 @@ SECTIONS: dict[str, type[Settings]] = {
     "gossip": GossipSettings,
     "get": GetSettings,
     "cf": CfSettings,
+    "run": RunSettings,
 }

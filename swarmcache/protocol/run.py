@@ -1,9 +1,9 @@
 """The messages between the coordinator of ``run`` and its agents, one line of JSON each.
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
-all tasks, so all agents get the same lines. A node sends ``Hello``, ``Linked``, ``Serving``,
-many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``, amid many ``Leaving``. Its
-output may be mixed with other text, such as a login banner or a traceback.
+all tasks, so all agents get the same lines. A node sends ``Hello``, ``Linked``, any ``Probed``,
+``Chosen``, ``Serving``, many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``, amid
+many ``Leaving``. Its output may be mixed with other text, such as a login banner or a traceback.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from enum import StrEnum
 import msgspec
 
 # Raise it with any change that an earlier agent would misread. Version 0.3.0 has none.
-PROTOCOL = 2
+PROTOCOL = 3
 OTHER_VERSION = "it has another version of swarmcache than the host of run: upgrade all together"
 ALONE = "this job runs alone, without --share"
+NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 
 
 class Kind(StrEnum):
@@ -142,9 +143,11 @@ class Join(Message):
     """The tracker's address. The server that offered it runs the tracker.
 
     With ``--share`` the offers are the daemons' addresses, and this one is the job's delegate.
+    With ``trial``, the servers only probe those addresses, and a second ``Join`` has the winner.
     """
 
     tracker: str
+    trial: list[str] = []
 
 
 class Activate(Message):
@@ -163,10 +166,30 @@ class Stop(Message):
 
 
 class Hello(Message):
-    """From the agent, without an address. Then from its server, which offers to run the tracker."""
+    """From the agent, without an address. Then from its server, which offers to run the tracker.
+
+    ``offers``: ``tracker`` and the server's addresses on its other networks, best first.
+    """
 
     host: str
     tracker: str
+    offers: list[str] = []
+
+
+class Probed(Message):
+    """Whether the node has connected to an address of the trial."""
+
+    offer: str
+    reached: bool
+
+
+class Chosen(Message):
+    """Where the node caches, and its interface, if it has peers. ``better``: one it prefers."""
+
+    directory: str
+    free_bytes: int
+    interface: str = ""
+    better: str = ""
 
 
 class Linked(Message):
@@ -279,9 +302,10 @@ class Exited(Message):
 
 
 Order = Join | Activate | Heartbeat | Stop
+_StartReport = Hello | Probed | Chosen | Serving
 _InputReport = Linked | Fetching | Cached | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
-Report = Hello | Serving | _InputReport | Ready | Reply | Alive | Problem | _EndReport
+Report = _StartReport | _InputReport | Ready | Reply | Alive | Problem | _EndReport
 
 
 def encode(message: Message) -> bytes:

@@ -8,6 +8,7 @@ import socket
 from swarmcache.base.units import HostPort
 from swarmcache.commands.doctor.cluster_checks import connect_error
 from swarmcache.commands.doctor.findings import Finding, Found, Note, name_list
+from swarmcache.commands.interfaces import advice_on_advertised
 from swarmcache.config import Config
 from swarmcache.errors import ConfigError, RemoteError
 from swarmcache.net.direct import direct_rpc, is_this_host
@@ -35,6 +36,8 @@ def check_advertised(config: Config, node: Node | None) -> Found:
         yield Finding(what, str(address), RENAME)
         return
     where = str(address) if hosts == {address.host} else f"{address} ({name_list(hosts)})"
+    if advice := advice_on_advertised(address.host):
+        yield Note(advice, where)
     if not is_this_host(address):
         yield from _check_foreign(config, address, where, node)
     elif not address.is_loopback and all(HostPort(host, 0).is_loopback for host in hosts):

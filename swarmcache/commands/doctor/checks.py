@@ -37,6 +37,7 @@ from swarmcache.commands.doctor.findings import (
     name_list,
 )
 from swarmcache.commands.doctor.head_checks import check_head, daemon_traces, is_head
+from swarmcache.commands.doctor.job_checks import check_job
 from swarmcache.commands.doctor.mount_checks import check_mounts
 from swarmcache.commands.doctor.running_checks import check_running_settings
 from swarmcache.config import Config
@@ -76,6 +77,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             listener_uid, listens_at = connection.daemon_uid, Path(os.fsdecode(connection.path))
         status, daemon_uid = cast(Document, client.status()), listener_uid
     except (DaemonUnavailable, BadMessage, DaemonRefused) as error:
+        report.add(check_job(config))
         owner_uid = socket_owner(config.daemon.socket)
         if os.geteuid() == 0 != owner_uid:  # root does not trust another user's daemon
             what = f"this is the daemon of uid {owner_uid}, which serves only that user"
@@ -104,7 +106,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         report.add(check_connections(status["node"], status.get("cluster")))
         if listens_at.parent.name.startswith(swarm_prefix(listener_uid)):
             what = "this is the swarm of a job, which sets its own secret, addresses and cache"
-            report.add([Note(what, str(listens_at))])
+            report.add([Note(what, str(listens_at)), *check_job(config)])
             return report
         if os.geteuid() in (0, daemon_uid):
             report.add(check_running_settings(config, status["node"], listener_uid))

@@ -11,7 +11,9 @@ from pathlib import Path
 
 from swarmcache.base.locations import find_config_file
 from swarmcache.base.units import HostPort
+from swarmcache.commands.interfaces import advice_on_advertised
 from swarmcache.commands.setup.plan import Plan
+from swarmcache.commands.setup.settings import advertised
 from swarmcache.commands.setup.systemd import DAEMON, SOCKET, TRACKER
 
 COLUMNS = 80
@@ -50,6 +52,10 @@ def _notes(plan: Plan) -> Iterator[str]:
     machine, tracker = plan.machine, plan.config.cluster.tracker
     if tracker.is_loopback:
         yield f"Other machines cannot reach the tracker at {tracker}, a loopback address."
+    if plan.request.runs_daemon and not machine.is_image:
+        own = advertised(plan.request, machine.host_name, 0)
+        if advice := advice_on_advertised(own.host):
+            yield f"{advice}."
     written = str(machine.settings_file)
     found = find_config_file(
         machine.environ, machine.uid, lambda file: file == written or os.path.exists(file)

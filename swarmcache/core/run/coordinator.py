@@ -11,14 +11,18 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import TYPE_CHECKING
 
 from swarmcache.core.run import events, handover
 from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
 from swarmcache.core.run.lifetime import HEARTBEAT_S
-from swarmcache.core.run.problems import Problems, isolated, summary
+from swarmcache.core.run.problems import Problems, choices, isolated, summary
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
 from swarmcache.protocol import run as messages
+
+if TYPE_CHECKING:  # most jobs have one node, and need no trial
+    from swarmcache.core.run.networks import Trial
 
 STOP_MAX_S = 120.0  # since the stop, or since any node's clean-up has last advanced
 _LAUNCHER_END_MAX_S = 5.0
@@ -54,6 +58,7 @@ class _Node:
     """``output``: the last line that was not a message. ``failure``: why it has no daemon.
 
     ``silent_beats``: the coordinator's heartbeats since its last line. ``reply``: its parts so far.
+    ``reached``: its results in the trial of networks.
     """
 
     name: str
@@ -61,11 +66,14 @@ class _Node:
     advanced_s: float
     silent_beats: int = 0
     launched: bool = False
+    fetches: bool = False
     ready: bool = False
     exited: bool = False
     output: str = ""
     failure: str = ""
     reply: list[bytes] = field(default_factory=list)
+    reached: dict[str, bool] = field(default_factory=dict)
+    chosen: messages.Chosen | None = None
     totals: messages.Totals | None = None
     saving: messages.Leaving = field(default_factory=messages.Leaving)
     inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
@@ -98,7 +106,8 @@ class Coordinator:
         self._plan, self._silence_max_s, self._advice = plan, silence_max_s, advice
         self._launchers: dict[int, _Launcher] = {}
         self._problems = Problems()
-        self._has_tracker = self._fetching = self._at_once = False
+        self._has_tracker = self._fetching = self._at_once = self._told_choices = False
+        self._trial: Trial | None = None
         self._ending: list[int] = []  # the launchers that must exit
         self._heartbeat_s = self._phase_ends_s = self._clean_up_ends_s = 0.0
         self._tell_s = self._first_ready_s = math.inf
@@ -109,7 +118,8 @@ class Coordinator:
             self._phase_ends_s = now_s
         match event:
             case events.TimePassed():
-                return [*self._beat(now_s), *self._advance(now_s), *self._tell_gathered(now_s)]
+                effects = [*self._beat(now_s), *self._end_trial(now_s)]
+                return [*effects, *self._advance(now_s), *self._tell_gathered(now_s)]
             case events.Launched():
                 return self._on_launched(event, now_s)
             case events.Heard():
@@ -121,14 +131,15 @@ class Coordinator:
                 return [Send(0, messages.Activate(self._nodes[0].name, event.request))]
             case events.StopWanted():
                 self.phase, self._at_once, self._tell_s = Phase.CLEANING, event.at_once, math.inf
-                self._clean_up_ends_s = now_s + STOP_MAX_S
+                self._clean_up_ends_s, self._trial = now_s + STOP_MAX_S, None
                 orders = self._to_all(messages.Stop()) if event.at_once else []
                 return [*orders, *self._to_all(None), *([] if event.wait else self._end(now_s))]
 
     def wake_at_s(self) -> float | None:
         if self.phase is Phase.DONE:
             return None
-        return min(self._heartbeat_s, self._phase_ends_s, self._tell_s)
+        trial_ends_s = self._trial.ends_s if self._trial else math.inf
+        return min(self._heartbeat_s, self._phase_ends_s, self._tell_s, trial_ends_s)
 
     def check(self) -> None:
         for launcher in self._launchers.values():
@@ -177,7 +188,9 @@ class Coordinator:
                 hopeless = handover.is_hopeless(self._plan.options.inputs, self.inputs)
                 self._phase_ends_s = max(map(self._awaited_until_s, self._nodes), default=0.0)
                 if hopeless or now_s >= self._phase_ends_s:
-                    return self._start_job(now_s, hopeless=hopeless)
+                    return [*self._tell_choices(), *self._start_job(now_s, hopeless=hopeless)]
+                if all(node.chosen or node.failure for node in self._nodes):
+                    return self._tell_choices()
             case Phase.CLEANING:
                 self._phase_ends_s = self._clean_up_ends_s
                 if now_s >= self._phase_ends_s or not any(n.is_running for n in self._nodes):
@@ -262,6 +275,35 @@ class Coordinator:
     def _to_all(self, message: messages.Order | None) -> list[Effect]:
         return [Send(number, message) for number, it in self._launchers.items() if not it.ended]
 
+    # --- the disk and the network -----------------------------------------------------------------
+
+    def _on_first_offer(self, node: _Node, hello: messages.Hello, now_s: float) -> list[Effect]:
+        self._has_tracker = True
+        if len(hello.offers) < 2:
+            return self._to_all(messages.Join(hello.tracker))
+        from swarmcache.core.run.networks import Trial  # noqa: PLC0415
+
+        # The nodes that wait for its end must not count as silent.
+        self._trial = Trial(hello.offers, hello.tracker, now_s + self._silence_max_s / 2)
+        node.reached = dict.fromkeys(hello.offers, True)
+        return self._to_all(messages.Join(hello.tracker, hello.offers))
+
+    def _end_trial(self, now_s: float) -> list[Effect]:
+        if self._trial is None:
+            return []
+        # A node that fetches already uses a permanent daemon.
+        results = [n.reached for n in self._nodes if not (n.failure or n.ready or n.fetches)]
+        if (winner := self._trial.winner(results, now_s)) is None:
+            return []
+        self._trial = None
+        return self._to_all(messages.Join(winner))
+
+    def _tell_choices(self) -> list[Effect]:
+        if self._told_choices or not (chosen := [n.chosen for n in self._nodes if n.chosen]):
+            return []
+        self._told_choices = True
+        return [Tell(choices(chosen, shared=self._plan.meeting_root is not None))]
+
     # --- launchers and nodes ----------------------------------------------------------------------
 
     def _on_launched(self, event: events.Launched, now_s: float) -> list[Effect]:
@@ -296,8 +338,11 @@ class Coordinator:
                 node.name, node.launched, node.output = message.host, True, ""
                 node.advanced_s = now_s
                 if message.tracker and not self._has_tracker and self.phase <= Phase.RUNNING:
-                    self._has_tracker = True
-                    return self._to_all(messages.Join(message.tracker))
+                    return self._on_first_offer(node, message, now_s)
+            case messages.Probed():
+                node.reached[message.offer] = message.reached
+            case messages.Chosen():
+                node.chosen = message
             case messages.Serving(advanced=True):
                 node.advanced_s = now_s
             case messages.Linked():
@@ -307,7 +352,7 @@ class Coordinator:
                 node.inputs.total_bytes = message.total_bytes
                 node.inputs.waiting_for = message.waiting_for
                 node.advanced_s = now_s if message.advanced else node.advanced_s
-                self._fetching = True
+                node.fetches = self._fetching = True
             case messages.Unfit():
                 node.inputs.unfit = message.text
             case messages.Unusable():

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from swarmcache.base.units import rounded_size
-from swarmcache.protocol.run import Totals
+from swarmcache.protocol.run import Chosen, Totals
 
 LINES_MAX = 20
 _NAMES_SHOWN_MAX = 3
@@ -67,6 +67,18 @@ def isolated(totals: Mapping[str, Totals]) -> list[str]:
         and not (each.peers_bytes or each.uploaded_bytes)
         and any(readers[file] > 1 for file in each.files)
     ]
+
+
+def choices(chosen: Collection[Chosen], *, shared: bool) -> str:
+    """The directories and interfaces of one or more nodes, with the least free space."""
+    free = rounded_size(min(each.free_bytes for each in chosen))
+    line = f"cache in {_listed({each.directory for each in chosen})} ({free} free)"
+    if used := {each.interface for each in chosen} - {""}:
+        line += f", network {_listed(used)}"
+    if better := {each.better for each in chosen} - {"", *used}:
+        why = "with --share, only --interface selects" if shared else "not all nodes answered on"
+        line += f" ({why} {_listed(better)})"
+    return line
 
 
 def summary(totals: Collection[Totals], nodes: int) -> str:

@@ -34,7 +34,7 @@ from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
-from swarmcache.daemon.sources.identity import LOCAL_FILE_SYSTEMS
+from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.disk import User
 from swarmcache.errors import (

@@ -22,8 +22,8 @@ from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.config import Config
 from swarmcache.core.directories.snapshot import DirectorySource
 from swarmcache.daemon.credentials import Credentials, acting_as
-from swarmcache.daemon.sources.identity import LOCAL_FILE_SYSTEMS, FileSystem, Identities
-from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
+from swarmcache.daemon.sources.identity import FileSystem, Identities
+from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.daemon.sources.path_check import access_denied, check_name
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from swarmcache.runtime.server_stat import server_stat

@@ -24,16 +24,10 @@ from blake3 import blake3
 
 from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.config import Config
-from swarmcache.daemon.sources.mounts import SERVER_INODES, Mount
+from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, SERVER_INODES, Mount
 
 log = logging.getLogger(__name__)
 
-# Only one machine sees these, and its clock sets their timestamps.
-LOCAL_FILE_SYSTEMS = frozenset(
-    {"bcachefs", "btrfs", "cramfs", "devtmpfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs"}
-    | {"hfsplus", "iso9660", "jfs", "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs"}
-    | {"rootfs", "squashfs", "tmpfs", "udf", "vfat", "xfs", "zfs"}
-)
 # "host:/path" or "//host/share": a file system of another type is on a server, too.
 _NAMES_A_SERVER = re.compile(r"[^/]+:/|//[^/]+/")
 # BeeOND creates a file system for each job, and all of them have this mount source.

@@ -23,6 +23,12 @@ if TYPE_CHECKING:  # ``run`` imports this module, and reads no settings
 # that sent it, because it is not a valid ``control.Name``.
 SOURCE_NAME_MAX = 512
 _FUSE_USER = re.compile(rb"(?:^|,)user_id=(\d+)")
+# Only one machine sees these, and its clock sets their timestamps.
+LOCAL_FILE_SYSTEMS = frozenset(
+    {"bcachefs", "btrfs", "cramfs", "devtmpfs", "erofs", "exfat", "ext2", "ext3", "ext4", "f2fs"}
+    | {"hfsplus", "iso9660", "jfs", "nilfs2", "ntfs", "ntfs3", "overlay", "ramfs", "reiserfs"}
+    | {"rootfs", "squashfs", "tmpfs", "udf", "vfat", "xfs", "zfs"}
+)
 # Network file systems whose server assigns the inode numbers.
 SERVER_INODES = frozenset(
     {"beegfs", "ceph", "fuse.ceph-fuse", "fuse.glusterfs", "gfs2", "gpfs", "lustre", "nfs", "nfs4"}

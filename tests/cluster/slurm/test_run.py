@@ -88,7 +88,9 @@ def test_ssh_with_an_unknown_host_and_kill_9(site):
     command = ["swarmcache", "run", "--hosts=node1,node2,nowhere", "sh", "-c", task]
     run = site.first.start(command, env=site.env, uid=UID)
     assert len(copies_in(wait_for_text(run.stdout_file, "done"), file)) == 2, run.stderr
-    assert run.stderr == (
+    choice, problem = sorted(run.stderr.splitlines(keepends=True))
+    assert re.fullmatch(rf"swarmcache: cache in {SCRATCH} \(.* MiB free\), network eth0\n", choice)
+    assert problem == (
         "swarmcache: nowhere: no daemon, so jobs there get the original paths:"
         " ssh: Could not resolve hostname nowhere\n"
     )
@@ -108,7 +110,11 @@ def test_start_serves_later_commands_and_can_keep_its_cache(site):
     )
 
     assert copies_in(done.stdout, file), done.stderr
-    assert done.stderr.splitlines() == [
+    lines = done.stderr.splitlines()
+    assert [line.partition(" (")[0] for line in lines[::2]] == [
+        f"swarmcache: cache in {SCRATCH}"
+    ] * 2
+    assert lines[1::2] == [
         "swarmcache: 1 node got 1.0 MiB from the file server, 0 B from peers"
         " and 0 B from the cache",
         "swarmcache: 1 node got 0 B from the file server, 0 B from peers"
@@ -212,7 +218,7 @@ def test_a_node_whose_var_tmp_is_on_the_file_server_has_its_socket_elsewhere(sit
     try:
         task = f"swarmcache get {file}; ls {shared} | grep swarmcache-{UID}-job; true"
         _, output = site.submit(f"swarmcache run -- srun sh -c '{task}'; echo over")
-        *paths, total, _ = wait_for_text(output, "over").splitlines()
+        _, *paths, total, _ = wait_for_text(output, "over").splitlines()
     finally:
         node.run(["umount", "--lazy", "/var/tmp"])
 
@@ -254,7 +260,7 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
     ], text
     assert len(re.findall(r"^/var/tmp/.*/python-env-\w+/venv$", text, re.MULTILINE)) == 4, text
     assert len(re.findall(r"(?m)^swarmcache \d", text)) == 4 and text.endswith("exit 0\n"), text
-    assert text.count("swarmcache: ") == 2 and "swarmcache: node4: no daemon" in text, text
+    assert text.count("swarmcache: ") == 3 and "swarmcache: node4: no daemon" in text, text
     assert site.leftovers() == []
 
 
@@ -425,7 +431,7 @@ def test_nodes_that_cannot_share_a_mount_say_so_once(site):
     assert "swarmcache: node1, node2, node3 and 1 more: got nothing from peers" in text
     text = wait_for_text(sharded, "over")
     assert all(copies_in(text, shard) for shard in shards)
-    assert text.count("swarmcache: ") == 1, "only the summary"
+    assert text.count("swarmcache: ") == 2, "only the choices and the summary"
     site.wait_until_clean()
 
 

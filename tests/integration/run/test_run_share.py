@@ -38,10 +38,11 @@ def start_job(stack, environ, *options):
 
 
 def end(job):
-    """Its lines on stderr, except the one about a /tmp in memory."""
+    """Its lines on stderr, except those about its choices and a /tmp in memory."""
     _, errors = job.communicate()
     assert job.returncode == 0, errors
-    return [line for line in errors.splitlines() if "the cache is in memory" not in line]
+    usual = ("swarmcache: cache in /", "the cache is in memory")
+    return [line for line in errors.splitlines() if not any(each in line for each in usual)]
 
 
 @pytest.mark.slow

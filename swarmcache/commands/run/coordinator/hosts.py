@@ -13,11 +13,15 @@ from swarmcache.commands import report
 from swarmcache.commands.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.commands.run.coordinator.slurm import slurm_launchers
 from swarmcache.commands.run.processes import HELPER_VARIABLE, agent_command
+from swarmcache.commands.run.workspace.places import SCRATCH_VARIABLES
 from swarmcache.errors import ConfigError
+from swarmcache.protocol.run import NCCL_VARIABLE
 
 _SSH_OPTIONS = ("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=60")
 # What a Python from an environment module needs to start. ssh passes no variables on.
 _PYTHON_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERBASE")
+# For the choice of disk and network. The plan has the others, where a node's own value wins.
+_SITE_VARIABLES = (NCCL_VARIABLE, *(name for name in SCRATCH_VARIABLES if "TMPDIR" not in name))
 _HOST_FILES = ("PBS_NODEFILE", "PE_HOSTFILE", "LSB_DJOB_HOSTFILE")
 _FLUX_WAIT_MAX_S = 10.0
 
@@ -49,7 +53,7 @@ def find_launchers(
 
 def _for_hosts(names: Iterable[str], origin: str, environ: Mapping[str, str]) -> list[Launcher]:
     own = socket.gethostname()
-    passed = [name for name in (HELPER_VARIABLE, *_PYTHON_VARIABLES) if environ.get(name)]
+    passed = filter(environ.get, (HELPER_VARIABLE, *_PYTHON_VARIABLES, *_SITE_VARIABLES))
     remote = shlex.join(["env", *(f"{name}={environ[name]}" for name in passed), *agent_command()])
     launchers = {}
     for name in map(str.strip, names):

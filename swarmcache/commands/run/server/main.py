@@ -12,20 +12,20 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import NoReturn, TypeVar
 
-import msgspec
 import uvloop
 
 from swarmcache.base.locations import SWARM_SOCKET_NAME
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.base.units import HostPort, rounded_size
 from swarmcache.commands.run.reports import send, send_problem
-from swarmcache.commands.run.server.addresses import own_address
 from swarmcache.commands.run.server.limits import shared_settings, space_settings
 from swarmcache.commands.run.server.log import FirstAttempts, start_logging
+from swarmcache.commands.run.server.network import Networks, find_tracker, next_join
 from swarmcache.commands.run.workspace.directories import Directories
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
 from swarmcache.core import sharing
+from swarmcache.core.run.networks import Interface
 from swarmcache.daemon.job_options import JobOptions
 from swarmcache.errors import LocalError
 from swarmcache.net.http import serving_on
@@ -40,6 +40,8 @@ from swarmcache.tracker import Tracker
 _TRACKER_WAIT_MAX_S = 15.0
 # Enough to see that nodes read the same files, and few enough for one line of srun.
 _FILES_SAMPLED_MAX = 32
+_PATH_SHOWN_MAX_BYTES = 250  # also for one line of srun
+_LOOPBACK = Networks.only(Interface("", "127.0.0.1"))
 
 Result = TypeVar("Result")
 
@@ -51,32 +53,44 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     daemon has reached the tracker, or has failed to.
     """
     lifecycle.raise_descriptor_limit()
-    if plan.meeting_root is not None and (host := _address_for_other_jobs(plan)):
+    if plan.meeting_root is not None and (networks := _networks_for_other_jobs(plan)):
         os.close(alive_fd)
+        host = networks.default.address
+        _announce(directories, networks, networks.default)
         uvloop.new_event_loop().run_until_complete(_serve_shared(plan, host, directories, ready_fd))
-    host = "127.0.0.1" if plan.alone else own_address(plan.options.interface)
-    listener = lifecycle.bind(HostPort(host, 0))
-    offer = str(HostPort(host, listener.getsockname()[1]))
+    networks = _LOOPBACK if plan.alone else Networks.find(plan.options.interface)
     # A node with bad settings must not offer.
-    options, given = _options(plan, host, offer, directories)
-    send(messages.Hello(socket.gethostname(), offer))
-    if (tracker := _joined()) is None:
+    options, given = _options(plan, networks.default.address, directories)
+    if (found := find_tracker(networks)) is None:
         return
-    config = load({**options, "cluster.tracker": tracker}, os.environ)
+    tracker, listener = found
+    own = networks.toward(tracker) or networks.default
+    _announce(directories, networks, own)
+    addresses = {"cluster.tracker": tracker, "daemon.listen": str(HostPort(own.address, 0))}
+    config = load({**options, **addresses}, os.environ)
     attempts = start_logging(directories.own / "log", alone=plan.alone)
-    if tracker == offer and os.fork() == 0:
-        uvloop.new_event_loop().run_until_complete(_serve_tracker(config, listener))
-    listener.close()
+    if listener is not None:
+        if os.fork() == 0:
+            uvloop.new_event_loop().run_until_complete(_serve_tracker(config, listener))
+        listener.close()
     os.close(alive_fd)
     loop = uvloop.new_event_loop()
     daemon = loop.run_until_complete(_start(plan, config, directories, given, None))
     loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
 
 
-def _address_for_other_jobs(plan: Plan) -> str | None:
+def _announce(directories: Directories, networks: Networks, own: Interface) -> None:
+    base, best = directories.cache.parents[1], networks.best_first[0]
+    disk = os.statvfs(base)
+    shown = bytes(base)[:_PATH_SHOWN_MAX_BYTES].decode(errors="replace")
+    better = "" if best == own else best.name
+    send(messages.Chosen(shown, disk.f_bavail * disk.f_frsize, own.name, better))
+
+
+def _networks_for_other_jobs(plan: Plan) -> Networks | None:
     """None if a job of one node has none, and so must run alone."""
     try:
-        return own_address(plan.options.interface)
+        return Networks.find(plan.options.interface, shared=True)
     except LocalError as error:
         if not plan.alone:
             raise
@@ -87,7 +101,7 @@ def _address_for_other_jobs(plan: Plan) -> str | None:
 async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_fd: int) -> NoReturn:
     """The daemon starts before it offers its address, so a refused connection means its end."""
     assert plan.meeting_root is not None and plan.options.share is not None
-    options, given = _options(plan, host, str(HostPort(host, 1)), directories)  # never dialled
+    options, given = _options(plan, host, directories)
     config = load({**options, **shared_settings(given)}, os.environ)
     attempts = start_logging(directories.own / "log", alone=False)
     encrypted = config.cluster.encryption == "require"
@@ -95,21 +109,14 @@ async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_f
     daemon = await _start(plan, config, directories, given, place)
     assert daemon.shared is not None
     send(messages.Hello(socket.gethostname(), daemon.address.node))
-    if (delegate := await _in_thread(_joined)) is None:
+    if (join := await _in_thread(next_join)) is None:
         os._exit(0)
-    daemon.shared.meet(delegate)
+    daemon.shared.meet(join.tracker)
     await _serve(daemon, directories, attempts, ready_fd)
 
 
-def _joined() -> str | None:
-    """Wait for ``Join`` and return its address; None if stdin ends before."""
-    with open(0, "rb", closefd=False) as orders:
-        line = orders.readline()
-    return msgspec.json.decode(line, type=messages.Join).tracker if line else None
-
-
 def _options(
-    plan: Plan, host: str, tracker: str, directories: Directories
+    plan: Plan, host: str, directories: Directories
 ) -> tuple[Mapping[str, object], set[str]]:
     """The swarm's own settings, and the keys that the user has set. Raises ConfigError."""
     secret, name = tempfile.mkstemp(dir=directories.own)
@@ -117,7 +124,7 @@ def _options(
     os.write(secret, plan.secret)
     options = {
         "cluster.label": "run",
-        "cluster.tracker": tracker,
+        "cluster.tracker": str(HostPort(host, 1)),  # never dialled
         "cluster.secret_file": f"/proc/self/fd/{secret}",
         "tracker.state_dir": directories.own / "tracker",
         "daemon.listen": str(HostPort(host, 0)),

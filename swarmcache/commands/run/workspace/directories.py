@@ -22,13 +22,13 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmcache.base.locations import SWARMS_DIRS, swarm_prefix
+from swarmcache.base.locations import SWARMS_DIRS, find_config_file, swarm_prefix
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
 from swarmcache.commands.run.workspace import places
 from swarmcache.commands.run.workspace.leftovers import CACHE_BASE_LINK
 from swarmcache.commands.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
 from swarmcache.commands.run.workspace.removal import remove_tree
-from swarmcache.errors import DirectoryUnusable
+from swarmcache.errors import ConfigError, DirectoryUnusable
 from swarmcache.protocol.run import Plan
 from swarmcache.storage.fs.own_directory import open_own_directory
 
@@ -45,10 +45,13 @@ class Directories:
     in_memory: bool
 
 
-def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
-    """The places for the cache, best first."""
-    candidates = places.cache_candidates(plan.job, environ)
-    return [*_chosen(plan, environ), *places.best_first(candidates, keep=plan.options.keep_cache)]
+def cache_bases(
+    plan: Plan, environ: Mapping[str, str], *, lasting: bool = False
+) -> list[places.Place]:
+    """The places for the cache, best first. ``lasting``: choose as for ``--keep-cache``."""
+    usable = [each for each in places.cache_candidates(plan.job, environ) if not each.problem]
+    keep = lasting or plan.options.keep_cache
+    return [*_chosen(plan, environ), *places.best_first(usable, keep=keep)]
 
 
 def make_directories(
@@ -76,13 +79,33 @@ def make_directories(
 
 
 def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
-    if plan.options.cache_dir is None:
+    option = plan.options.cache_dir
+    if not (path := os.fsdecode(option) if option else _from_settings(environ)):
         return []
-    place = places.examine(os.fsdecode(plan.options.cache_dir), plan.job, environ, make=True)
+    place = places.examine(path, plan.job, environ, make=True)
     if place.problem:
-        send_problem(f"ignoring --cache-dir {place.path}: {place.problem}")
+        origin = "--cache-dir" if option else "run.cache_dir"
+        send_problem(f"ignoring {origin} {place.path}: {place.problem}")
         return []
     return [place]
+
+
+def _from_settings(environ: Mapping[str, str]) -> str:
+    """``run.cache_dir``, or empty. The imports cost each task memory, so they need a reason."""
+    has_variable = "SWARMCACHE_RUN__CACHE_DIR" in map(str.upper, environ)
+    if not (has_variable or find_config_file(environ, os.geteuid(), os.path.exists)):
+        return ""
+    from swarmcache.base.path_expansion import expand_path
+    from swarmcache.config.loading import load_setting
+
+    try:
+        if setting := load_setting(("run", "cache_dir"), environ):
+            return os.path.join("/", expand_path(setting, environ, os.geteuid()))
+    except ConfigError:
+        pass  # the server reports it
+    except ValueError as error:
+        send_problem(f"ignoring run.cache_dir: expected {error}")
+    return ""
 
 
 def _temporary(

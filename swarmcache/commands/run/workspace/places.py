@@ -2,19 +2,40 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
+import stat
 from collections.abc import Iterable, Mapping
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, scheduler_and_id
-from swarmcache.daemon.sources.mounts import MountTable, find_mount
+from swarmcache.base.procfs import read_mountinfo, unescaped
+from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable, SourceUnreadable
 from swarmcache.storage.fs.own_directory import checked_path
 
 _DEFAULTS = ("/tmp", "/var/tmp")  # noqa: S108 (the owner of each directory in them is checked)
+# Where sites offer scratch space, and whether it always ends with the job. The order breaks a tie.
+_SCRATCH = {
+    "$SLURM_TMPDIR": True,
+    "$TMPDIR": False,
+    "$PBS_JOBFS": True,
+    "$LOCAL_SCRATCH": False,
+    "/lscratch/$SLURM_JOB_ID": True,
+    "/mnt/bb/$USER": True,
+    **dict.fromkeys(_DEFAULTS, False),
+    "/local/scratch": False,
+    "/raid/scratch": False,
+    "/raid": False,
+    "/opt/dlami/nvme": False,
+}
+SCRATCH_VARIABLES = tuple(each[1:] for each in _SCRATCH if each.startswith("$"))
+# Meant for any temporary file. The others are guesses, and need a file system of a known type.
+_STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
+_LINKS_MAX = 40  # as in the kernel
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 # With less, a daemon can hardly start.
 _FREE_MIN_BYTES, _FREE_INODES_MIN = 16 << 20, 1000
@@ -25,7 +46,7 @@ class Place:
     """A directory. ``problem``: why it cannot be used, or empty.
 
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
-    ``full``: it has hardly any space or inodes left.
+    ``full``: it has hardly any space or inodes left. ``avoided``: its room does not count.
     """
 
     path: Path
@@ -34,6 +55,8 @@ class Place:
     per_job: bool = False
     has_kept: bool = False
     full: bool = False
+    free_bytes: int = 0
+    avoided: bool = False
 
 
 def kept_name() -> str:
@@ -48,20 +71,79 @@ def socket_places() -> list[Place]:
 
 
 def cache_candidates(job: str, environ: Mapping[str, str]) -> list[Place]:
-    """The usable places for the cache if ``--cache-dir`` names none."""
-    paths = [environ.get("SLURM_TMPDIR", ""), environ.get("TMPDIR", ""), *_DEFAULTS]
-    places = (examine(path, job, environ) for path in dict.fromkeys(paths) if os.path.isabs(path))
-    return [place for place in places if not place.problem]
+    """The scratch directories of this node, also unusable ones. It asks no file server."""
+    with closing(MountTable()) as table:
+        mounts = table.current()
+    found: dict[str, Place] = {}
+    free_bytes: dict[int, int] = {}  # one figure for each disk, although others write to it
+    for entry in _SCRATCH:
+        if not (path := _expanded(entry, environ)) or path in found:
+            continue
+        with suppress(OSError, SourceUnreadable):
+            if fs_type := _foreign_type(path, mounts, strict=entry not in _STANDARD):
+                found[path] = Place(Path(path), f"it is not on a local disk ({fs_type})")
+            elif (place := examine(path, job, environ)).problem:
+                found[path] = place
+            else:
+                free = free_bytes.setdefault(os.stat(path).st_dev, place.free_bytes)
+                # An environment that runs from /tmp must not move to where it cannot.
+                noexec = entry not in _STANDARD[:-1] and os.statvfs(path).f_flag & os.ST_NOEXEC
+                avoided = bool(noexec) or (entry in _DEFAULTS and _has_tmpdir(found, environ))
+                found[path] = replace(place, free_bytes=free, avoided=avoided)
+    return list(found.values())
 
 
 def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
-    """Full places come last, and disks before memory; with ``keep``, then lasting places."""
+    """Full places come last, and disks before memory; with ``keep``, then lasting places.
 
-    def drawbacks(place: Place) -> tuple[bool, ...]:
+    Then the job's own directory wins, unless it is a mere part of /tmp or /var/tmp. Then room does.
+    """
+
+    def drawbacks(place: Place) -> tuple[int, ...]:
         full = place.full and not (keep and place.has_kept)  # a kept cache can evict
-        return (full, place.in_memory, keep and place.per_job, keep and not place.has_kept)
+        lasting = (place.per_job, not place.has_kept) if keep else ()
+        own = place.per_job and not _is_in_defaults(place.path.parent)
+        return (full, place.in_memory, *lasting, place.avoided, not own, -place.free_bytes)
 
     return sorted(candidates, key=drawbacks)
+
+
+def _expanded(entry: str, environ: Mapping[str, str]) -> str:
+    """The absolute path for an entry of ``_SCRATCH``; empty if its variable gives none."""
+    path, _, variable = entry.partition("$")
+    if variable:
+        path = path + environ[variable] if environ.get(variable) else ""
+    return path if os.path.isabs(path) else ""
+
+
+def _is_in_defaults(path: Path) -> bool:
+    return any(map(path.is_relative_to, _DEFAULTS))
+
+
+def _has_tmpdir(found: Mapping[str, Place], environ: Mapping[str, str]) -> bool:
+    """Whether TMPDIR names a usable disk in place of /tmp and /var/tmp."""
+    it = found.get(environ.get("TMPDIR", ""))
+    return not (it is None or it.problem or it.full or it.in_memory or _is_in_defaults(it.path))
+
+
+def _foreign_type(path: str, mounts: dict[bytes, Mount], *, strict: bool) -> str:
+    """The type of the network file system or automount that a path leads into; or empty.
+
+    Unlike ``realpath`` it looks up no name there, except on a root file system, without which
+    nothing runs. ``strict``: any unknown type counts too. Raises OSError, SourceUnreadable.
+    """
+    for _ in range(_LINKS_MAX):
+        whole = Path(os.path.normpath("/" + path.lstrip("/")))
+        mount = find_mount(mounts, bytes(whole))
+        unknown = strict and mount.fs_type not in LOCAL_FILE_SYSTEMS
+        foreign = mount.fs_type if mount.remote or mount.fs_type == "autofs" or unknown else ""
+        if foreign and mount.point != b"/":
+            return foreign
+        steps = (each for each in [*reversed(whole.parents), whole] if bytes(each) > mount.point)
+        if not (link := next((it for it in steps if stat.S_ISLNK(it.lstat().st_mode)), None)):
+            return foreign
+        path = str(link.parent / link.readlink() / whole.relative_to(link))
+    raise OSError(errno.ELOOP, path)
 
 
 def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = False) -> Place:
@@ -69,10 +151,13 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
     real = os.path.realpath(path)
     try:
         with closing(MountTable()) as table:
-            mount = find_mount(table.current(), os.fsencode(real))
+            mounts = table.current()
+        mount = find_mount(mounts, os.fsencode(real))
         if mount.remote:
             return Place(Path(path), f"it is on a network file system ({mount.fs_type})")
         checked_path(f"{path}/cache", "--cache-dir", os.geteuid(), make=make)
+        disk = os.statvfs(path)
+        in_memory = _is_in_memory(mount, mounts, disk)
     except OSError as error:
         return Place(Path(path), str(error.strerror))
     except (DirectoryUnusable, SourceUnreadable) as error:
@@ -81,16 +166,30 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
         return Place(Path(path), "it is not a writable directory")
     # Slurm's job_container/tmpfs mounts a directory that is named after the job on /tmp.
     named = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
-    per_job = named or Path(path).is_relative_to(environ.get("SLURM_TMPDIR") or os.devnull)
+    own = (_expanded(entry, environ) for entry, ends in _SCRATCH.items() if ends)
+    per_job = named or any(map(Path(path).is_relative_to, filter(None, own)))
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
-    return Place(Path(path), "", mount.fs_type in _IN_MEMORY, per_job, has_kept, _is_full(path))
+    free_bytes = disk.f_bavail * disk.f_frsize
+    return Place(Path(path), "", in_memory, per_job, has_kept, _is_full(disk), free_bytes)
 
 
-def _is_full(path: str) -> bool:
-    try:
-        disk = os.statvfs(path)
-    except OSError:
-        return True
+def _is_in_memory(mount: Mount, mounts: dict[bytes, Mount], disk: os.statvfs_result) -> bool:
+    """An overlay stores its files in its upper layer, whose size it reports. Raises OSError."""
+    if mount.fs_type != "overlay":
+        return mount.fs_type in _IN_MEMORY
+    options = b"".join(it.options for it in read_mountinfo() if it.mount_id == mount.mount_id)
+    if found := re.search(rb",upperdir=(/[^,]*)", options):
+        with suppress(OSError, SourceUnreadable):
+            upper = find_mount(mounts, unescaped(found[1]))
+            is_local = upper.fs_type in LOCAL_FILE_SYSTEMS - {"overlay"}
+            if is_local and os.statvfs(upper.point).f_blocks == disk.f_blocks:
+                return upper.fs_type in _IN_MEMORY
+    # The layer is hidden, as in a container. A tmpfs reserves no blocks for root.
+    memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return disk.f_blocks * disk.f_frsize <= memory_bytes and disk.f_bfree == disk.f_bavail
+
+
+def _is_full(disk: os.statvfs_result) -> bool:
     few_inodes = disk.f_files > 0 and disk.f_favail < _FREE_INODES_MIN
     return few_inodes or (disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < _FREE_MIN_BYTES)
 

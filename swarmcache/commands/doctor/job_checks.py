@@ -1,0 +1,62 @@
+"""Shows the disk and the network that ``run`` chooses on this node. It creates nothing."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from swarmcache.base.locations import NO_JOB, job_of
+from swarmcache.base.path_expansion import expand_path
+from swarmcache.base.units import rounded_size
+from swarmcache.commands import interfaces
+from swarmcache.commands.doctor.findings import Found, Note, name_list
+from swarmcache.commands.run.workspace import places
+from swarmcache.config import Config
+from swarmcache.core.run.networks import ranked
+from swarmcache.errors import LocalError
+from swarmcache.protocol.run import NCCL_VARIABLE
+
+
+def check_job(config: Config) -> Found:
+    """Yields only notes, and none outside a job."""
+    if (job := job_of(os.environ)) != NO_JOB:
+        yield from _check_disk(config.run.cache_dir, job)
+        yield from _check_network(config.run.interface)
+
+
+def _check_disk(setting: str | None, job: str) -> Found:
+    found = places.best_first(places.cache_candidates(job, os.environ), keep=False)
+    if setting is not None:
+        found.insert(0, _place_of(setting, job))
+    if best := next((each for each in found if not each.problem), None):
+        what = f"run puts its cache {'in memory' if best.in_memory else 'on a disk'}"
+        free = rounded_size(best.free_bytes)
+        yield Note(f"without --cache-dir, {what} with {free} free", name_list([str(best.path)]))
+    for each in found:
+        if each.problem:
+            yield Note(f"run cannot cache here: {each.problem}", name_list([str(each.path)]))
+
+
+def _place_of(setting: str, job: str) -> places.Place:
+    """``run`` creates a missing directory, so the nearest one above it counts."""
+    try:
+        path = Path("/", expand_path(setting, os.environ, os.geteuid()))
+    except ValueError as error:
+        return places.Place(Path(setting), f"expected {error}")
+    existing = next(filter(os.path.exists, [path, *path.parents]))
+    return replace(places.examine(str(existing), job, os.environ), path=path)
+
+
+def _check_network(setting: str | None) -> Found:
+    found = interfaces.running()
+    try:
+        default = interfaces.of_host_name(found)
+    except LocalError as error:
+        yield Note(f"run works on one node only: {error.problem}", "the network interfaces")
+        return
+    best = ranked(default, found, setting, os.environ.get(NCCL_VARIABLE, ""))
+    yield Note(
+        "without --interface or --share, run uses the first of these that connects all nodes",
+        ", ".join(f"{each.name} ({each.address})" for each in best),
+    )
