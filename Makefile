@@ -69,7 +69,11 @@ bytecode: .venv/.product
 	@.venv/bin/python -c 'import swarmcache.peer, swarmcache.net.metrics, uvloop' \
 	    && .venv/bin/swarmcache --help >/dev/null
 
-cluster-setup: .venv/.cluster box-packages $(CONDA_PYTHONS:%=.venv/conda-%/.ready)
+cluster-setup: .venv/.cluster box-packages $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer
+
+.venv/apptainer: | .venv/.pip
+	@! command -v micromamba >/dev/null || micromamba create --quiet --yes --prefix "$$PWD/$@" \
+	    --override-channels --channel conda-forge apptainer >/dev/null
 
 .venv/conda-%/.ready: .venv/.product
 	@if ! command -v micromamba >/dev/null; then \

@@ -21,6 +21,8 @@ SYSTEM_CONFIG = "/etc/swarmcache/config.toml"
 # that is local and writable. The owner of that directory is checked before it is used.
 SWARMS_DIRS = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108
 SWARM_SOCKET_NAME = "daemon.sock"
+# Beside that socket. While this file is locked, a daemon that is absent is about to be replaced.
+STANDBY_NAME = "standby"
 NO_JOB = "none"
 # In the environment of a job with ``run --mount``: the name of its swarm.
 MOUNTS_VARIABLE = "_SWARMCACHE_MOUNTS"

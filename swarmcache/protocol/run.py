@@ -120,21 +120,27 @@ class Plan(Message):
         return self.daemons or self.options.hands_over
 
     @property
+    def shares_cache(self) -> bool:
+        """Whether the jobs on a node may use one cache. Not if they declare that they edit it."""
+        edits = self.options.writable and any(each.name for each in self.options.inputs)
+        return self.meeting_root is not None and not edits
+
+    @property
     def editable(self) -> bool:
-        """Whether the copies are writable. A kept cache must be so for all the jobs that use it."""
+        """Whether the copies are writable. A cache must be so for all the jobs that use it."""
         has_data = any(each.name and not each.is_environment for each in self.options.inputs)
-        return self.daemons and (has_data or self.options.mounts or self.options.keep_cache)
+        has_others = self.options.keep_cache or self.shares_cache
+        return self.daemons and (has_data or self.options.mounts or has_others)
 
 
 class Fetch(Message):
     """From an agent to its fetcher. ``directories``: those of the node's links.
 
-    ``hold``: protect the copies from eviction. ``has_daemon``: False if its failure was reported.
+    ``has_daemon``: False after a reported failure.
     """
 
     options: Options
     directories: list[bytes]
-    hold: bool
     editable: bool
     has_daemon: bool
 
@@ -143,6 +149,7 @@ class Join(Message):
     """The tracker's address. The server that offered it runs the tracker.
 
     With ``--share`` the offers are the daemons' addresses, and this one is the job's delegate.
+    An agent gives an empty one to a server that it starts later, which needs no delegate.
     With ``trial``, the servers only probe those addresses, and a second ``Join`` has the winner.
     """
 
@@ -198,6 +205,12 @@ class Linked(Message):
     directories: list[str]
 
 
+class Storing(Message):
+    """The node's links may lead into this directory, so a container needs it too."""
+
+    directory: bytes
+
+
 class Serving(Message):
     """The daemon accepts clients. Repeated, not ``advanced``, while the fetcher says nothing."""
 
@@ -223,6 +236,7 @@ class Cached(Message):
     index: int
     path: bytes
     since_ns: int
+    size_bytes: int = 0
 
 
 class Unusable(Message):
@@ -303,7 +317,7 @@ class Exited(Message):
 
 Order = Join | Activate | Heartbeat | Stop
 _StartReport = Hello | Probed | Chosen | Serving
-_InputReport = Linked | Fetching | Cached | Unusable | Unfit
+_InputReport = Linked | Storing | Fetching | Cached | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
 Report = _StartReport | _InputReport | Ready | Reply | Alive | Problem | _EndReport
 

@@ -130,10 +130,13 @@ class CacheDir:
             self.retention = Retention(self.index, self._uses, self.evictor, boot_id(), kept_s)
             self._resources = stack.pop_all()
 
-    def dedicate_to_job(self, *, keeps_used: bool, editable: bool) -> None:
+    def dedicate_to_job(
+        self, *, keeps_used: bool, editable: bool, start_s: float | None = None
+    ) -> None:
         """Call it before the first request; see ``JobOptions``."""
-        self.evictor.hooks.job_start_s = time.time() if keeps_used else None
-        self._objects.editable_since_ns = time.time_ns() if editable else None
+        start_s = time.time() if start_s is None else start_s
+        self.evictor.hooks.job_start_s = start_s if keeps_used else None
+        self._objects.editable_since_ns = int(start_s * 1e9) if editable else None
 
     def _check_new_index(self) -> None:
         """Mark the index complete if there are no objects; otherwise ``list_objects`` will."""

@@ -6,6 +6,7 @@ A hit must be fast, so this file has light imports and a hand-written codec for 
 from __future__ import annotations
 
 import os
+import time
 from binascii import b2a_base64
 from itertools import chain
 
@@ -73,6 +74,7 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
 
     reason = ""
     for _ in range(ATTEMPTS_MAX):
+        began_s = time.time()
         try:
             source = open_source(asked)
             try:
@@ -89,7 +91,8 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
             reason = str(error)
         except (SwarmcacheError, OSError) as error:
             reason = reason_of(error) if isinstance(error, OSError) else str(error)
-            break
+            if not request.connections.has_new_daemon(began_s):
+                break
     raise NotCached(f"cannot extract it: {reason}")
 
 

@@ -36,6 +36,7 @@ from binascii import a2b_base64
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import (
     CONFIG_FILE_MAX_BYTES,
+    STANDBY_NAME,
     SWARMS_DIRS,
     SYSTEM_SOCKET,
     default_socket_candidates,
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 SILENCE_MAX_S = 30.0  # the daemon sends a line every second unless it is hung or suspended
+SUCCESSOR_MAX_S = 60.0  # a daemon may take 35 s to stop
 SEND_MAX_S = 10  # timeout for connect and send
 DESCRIPTORS_PAUSE_S = 0.01
 USE_RUN = "put 'swarmcache run' in front of the job's command"
@@ -338,6 +340,15 @@ class Connections:
         """Open a new connection. Raises DaemonUnavailable."""
         return connect(self._socket_path, self._config_file)
 
+    def has_new_daemon(self, since_s: float) -> bool:
+        """Whether another job of ``--share`` has taken over since this time of the wall clock."""
+        try:
+            connection = self.connect()
+            connection.close()
+            return os.path.islink(connection.path) and os.stat(connection.path).st_mtime > since_s
+        except (DaemonUnavailable, OSError):
+            return False
+
     def status(self) -> dict[str, Any]:
         """See ``Client.status``."""
         connection, _ = self.send(b'{"op":"status"}\n')
@@ -467,8 +478,25 @@ def connect(
             problems.append(str(error))
             if is_swarm_socket(os.fsdecode(path), os.geteuid()):
                 remedy = ""
+                if wait and (connection := _successor_at(path)):
+                    return connection
     text = f"no daemon answers ({'; '.join(problems)})"
     raise DaemonUnavailable(text, remedy=remedy, reason_code=ReasonCode.NO_DAEMON)
+
+
+def _successor_at(path: bytes) -> Connection | None:
+    """When the job with a node's shared daemon ends, another job starts the next one."""
+    with IMPORTING:
+        from swarmcache.base.locks import is_locked
+
+    standby = f"{os.fsdecode(os.path.dirname(path))}/{STANDBY_NAME}"
+    end_s = time.monotonic() + SUCCESSOR_MAX_S
+    while is_locked(standby) and time.monotonic() < end_s:
+        try:
+            return Connection(path)
+        except DaemonUnavailable:
+            listen_for_daemon(select.poll(), 0.05)
+    return None
 
 
 def _candidates(socket_path: bytes | None, config_file: bytes | None) -> Iterator[bytes]:

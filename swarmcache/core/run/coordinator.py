@@ -347,6 +347,8 @@ class Coordinator:
                 node.advanced_s = now_s
             case messages.Linked():
                 node.inputs.directories = message.directories
+            case messages.Storing():
+                node.inputs.caches.append(message.directory)
             case messages.Fetching():
                 node.inputs.done_bytes = message.done_bytes
                 node.inputs.total_bytes = message.total_bytes
@@ -379,6 +381,8 @@ class Coordinator:
             case messages.Problem():
                 self._problems.add(node.name, message.text, message.kind)
             case messages.Totals():
+                # An agent counts what another job's daemon has served, before its own took over.
+                message.cache_bytes += node.totals.cache_bytes if node.totals else 0
                 node.totals = message
             case messages.Exited() if node.launched or not launcher.has_fallback:
                 why = node.output if node.launched else f"{_NO_AGENT} ({node.output})"

@@ -19,10 +19,11 @@ class NodeInputs:
 
     ``directories``: those of its links, best first. ``unusable``: the reason for each index of an
     input that it can neither cache nor read. ``fetched``: it has finished. ``unfit``: why the
-    job must not start there, whatever its inputs.
+    job must not start there, whatever its inputs. ``caches``: where its copies are.
     """
 
     directories: list[str] = field(default_factory=list)
+    caches: list[bytes] = field(default_factory=list)
     unusable: dict[int, str] = field(default_factory=dict)
     done_bytes: int = 0
     total_bytes: int | None = None
@@ -82,6 +83,16 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
 def common_directories(nodes: Nodes) -> list[str]:
     """The directories of links that all nodes have, best first."""
     return [each for each, count in _directory_counts(nodes).items() if count == len(nodes)]
+
+
+def binds(nodes: Nodes, directory: bytes, cache_link: bytes) -> list[tuple[bytes, bytes]]:
+    """The sources and destinations that give a container the links in ``directory``.
+
+    A source must exist on every node. For a cache that does not, it is each node's ``cache_link``.
+    """
+    counts = Counter(each for _, node in nodes for each in node.caches)
+    caches = [(it if counts[it] == len(nodes) else cache_link, it) for it in sorted(counts)]
+    return [(directory, directory), *caches]
 
 
 def without_links(nodes: Nodes) -> list[str]:

@@ -49,7 +49,7 @@ def lines_of(site, script):
     _, output = site.submit(f"{script}\necho exit $?", f"--chdir={site.shared}")
     text = wait_for_text(output, "exit ")
     site.wait_until_clean()
-    return sorted(re.sub(r"swarmcache: (copying to|2 nodes) .*\n", "", text).splitlines())
+    return sorted(re.sub(r"swarmcache: (cache in|copying to|2 nodes) .*\n", "", text).splitlines())
 
 
 def test_all_tasks_read_copies_and_a_submitted_job_reads_the_originals(site, file):

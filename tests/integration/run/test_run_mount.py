@@ -159,7 +159,8 @@ def test_a_venv_brings_its_base_python_and_lack_of_bytecode_is_reported(tmp_path
 
 def test_the_command_inherits_what_it_does_without_mounts(tmp_path):
     put(tmp_path, "file")
-    script = """id -u; id -g; pwd -P; umask; ulimit -a; ls /proc/self/fd; env | grep -v SWARMCACHE_
+    script = """id -u; id -g; pwd -P; umask; ulimit -a; ls /proc/self/fd
+    PATH=${PATH#*/task/bin:} env | grep -v SWARMCACHE_
     grep -E '^(SigIgn|SigBlk|CapEff)' /proc/self/status; kill -USR1 $$"""
 
     plain, mounted = (

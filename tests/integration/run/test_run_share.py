@@ -29,7 +29,8 @@ def environ(tmp_path):
 
 
 def start_job(stack, environ, *options):
-    """Returns once its command runs, which ends with its stdin."""
+    """Returns once its command runs, which ends with its stdin. Each job has its own disk."""
+    options += (f"--cache-dir={environ['XDG_STATE_HOME']}-{os.urandom(4).hex()}",)
     command = [SWARMCACHE, "run", "--interface=lo", *options, "sh", "-c", "echo; exec cat"]
     pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
     job = stack.enter_context(subprocess.Popen(command, env=environ, text=True, **pipes))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from swarmcache.commands.run.processes import python_module
@@ -28,7 +28,8 @@ class FetcherProcess:
     Invariant: ``Ready`` is sent once, also if the fetcher dies.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_copy: Callable[[Copy], None]) -> None:
+        self._on_copy, self.size_bytes = on_copy, 0
         self.started = self.done = False
         self._process: subprocess.Popen[bytes] | None = None
         self._inputs: list[Input] = []
@@ -83,6 +84,8 @@ class FetcherProcess:
                 self._output = line.decode(errors="replace").strip()
             elif isinstance(report, messages.Cached):
                 self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
+                self.size_bytes += report.size_bytes
+                self._on_copy(self.copies[-1])
             elif isinstance(report, Ready):
                 self._finish()
             else:

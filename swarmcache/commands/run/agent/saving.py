@@ -34,12 +34,19 @@ from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Plan
 
 _PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
+OnSaved = Callable[[list[bytes]], None]
 
 
-def save_added_files(plan: Plan, search: Search, environ: Mapping[str, str]) -> None:
+def save_added_files(
+    plan: Plan,
+    search: Search,
+    environ: Mapping[str, str],
+    on_saved: OnSaved,
+    meanwhile: Callable[[], None],
+) -> None:
     """Return when they are saved, or have made no progress for long. Reports either outcome.
 
-    ``environ``: that of a client of the node's daemon.
+    ``environ``: that of a client of the node's daemon. ``on_saved`` is called in the child.
     """
     if not (files := search.files(clean_up_pulse())):
         return
@@ -50,12 +57,13 @@ def save_added_files(plan: Plan, search: Search, environ: Mapping[str, str]) -> 
         try:
             die_with(agent)
             os.environ.update(environ)
-            _Saver(plan, lambda *counts: os.write(progress_end, _PROGRESS.pack(*counts))).run(files)
+            saver = _Saver(plan, lambda *counts: os.write(progress_end, _PROGRESS.pack(*counts)))
+            saver.run(files, on_saved)
             status = 0
         finally:
             os._exit(status)
     os.close(progress_end)
-    if not _ends(progress):
+    if not _ends(progress, meanwhile):
         os.kill(child, signal.SIGKILL)
         _report_loss(files, "the file server does not respond")
     elif os.waitpid(child, 0)[1]:
@@ -63,10 +71,11 @@ def save_added_files(plan: Plan, search: Search, environ: Mapping[str, str]) -> 
     os.close(progress)
 
 
-def _ends(progress: int) -> bool:
+def _ends(progress: int, meanwhile: Callable[[], None]) -> bool:
     """Relay the child's progress until it exits. Counts waits, since the job may be suspended."""
     pulse, counts, silent_s = Pulse(), (0, 0), 0.0
     while silent_s < FILE_SERVER_WAIT_S:
+        meanwhile()
         pulse.send(messages.Leaving(*counts))
         if not select.select([progress], [], [], ALIVE_S)[0]:
             silent_s += ALIVE_S
@@ -86,7 +95,7 @@ class _Saver:
         self._saved_bytes = self._total_bytes = 0
         self._error = ""
 
-    def run(self, files: Sequence[AddedFile]) -> None:
+    def run(self, files: Sequence[AddedFile], on_saved: OnSaved) -> None:
         left = []
         for each in sorted(files, key=lambda each: os.path.split(each.path)):
             with suppress(FileNotFoundError):
@@ -108,8 +117,7 @@ class _Saver:
                 self._error = f"{os.fsdecode(place)}: {getattr(error, 'strerror', None) or error}"
             done = [each for each in left if each.path in saved]
             _report_saved(done, top, former_error)
-            if self._plan.daemons and self._plan.options.keep_cache:
-                _remove(done)
+            on_saved([each.path for each in done])
             left = [each for each in left if each.path not in saved]
         _report_loss(left, self._error)
 
@@ -180,13 +188,6 @@ def _is_result(file: AddedFile) -> bool:
         return not is_alike(os.stat(file.path), theirs)
     except OSError:
         return file.zone is not Zone.ELSEWHERE
-
-
-def _remove(files: Sequence[AddedFile]) -> None:
-    """In a kept cache the next job would find them, however the originals have changed."""
-    for each in files:
-        with suppress(OSError):
-            os.unlink(each.path)
 
 
 def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:

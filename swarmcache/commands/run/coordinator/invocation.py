@@ -52,9 +52,7 @@ def invocation(
 
         result |= variables(command, inputs, directory, result)
     result |= {**own, **_own_command(result)}
-    # Without links on all nodes, one of them may lack the program that enters.
-    swarm = own.get(MOUNTS_VARIABLE) if directory else None
-    if swarm and "SLURM_JOB_ID" in result:
+    if directory:  # a node without links may lack the program that enters the namespace
         result |= srun.wrapper_variables(result["PATH"])
     for typed, name in misspelt(command, paths):
         report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")
@@ -63,14 +61,12 @@ def invocation(
     words, result = with_exports(
         substituted(command, paths), result, {"PATH", *own, *paths, *changed}
     )
-    return _entering(swarm, words, result) if swarm else words, context._replace(environ=result)
-
-
-def _entering(swarm: str, words: list[str], environ: Mapping[str, str]) -> list[str]:
-    """A launcher stays outside the namespace, where its setuid helpers work."""
-    if words[0].endswith("/srun") and "SLURM_JOB_ID" in environ:  # it bypasses the wrapper
-        return [words[0], *srun.rewritten(words[1:], environ)]
-    return words if os.path.basename(words[0]) in ("srun", "ssh") else [*entering(swarm), *words]
+    if directory and words[0].endswith("/srun"):  # it bypasses the wrapper
+        words[1:] = srun.rewritten(words[1:], result)
+    # A launcher stays outside the namespace, where its setuid helpers work.
+    if MOUNTS_VARIABLE in own and os.path.basename(words[0]) not in ("srun", "ssh"):
+        words = [*entering(own[MOUNTS_VARIABLE]), *words]
+    return words, context._replace(environ=result)
 
 
 def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:

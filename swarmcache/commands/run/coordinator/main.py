@@ -23,6 +23,7 @@ from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_FOUND, BadOption, report
 from swarmcache.commands.run import job
 from swarmcache.commands.run.coordinator import background, slurm
+from swarmcache.commands.run.coordinator.containers import bind_variables
 from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
 from swarmcache.commands.run.coordinator.launcher import Launcher
@@ -42,6 +43,7 @@ from swarmcache.commands.run.workspace.link_directories import (
     has_agents_links,
     make_links_for_command,
 )
+from swarmcache.commands.run.workspace.links import CACHE_LINK
 from swarmcache.commands.run.workspace.places import socket_places
 from swarmcache.core.run import handover
 from swarmcache.core.run.coordinator import Coordinator
@@ -208,10 +210,14 @@ def _hand_over(
     A host that is no node gets the nodes' directory of links too, with links to the originals.
     """
     inputs, common = plan.options.inputs, handover.common_directories(swarm.state.inputs)
-    directory, packed = next(iter(common), ""), []
+    directory, packed, nodes = next(iter(common), ""), [], list(swarm.state.inputs)
     if common and not has_agents_links(directory, plan):
         directory = make_links_for_command(plan, common, stack)
         packed = [each for each in inputs if each.original is None]
+        nodes.append(("this host", handover.NodeInputs()))
+    if (top := os.fsencode(directory)) and any(each.name or each.pinned for each in inputs):
+        binds = handover.binds(nodes, top, os.path.join(top, CACHE_LINK))
+        own = own | bind_variables(binds, context.environ)
 
     def activate(prefix: str, before: job.Context) -> job.Context:
         if any(each.is_environment for each in packed):
@@ -221,7 +227,7 @@ def _hand_over(
         with swarm.served_in_thread():  # its scripts can take long
             return activated_here(prefix, before)
 
-    result = invocation(command, inputs, os.fsencode(directory) or None, context, own, activate)
+    result = invocation(command, inputs, top or None, context, own, activate)
     for each in packed:
         report(
             f"{each.option}: this host is not one of the job's nodes, so the archive is unpacked"

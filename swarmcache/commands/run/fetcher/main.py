@@ -1,7 +1,6 @@
 """The program that brings a job's inputs to one node; ``agent/fetcher_process.py`` starts it.
 
-It reads ``Fetch`` from stdin and writes reports to stdout. With a permanent daemon it then keeps
-the job's copies open until stdin ends.
+It reads ``Fetch`` from stdin and writes reports to stdout.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, count, islice
@@ -28,7 +27,7 @@ from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
-from swarmcache.commands.run.processes import allow_descriptors, die_with
+from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.workspace.added_files import mark_unpacked
@@ -111,17 +110,10 @@ class _Fetcher:
         indexes = [index for index, each in enumerate(self._inputs) if each.kind is Kind.MOUNT]
         requests, warn = count(len(self._inputs)), partial(self._warn, indexes[0])
 
-        def get(paths: list[bytes], unneeded: list[bytes]) -> Iterator[Answer]:
-            note = partial(self._note, number := next(requests), GetTally())
-            with Client() as client:
-                request = Request(client.connections, paths, None, note)
-                request.options = DirectoryOptions(self._stale_s())
-                request.options.unneeded = unneeded
-                for answer in get_answers(request):
-                    if self._order.hold and answer.cached:
-                        os.open(answer, os.O_RDONLY)
-                    yield answer
-            self._waits[number] = ""
+        def get(paths: list[bytes], unneeded: list[bytes]) -> list[Answer]:
+            answers = self._request(next(requests), self._inputs[indexes[0]], paths, unneeded)
+            self._announce(indexes[0], (each for each in answers if each.cached), time.time_ns())
+            return answers
 
         mounting = Mounting(Table(self._order.options.writable, self._advance), get, warn)
         try:
@@ -150,15 +142,15 @@ class _Fetcher:
 
     def _get(self, indexes: Sequence[int]) -> None:
         """One request. Whatever goes wrong, the coordinator hears of each of its inputs."""
-        client, left = Client(), list(indexes)
+        left = list(indexes)
         paths = [self._members.get(index, [self._inputs[index].path]) for index in indexes]
         try:
-            note = partial(self._note, indexes[0], GetTally())
-            answers = iter(self._answers(client, self._inputs[indexes[0]], [*chain(*paths)], note))
+            answers = iter(
+                self._request(indexes[0], self._inputs[indexes[0]], [*chain(*paths)], [])
+            )
             for some in paths:
                 self._take(left[0], list(islice(answers, len(some))))
                 del left[0]
-            client.close()
         except Exception as error:
             text = _text_of(error)
             for index in left:
@@ -166,7 +158,25 @@ class _Fetcher:
                     _refuse(index, text)
                 else:
                     self._warn(index, f"{text}; using the original path")
-        self._waits[indexes[0]] = ""
+
+    def _request(
+        self, number: int, first: Input, paths: list[bytes], unneeded: list[bytes]
+    ) -> list[Answer]:
+        """Repeats a request that has failed while another job replaced the daemon."""
+        while True:
+            with Client() as client:
+                is_replaced = partial(client.connections.has_new_daemon, time.time())
+                request = Request(client.connections, paths)
+                request.on_progress = partial(self._note, number, GetTally())
+                try:
+                    answers = list(self._answers(client, first, request, unneeded))
+                    if all(each.cached for each in answers) or not is_replaced():
+                        return answers
+                except SwarmcacheError:
+                    if not is_replaced():
+                        raise
+                finally:
+                    self._waits[number] = ""
 
     def _note(self, request: int, tally: GetTally, progress: Progress) -> None:
         key, figures = (request, hasattr(progress, "unpacked_bytes")), tally.add(progress)
@@ -178,15 +188,18 @@ class _Fetcher:
         self._figures[key], self._waits[request] = figures, progress.waiting_for
 
     def _answers(
-        self, client: Client, first: Input, paths: list[bytes], note: Callable[[Progress], None]
+        self, client: Client, first: Input, request: Request, unneeded: list[bytes]
     ) -> Iterable[Answer]:
         options, stale_s = self._order.options, self._stale_s()
-        request = Request(client.connections, paths, None, note)
+        if first.kind is Kind.MOUNT:
+            request.options = DirectoryOptions(stale_s)
+            request.options.unneeded = unneeded
+            return get_answers(request)
         if first.kind is Kind.DATA:
             request.options = DirectoryOptions(stale_s, options.writable)
             return get_answers(request.replace(bundle=None))
         if first.is_environment:
-            return [client.env(first.path, None, note, max_stale_s=stale_s)]
+            return [client.env(first.path, None, request.on_progress, max_stale_s=stale_s)]
         from swarmcache.client.archives.get import get_extracted
         from swarmcache.client.archives.variants import SHARED, Writable
 
@@ -211,18 +224,20 @@ class _Fetcher:
         if each.kind is Kind.ARCHIVE and directories:
             with suppress(OSError):  # a chmod then counts as a change
                 mark_unpacked(directories[0], each, copy)
-        with self._linking:
-            for path in {p for a in cached for p in (os.fsencode(a), a.copy_path) if p}:
-                self._current.add(path)
-                send(messages.Cached(index, path, since_ns))
-        for answer in cached if self._order.hold and each.is_linked else ():
-            # The job names only a link. A copy that is open stays, also if the daemon restarts.
-            os.open(answer, os.O_RDONLY)
+        self._announce(index, cached, since_ns)
         is_bundle = may_be_bundle(each.path, None)
         if each.name and os.path.isfile(copy) and not (each.pinned or is_bundle):
             self._files[index] = cached[0]
         elif each.is_linked:
             self._link(index, copy)
+
+    def _announce(self, index: int, cached: Iterable[Answer], since_ns: int) -> None:
+        with self._linking:
+            for answer in cached:
+                sizes = {answer.copy_path: 0, os.fsencode(answer): answer.size_bytes}
+                for path in filter(None, sizes):
+                    self._current.add(path)
+                    send(messages.Cached(index, path, since_ns, sizes[path]))
 
     def _link_file(self, index: int, answer: Answer) -> None:
         """Hand over a file or a prefix. It comes last, since other inputs may be its neighbours."""
@@ -287,14 +302,11 @@ def _refuse(index: int, text: str) -> None:
 
 def main(parent: int, began_s: float) -> NoReturn:
     die_with(parent)
-    allow_descriptors()  # it may hold each file of a prefix
     order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Fetch)
     fetcher = _Fetcher(order, began_s)
     fetcher.run()
     time.sleep(_TICK_S)  # so that all that the job writes is later than the copies
     send(messages.Ready())
-    if order.hold:
-        sys.stdin.buffer.read()
     os._exit(0)
 
 

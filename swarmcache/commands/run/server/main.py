@@ -20,6 +20,7 @@ from swarmcache.base.units import HostPort, rounded_size
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.server.limits import shared_settings, space_settings
 from swarmcache.commands.run.server.log import FirstAttempts, start_logging
+from swarmcache.commands.run.server.members import follow_members
 from swarmcache.commands.run.server.network import Networks, find_tracker, next_join
 from swarmcache.commands.run.workspace.directories import Directories
 from swarmcache.config import Config, load
@@ -40,7 +41,6 @@ from swarmcache.tracker import Tracker
 _TRACKER_WAIT_MAX_S = 15.0
 # Enough to see that nodes read the same files, and few enough for one line of srun.
 _FILES_SAMPLED_MAX = 32
-_PATH_SHOWN_MAX_BYTES = 250  # also for one line of srun
 _LOOPBACK = Networks.only(Interface("", "127.0.0.1"))
 
 Result = TypeVar("Result")
@@ -80,11 +80,8 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
 
 
 def _announce(directories: Directories, networks: Networks, own: Interface) -> None:
-    base, best = directories.cache.parents[1], networks.best_first[0]
-    disk = os.statvfs(base)
-    shown = bytes(base)[:_PATH_SHOWN_MAX_BYTES].decode(errors="replace")
-    better = "" if best == own else best.name
-    send(messages.Chosen(shown, disk.f_bavail * disk.f_frsize, own.name, better))
+    best = networks.best_first[0]
+    send(directories.chosen(own.name, "" if best == own else best.name))
 
 
 def _networks_for_other_jobs(plan: Plan) -> Networks | None:
@@ -111,7 +108,7 @@ async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_f
     send(messages.Hello(socket.gethostname(), daemon.address.node))
     if (join := await _in_thread(next_join)) is None:
         os._exit(0)
-    daemon.shared.meet(join.tracker)
+    daemon.shared.meet(join.tracker or daemon.address.node)
     await _serve(daemon, directories, attempts, ready_fd)
 
 
@@ -132,6 +129,8 @@ def _options(
         "daemon.socket": directories.own / SWARM_SOCKET_NAME,
         "cache.dir": directories.cache,
     }
+    if directories.shared is not None:  # its own path may be too long for a socket
+        options["daemon.socket"] = f"/proc/self/fd/{directories.shared.fd}/{SWARM_SOCKET_NAME}"
     if plan.options.encrypt:
         options["cluster.encryption"] = "require"
     given = {".".join(key) for key in load_with_origins(options, os.environ).given}
@@ -160,6 +159,8 @@ async def _start(
     place: MeetingPlace | None,
 ) -> Daemon:
     job = JobOptions("cache.min_age" not in given, plan.editable, place)
+    if directories.shared is not None:
+        job = job._replace(start_s=min(directories.shared.starts_s(), default=0.0))
     daemon = Daemon(config, lifecycle.cluster_keyring(config), job=job)
     await daemon.start()
     if directories.in_memory:
@@ -181,8 +182,10 @@ async def _serve(
     earlier_files = _sample_of_files(daemon)
     send(messages.Serving())
     preparing = asyncio.create_task(_prepare(daemon, attempts, ready_fd))
+    following = asyncio.create_task(follow_members(daemon.cache, directories))
     await _end_of_stdin()
     preparing.cancel()
+    following.cancel()
     status = daemon.status()
     send(
         messages.Totals(
@@ -195,7 +198,7 @@ async def _serve(
     )
     if daemon.shared is not None:
         await daemon.shared.leave()
-    if directories.kept:
+    if directories.kept or (directories.shared and directories.shared.starts_s()[1:]):
         with suppress(TimeoutError):
             await asyncio.wait_for(daemon.stop(), lifecycle.END_S)
     os._exit(0)

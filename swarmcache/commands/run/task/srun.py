@@ -1,4 +1,4 @@
-"""The wrapper of srun: has each task enter the job's namespace before its program starts."""
+"""The wrapper of srun: each task enters the job's namespace, or its container gets the cache."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from swarmcache.commands import report
 from swarmcache.commands.run.task.enter import entering, execute, swarm_named_in
 from swarmcache.core.run.srun import UnknownOption, components
 
+BINDS_VARIABLE = "_SWARMCACHE_BINDS"  # SOURCE:DESTINATION,...
 # With these options or variables, srun does not simply run its program on the node's file system.
-_OPTIONS = (
-    *("multi-prog", "bcast", "jobid", "container", "container-image", "container-name"),
-    *("environment", "image", "uenv"),
+_OF_PYXIS = (
+    *("--container-image", "--container-name"),
+    *("$PYXIS_CONTAINER_IMAGE", "$PYXIS_CONTAINER_NAME"),
 )
-_VARIABLES = (
-    *("SLURM_BCAST", "SRUN_MULTI", "SLURM_CONTAINER", "SRUN_CONTAINER"),
-    *("PYXIS_CONTAINER_IMAGE", "PYXIS_CONTAINER_NAME"),
+_INDIRECT = (
+    *("--multi-prog", "--bcast", "--jobid", "--container", "--environment", "--image", "--uenv"),
+    *("$SLURM_BCAST", "$SRUN_MULTI", "$SLURM_CONTAINER", "$SRUN_CONTAINER"),
 )
 
 
@@ -38,25 +39,34 @@ def run_srun(srun: str, arguments: Sequence[str]) -> int:
 def rewritten(arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """The arguments for the real srun. Reports if they have to stay as they are."""
     words = list(arguments)
-    if not (swarm := swarm_named_in(environ)):
-        return words
+    swarm, binds = swarm_named_in(environ), environ.get(BINDS_VARIABLE, "")
     try:
         parts = components(words)
     except UnknownOption as error:
-        _report_unchanged(str(error))
+        if swarm:
+            _report_unchanged(str(error))
+        if binds and any(word.startswith("--container-") for word in words):
+            report(f"with {error}, add ${BINDS_VARIABLE} to --container-mounts yourself")
         return words
     for program, options in reversed(parts):
-        if program is None or _enters(words[program:]):
+        if program is None:
             continue
         if "jobid" in options and words[options["jobid"]].split("=")[-1] in swarm.split("-"):
             del options["jobid"]
-        causes = [f"--{each}" for each in _OPTIONS if each in options]
-        if causes := causes + [f"${each}" for each in _VARIABLES if environ.get(each)]:
-            _report_unchanged(causes[0])
-            continue
-        # srun searches its own PATH, which --export may keep from the task.
-        found = shutil.which(words[program], path=environ.get("PATH")) or words[program]
-        words[program : program + 1] = [*entering(swarm), found]
+        given = {*(f"--{it}" for it in options), *(f"${it}" for it in environ if environ[it])}
+        if swarm and not _enters(words[program:]):
+            if causes := given & {*_OF_PYXIS, *_INDIRECT}:
+                _report_unchanged(min(causes))
+            else:  # srun searches its own PATH, which --export may keep from the task
+                found = shutil.which(words[program], path=environ.get("PATH")) or words[program]
+                words[program : program + 1] = [*entering(swarm), found]
+        if binds and given & {*_OF_PYXIS}:
+            if "container-mounts" in options:
+                words[options["container-mounts"]] += f",{binds}"
+            else:  # pyxis ignores its variable if the option is given
+                mounts = ",".join(filter(None, [environ.get("PYXIS_CONTAINER_MOUNTS"), binds]))
+                end = program - (words[program - 1 : program] == ["--"])
+                words.insert(end, f"--container-mounts={mounts}")
     return words
 
 

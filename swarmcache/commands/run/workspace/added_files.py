@@ -66,7 +66,8 @@ class Search:
         self, copies: Sequence[Copy], links: Sequence[bytes], editable: bytes, began_ns: int
     ) -> None:
         self._roots = {copy.path: copy for copy in copies}
-        data = [copy for copy in copies if not copy.input.is_environment]
+        data = [copy for copy in copies if copy.input.kind in (Kind.DATA, Kind.ARCHIVE)]
+        self._unsearched = {*self._roots} - {copy.path for copy in data}
         self._named = {copy.path: copy for copy in data if copy.input.is_linked}
         # The job reaches the copy of a ``--prefetch`` path if that lies beside one of its own.
         parents = tuple({os.path.dirname(path) + b"/" for path in self._named})
@@ -143,7 +144,7 @@ class Search:
 
     def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
         """The files that the job has written in any other copy."""
-        skipped = {*self._given, *(p for p, c in self._roots.items() if c.input.is_environment)}
+        skipped = {*self._given, *self._unsearched}
         for path, status in self._walk(top, lambda path: path not in skipped):
             if (
                 stat.S_ISREG(status.st_mode)

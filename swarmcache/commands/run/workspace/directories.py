@@ -4,6 +4,7 @@
     /var/tmp/STABLE.paths   the ``links`` to the job's inputs
     /var/tmp/NAME.paths     the same, for a job whose nodes differ in STABLE
     BASE/STABLE.cache       the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
+    BASE/SHARED.cache       in its place, the ``node_cache`` of ``--share``
     BASE/NAME.cache         unused; if it exists already, another node of the job shares BASE
 
 NAME is unique to the swarm. STABLE has the lowest number that no other job of the user has on this
@@ -17,22 +18,25 @@ from __future__ import annotations
 import fcntl
 import itertools
 import os
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmcache.base.locations import SWARMS_DIRS, find_config_file, swarm_prefix
+from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, find_config_file, swarm_prefix
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
 from swarmcache.commands.run.workspace import places
 from swarmcache.commands.run.workspace.leftovers import CACHE_BASE_LINK
+from swarmcache.commands.run.workspace.node_cache import NodeCache
 from swarmcache.commands.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
 from swarmcache.commands.run.workspace.removal import remove_tree
 from swarmcache.errors import ConfigError, DirectoryUnusable
-from swarmcache.protocol.run import Plan
+from swarmcache.protocol.run import PROTOCOL, Chosen, Plan
 from swarmcache.storage.fs.own_directory import open_own_directory
 
 _CACHE_SUFFIX = ".cache"
+_PATH_SHOWN_MAX_BYTES = 250  # for one line of srun
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,15 +47,21 @@ class Directories:
     cache: Path
     kept: bool
     in_memory: bool
+    shared: NodeCache | None = None
+
+    def chosen(self, interface: str = "", better: str = "") -> Chosen:
+        disk = os.statvfs(base := self.cache.parents[1])
+        shown = bytes(base)[:_PATH_SHOWN_MAX_BYTES].decode(errors="replace")
+        return Chosen(shown, disk.f_bavail * disk.f_frsize, interface, better)
 
 
-def cache_bases(
-    plan: Plan, environ: Mapping[str, str], *, lasting: bool = False
-) -> list[places.Place]:
-    """The places for the cache, best first. ``lasting``: choose as for ``--keep-cache``."""
+def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    """The places for the cache, best first."""
     usable = [each for each in places.cache_candidates(plan.job, environ) if not each.problem]
-    keep = lasting or plan.options.keep_cache
-    return [*_chosen(plan, environ), *places.best_first(usable, keep=keep)]
+    usable = places.best_first(usable, keep=plan.options.keep_cache)
+    if plan.shares_cache:  # the first job's copies may have left another disk with more room
+        usable.sort(key=lambda each: not os.path.lexists(each.path / _shared_name(plan)))
+    return [*_chosen(plan, environ), *usable]
 
 
 def make_directories(
@@ -67,6 +77,11 @@ def make_directories(
     """
     if (own := _temporary(parents, plan.name, "", stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+    # Memory is charged to the job that has filled it, so each job must have its own.
+    if plan.shares_cache and bases and not bases[0].in_memory:
+        with suppress(OSError, DirectoryUnusable):
+            if shared := _shared(plan, own[1], bases[0], stack):
+                return shared
     if plan.options.keep_cache and bases and (kept := _kept(bases[0], plan.name, is_needed, stack)):
         return Directories(own[1], kept / "files", True, bases[0].in_memory)
     if (cache := _temporary(bases, plan.name, _CACHE_SUFFIX, stack)) is None:
@@ -76,6 +91,30 @@ def make_directories(
     (own[1] / CACHE_BASE_LINK).symlink_to(cache[0].path.absolute())
     files = stable_directory(cache[0].path, _CACHE_SUFFIX, plan.name, stack) / "files"
     return Directories(own[1], files, False, cache[0].in_memory)
+
+
+def _shared_name(plan: Plan) -> str:
+    return f"{swarm_prefix(os.geteuid())}shared{_checksum(plan)}{_CACHE_SUFFIX}"
+
+
+def _checksum(plan: Plan, host: str = "") -> str:
+    """The same for the jobs that can use each other's daemon."""
+    swarm = ascii((PROTOCOL, plan.meeting_root, plan.options.share, host))
+    return f"{zlib.crc32(swarm.encode()):08x}{plan.options.encrypt:d}"
+
+
+def _shared(plan: Plan, own: Path, base: places.Place, stack: ExitStack) -> Directories | None:
+    """Join the node's cache of the job's ``--share`` name. Raises DirectoryUnusable, OSError."""
+    key = _checksum(plan, os.uname().nodename)  # other nodes may see the base too
+    for kept in (True, False) if plan.options.keep_cache else (False,):
+        path = base.path / (places.kept_name() if kept else _shared_name(plan))
+        if (cache := NodeCache(path, key, plan.name, kept=kept)).join(stack):
+            if plan.options.keep_cache:
+                _warn_unless_kept(base, taken=kept)
+            (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
+            (own / SWARM_SOCKET_NAME).symlink_to(path / SWARM_SOCKET_NAME)
+            return Directories(own, path / "files", kept, False, cache)
+    return None
 
 
 def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
@@ -143,15 +182,19 @@ def stable_directory(parent: Path, suffix: str, swarm: str, stack: ExitStack) ->
 
 def _kept(base: places.Place, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> Path | None:
     path = base.path / places.kept_name()
-    if not _take_over(path, swarm, is_needed, stack):
+    _warn_unless_kept(base, taken=(taken := _take_over(path, swarm, is_needed, stack)))
+    return path if taken else None
+
+
+def _warn_unless_kept(base: places.Place, *, taken: bool) -> None:
+    if not taken:
+        path = base.path / places.kept_name()
         send_problem(f"another job uses {path}, so this job's cache is not kept")
-        return None
-    if base.per_job:
+    elif base.per_job:
         send_problem(
             f"the cache is not kept if the scheduler removes {base.path} with the job:"
             " name a lasting directory with --cache-dir"
         )
-    return path
 
 
 def _take_over(path: Path, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> bool:

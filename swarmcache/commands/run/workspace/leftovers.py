@@ -65,7 +65,7 @@ def claim(
         for name in names:
             with suppress(OSError):
                 if _lock_if_left_over(place / name, locks, is_needed):
-                    claimed.append(_renamed(place / name))
+                    claimed.append(renamed(place / name))
                     if (base := (claimed[-1] / CACHE_BASE_LINK).readlink()) not in places:
                         places.append(base)
     return claimed
@@ -75,6 +75,12 @@ def remove(claimed: Sequence[Path], on_progress: Callable[[], None] = lambda: No
     """The links go last, so that the next attempt finds the rest if this one is killed too."""
     for path in sorted(claimed, key=lambda path: os.path.lexists(path / CACHE_BASE_LINK)):
         remove_tree(path, on_progress)
+
+
+def remove_files(paths: Iterable[bytes]) -> None:
+    for path in paths:
+        with suppress(OSError):
+            os.unlink(path)
 
 
 def names_of_swarms(parent: Path, uid: int) -> list[str]:
@@ -109,7 +115,7 @@ def _lock_if_left_over(path: Path, locks: ExitStack, is_needed: IsNeeded) -> boo
         return True
 
 
-def _renamed(path: Path) -> Path:
+def renamed(path: Path) -> Path:
     """The new name has a dot, so that no client looks for a socket there."""
     name = f"{swarm_prefix(os.geteuid())}{os.urandom(4).hex()}{_CLAIMED_SUFFIX}"
     try:

@@ -24,6 +24,9 @@ from collections.abc import Mapping, Sequence
 
 from swarmcache.protocol.run import Input, Kind
 
+# Leads to the node's cache, or else to the directory of links itself; see ``handover.binds``.
+CACHE_LINK = b".swarmcache-cache"
+
 
 def path_for_job(directory: bytes, each: Input) -> bytes:
     """The path of an input, given a node's directory of links."""
@@ -34,10 +37,18 @@ def path_for_job(directory: bytes, each: Input) -> bytes:
 
 def point_at_originals(directory: bytes, inputs: Sequence[Input]) -> None:
     """Raises OSError."""
+    point_at_cache(directory, b".")
     for each in inputs:
         if each.name and each.original is not None:
             _point(directory, each, each.original)
     _update_hub_cache(directory, inputs, {})
+
+
+def point_at_cache(directory: bytes, cache: bytes) -> None:
+    """Raises OSError."""
+    link = os.path.join(directory, CACHE_LINK)
+    os.symlink(cache, link + b".new")
+    os.rename(link + b".new", link)
 
 
 def point_at_copy(

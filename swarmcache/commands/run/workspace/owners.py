@@ -13,12 +13,15 @@ from functools import cache
 from pathlib import Path
 
 from swarmcache.base.locations import job_of_swarm, jobs_of
+from swarmcache.base.locks import is_locked
 from swarmcache.base.procfs import Process
 from swarmcache.commands.run.job_processes import JobProcesses, names_swarm
 from swarmcache.commands.slurm_queries import has_state
 
 # A symbolic link, because that is created in one step, and on most full disks too.
 _OWNER_LINK = ".owner"
+# In a ``node_cache``: followed by a key, a dash and the name of a swarm.
+MEMBER_PREFIX = ".member-"
 _UNFINISHED_STATES = "RUNNING,SUSPENDED,STOPPED,SIGNALING,RESIZING"
 
 # Given the name of a swarm whose agent is gone: whether its directories must stay.
@@ -45,9 +48,22 @@ def owner_of(directory_fd: int) -> str | None:
 
 
 def is_reserved(directory_fd: int, is_needed: IsNeeded) -> bool:
-    """Whether a directory whose lock was free must stay with its owner's job. Raises OSError."""
+    """Whether a directory whose lock was free must stay with a job. Raises OSError."""
+    return bool(reservations(directory_fd, is_needed))
+
+
+def reservations(directory_fd: int, is_needed: IsNeeded) -> list[str]:
+    """The marks of the jobs that need a directory. Removes ended members. Raises OSError."""
     owner = owner_of(directory_fd)
-    return owner is not None and is_needed(owner)
+    found = [_OWNER_LINK] if owner is not None and is_needed(owner) else []
+    for name in os.listdir(directory_fd):
+        if name.startswith(MEMBER_PREFIX):
+            if is_locked(name, directory_fd) or is_needed(name.split("-", 2)[-1]):
+                found.append(name)
+            else:
+                with suppress(FileNotFoundError):
+                    os.unlink(name, dir_fd=directory_fd)
+    return found
 
 
 def needed_unless_of(ended_job: str) -> IsNeeded:

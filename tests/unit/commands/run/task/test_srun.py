@@ -44,3 +44,18 @@ def test_arguments_that_it_cannot_change_are_passed_on_with_a_message(option, ca
 
 def test_a_job_that_was_submitted_from_inside_is_left_alone():
     assert rewritten(["train"], JOB | {"SLURM_JOB_ID": "8"}) == ["train"]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("--container-image=x --container-mounts=/a ls", "--container-mounts=/a,/c:/c ls"),
+        ("--container-name=x --container-mounts /a ls", "--container-mounts /a,/c:/c ls"),
+        ("--container-image=x -- ls", "--container-mounts=/b,/c:/c -- ls"),
+        ("-n2 ls --container-image=x", "ls --container-image=x"),
+    ],
+)
+def test_a_container_of_pyxis_gets_the_cache_besides_its_own_mounts(line, expected):
+    environ = {"_SWARMCACHE_BINDS": "/c:/c", "PYXIS_CONTAINER_MOUNTS": "/b"}
+
+    assert rewritten(line.split(), environ)[1:] == expected.split()

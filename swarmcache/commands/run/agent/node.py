@@ -1,0 +1,170 @@
+"""What an agent runs on its node: the links, the namespace, the server and the fetcher."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from contextlib import ExitStack, suppress
+
+from swarmcache.base.copies import user_directory_of
+from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
+from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
+from swarmcache.commands.run.agent.saving import save_added_files
+from swarmcache.commands.run.agent.server_process import ServerProcess
+from swarmcache.commands.run.reports import send, send_problem
+from swarmcache.commands.run.running_daemon import (
+    UNCOVERED,
+    has_permanent_daemon,
+)
+from swarmcache.commands.run.workspace import leftovers, links
+from swarmcache.commands.run.workspace.added_files import Copy, Search
+from swarmcache.commands.run.workspace.directories import Directories, cache_bases, make_directories
+from swarmcache.commands.run.workspace.link_directories import make_links
+from swarmcache.commands.run.workspace.node_cache import NodeCache
+from swarmcache.commands.run.workspace.owners import needed_by_jobs
+from swarmcache.commands.run.workspace.places import socket_places
+from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Plan
+
+_HELD_FD_MIN = 1024  # leaves the descriptors that ``select`` can watch
+
+
+class Node:
+    """A node without a server still has the rest.
+
+    ``has_daemon``: the permanent one, another job's, or the server until it exits.
+    """
+
+    def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
+        self._plan, self._environ, self.has_daemon = plan, dict(os.environ), has_daemon
+        self._fetcher = FetcherProcess(self._on_copy)
+        bases = cache_bases(plan, os.environ) if plan.daemons else []
+        parents, is_needed = socket_places(), needed_by_jobs(plan.name)
+        searched = [each.path for each in parents + bases]
+        leftovers.remove_in_background(searched, plan.name, is_needed, stack)
+        self._links = make_links(plan, parents, stack)
+        send(messages.Linked(list(map(os.fsdecode, self._links))))
+        self.server: ServerProcess | None = None
+        self._shared: NodeCache | None = None
+        self._is_guest = False  # it has begun with another job's daemon
+        self._caches: list[bytes] = []
+        self._editable, self._began_ns = b"", time.time_ns()
+        if plan.daemons:
+            # If no daemon comes up, the client must not turn to that of another run.
+            self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
+            if plan.options.encrypt and has_permanent_daemon():
+                send_problem(UNCOVERED)
+            try:
+                self._use(make_directories(plan, parents, bases, is_needed, stack))
+            except (SwarmcacheError, OSError) as error:
+                send_problem(str(error), fatal=True)
+        elif not has_daemon:
+            send_problem("its permanent daemon does not answer", fatal=True)
+        if plan.options.mounts and self._links:
+            _hold_namespace(self._links[-1], stack)
+
+    def _use(self, directories: Directories) -> None:
+        self._directories, self._shared = directories, directories.shared
+        self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
+        if self._shared is not None:
+            standby = os.open(directories.own / STANDBY_NAME, os.O_RDWR | os.O_CREAT, 0o600)
+            fcntl.flock(standby, fcntl.LOCK_EX)
+            self._is_guest = not self._shared.lead()
+        if self._is_guest:
+            send(directories.chosen())
+        else:
+            self.server = ServerProcess(self._plan, directories)
+        self.has_daemon, cache = True, directories.cache.resolve()
+        self._editable = bytes(cache) if self._plan.editable else b""
+        self._announce_cache(bytes(cache.parent))
+
+    @property
+    def fetched(self) -> bool:
+        return self._fetcher.done
+
+    @property
+    def fds(self) -> list[int]:
+        """Call ``advance`` when one of these is readable."""
+        if self.server is None or self._fetcher.started:
+            return self._fetcher.fds
+        return [self.server.ready_fd]
+
+    def tell(self, order: messages.Join) -> None:
+        if self.server is not None and not self._is_guest:
+            self.server.tell(order)
+
+    def advance(self) -> None:
+        had_fetched = self.fetched
+        self._watch_daemon()
+        starting = self.server is not None and self.has_daemon and not self.server.is_ready()
+        if not (starting or self._fetcher.started):
+            plan = self._plan
+            order = messages.Fetch(plan.options, self._links, plan.editable, self.has_daemon)
+            self._fetcher.start(order, self._environ)
+        self._fetcher.advance()
+        if self._shared is not None and self.fetched and not had_fetched:
+            self._shared.settle()
+
+    def _watch_daemon(self) -> None:
+        """Take over from another job. Each job tries once, and leaves it to the others then."""
+        if self.server is not None:
+            self.has_daemon = not self.server.check()
+        elif self._shared is not None and self.has_daemon and self._shared.lead():
+            try:
+                self.server = ServerProcess(self._plan, self._directories)
+                self.server.tell(messages.Join(""))
+            except OSError as error:
+                self.has_daemon = False
+                send_problem(str(error), fatal=True)
+        if not self.has_daemon:
+            self._resign()
+
+    def _resign(self) -> None:
+        if self._shared is not None:
+            self._shared.resign()
+            leftovers.remove_files([bytes(self._directories.own / STANDBY_NAME)])
+
+    def _on_copy(self, copy: Copy) -> None:
+        """A job's own daemon evicts nothing that it has given. Any other spares what is open."""
+        if self._shared or (copy.input.is_linked and not self._plan.daemons):
+            with suppress(OSError):
+                fd = os.open(copy.path, os.O_RDONLY)
+                fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _HELD_FD_MIN)
+                os.close(fd)
+        if not any(copy.path.startswith(each + b"/") for each in self._caches):
+            self._announce_cache(user_directory_of(copy.path))
+
+    def _announce_cache(self, cache: bytes) -> None:
+        if cache:
+            with suppress(OSError):
+                for directory in () if self._caches else self._links:
+                    links.point_at_cache(directory, cache)
+            self._caches.append(cache)
+            send(messages.Storing(cache))
+
+    def stop(self, wait_max_s: float) -> None:
+        """The daemon serves until the added files are saved."""
+        self._fetcher.close()
+        search = Search(self._fetcher.copies, self._links, self._editable, self._began_ns)
+        save_added_files(self._plan, search, self._environ, self._on_saved, self._watch_daemon)
+        if self._is_guest:
+            send(messages.Totals(0, 0, self._fetcher.size_bytes, 0, []))
+        if self.server is not None:
+            self.server.stop(wait_max_s)
+        self._resign()
+
+    def _on_saved(self, paths: list[bytes]) -> None:
+        """In a kept cache the next job would find them, however the originals have changed."""
+        if self._shared is not None:
+            self._shared.remove_in_the_end(paths)
+        elif self._plan.daemons and self._plan.options.keep_cache:
+            leftovers.remove_files(paths)
+
+
+def _hold_namespace(directory: bytes, stack: ExitStack) -> None:
+    from swarmcache.commands.run.mounts import namespace
+
+    if obstacle := namespace.create(os.fsdecode(directory), stack):
+        send_problem(f"--mount: {obstacle}, so the job reads the originals: use --data and --env")

@@ -1,0 +1,122 @@
+"""Overlapping jobs of `run --share` on this machine, which use one cache and one daemon."""
+
+import os
+import random
+import signal
+import subprocess
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from swarmcache.base.procfs import processes_of
+from tests.integration.run.test_run_inputs import SWARMCACHE, pack
+from tests.support.box import wait_until
+
+pytestmark = pytest.mark.slow
+
+
+class Job:
+    """A shell under `run`."""
+
+    def __init__(self, process):
+        self.process = process
+
+    def ask(self, line):
+        print(f'echo "$({line})"', file=self.process.stdin, flush=True)
+        return self.process.stdout.readline().strip()
+
+    def end(self):
+        _, said = self.process.communicate()
+        assert self.process.returncode == 0, said
+        return said
+
+    def kill(self):
+        """As a scheduler does, without time to clean up."""
+        pids = [each.pid for each in processes_of(os.geteuid()) if each.session == self.process.pid]
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        self.process.wait()
+
+
+@pytest.fixture
+def start(tmp_path):
+    environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": "/no/daemon", "HOME": str(tmp_path)}
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    (tmp_path / "set").mkdir()
+    for name in ("model", "shard", "set/a"):
+        (tmp_path / name).write_text(name)
+
+    def start(*options, wait=True):
+        words = [SWARMCACHE, "run", "--share=s", "--interface=lo", "--cache-dir=cache", *options]
+        process = subprocess.Popen(
+            [*words, "sh"], env=environ, cwd=tmp_path, text=True, start_new_session=True, **pipes
+        )
+        job = Job(stack.enter_context(process))
+        assert not wait or job.ask("echo up") == "up", process.stderr.read()
+        return job
+
+    with ExitStack() as stack:
+        yield start
+
+
+def test_a_job_keeps_its_copies_when_another_ends_whose_own_are_freed(start, tmp_path):
+    first = start("--prefetch=model", "--prefetch=set", "--prefetch=shard")
+    shard, second = first.ask("swarmcache get shard"), start()
+    copies = [second.ask(f"swarmcache get {name}") for name in ("model", "set")]
+    assert first.ask("swarmcache get model") == copies[0] != str(tmp_path / "model")
+
+    first.end()
+    wait_until(lambda: not os.path.exists(shard), 60, "the removal of the first job's shard")
+
+    assert second.ask(f"cat {copies[0]} {copies[1]}/a") == "modelset/a"
+    assert second.ask("swarmcache get shard") == shard
+    second.end()
+    assert os.listdir(tmp_path / "cache") == []
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_jobs_start_end_and_are_killed_in_any_order(start, tmp_path, seed):
+    rng, options = random.Random(seed), ["--data=M=model", "--data=S=set", "--extract=I=images.tar"]
+    pack(tmp_path)
+    jobs = [start(*options), start(*options)]
+    inode = jobs[0].ask("stat -c %i $M")
+    for step in range(4):
+        leaving = jobs.pop(rng.randrange(2) if step else 0)
+        jobs.append(start(*options, wait=False))
+        (leaving.kill if (seed + step) % 2 else leaving.end)()
+
+        for job in jobs:
+            assert job.ask("stat -c %i $(swarmcache get model)") == inode
+            assert job.ask("cat $M $S/a $I/image") == "modelset/apixels"
+
+    assert not any("original" in job.end() for job in jobs)
+    assert os.listdir(tmp_path / "cache") == []
+
+
+def test_added_files_are_saved_and_leave_a_kept_cache_with_its_last_job(start, tmp_path):
+    first, second = (start("--keep-cache", "--data=S=set") for _ in range(2))
+    second.ask("echo 1 >$S/index")
+
+    assert "not kept" not in first.end()
+    assert second.ask("echo 2 >>$S/index; xargs <$S/index") == "1 2"
+    assert "the job wrote 'index'" in second.end()
+
+    assert "1\n2\n" in [each.read_text() for each in tmp_path.glob("swarmcache-saved-*/*/S/index")]
+    assert start("--keep-cache", "--data=S=set").ask("ls $S | xargs") == "a"
+
+
+def test_a_later_wave_accepts_the_scan_of_an_earlier_one(start, tmp_path):
+    options = ["--keep-cache", "--max-stale=1h", "--data=S=set"]
+    start(*options).end()
+    (tmp_path / "set/a").write_text("only a scan would find this")
+
+    assert start(*options).ask("cat $S/a") == "set/a"
+
+
+@pytest.mark.parametrize("option", ["--writable=a", "--share=other", "--encrypt"])
+def test_some_jobs_have_a_cache_of_their_own(start, option):
+    first, second = start("--data=S=set"), start("--data=S=set", option)
+
+    assert first.ask("realpath $S") != second.ask("realpath $S")
