@@ -16,7 +16,7 @@ from swarmcache.core.run.networks import Interface, ranked
 from swarmcache.errors import LocalError
 from swarmcache.runtime.lifecycle import bind
 
-_SIOCGIFFLAGS, _SIOCGIFADDR, _IFF_RUNNING = 0x8913, 0x8915, 0x40
+_SIOCGIFFLAGS, _SIOCGIFADDR, _IFF_UP = 0x8913, 0x8915, 0x1
 _SYSFS = Path("/sys/class/net")
 
 
@@ -92,8 +92,11 @@ def _speed_mbit(entry: Path) -> int | None:
 
 
 def _has_link(interface: str) -> bool:
+    """Not by IFF_RUNNING, which lags a second behind a new link, such as a container's."""
     with suppress(OSError):
-        return bool(struct.unpack_from("H", _ask(interface, _SIOCGIFFLAGS), 16)[0] & _IFF_RUNNING)
+        return (_SYSFS / interface / "carrier").read_text() == "1\n"
+    with suppress(OSError):
+        return bool(struct.unpack_from("H", _ask(interface, _SIOCGIFFLAGS), 16)[0] & _IFF_UP)
     return False
 
 
