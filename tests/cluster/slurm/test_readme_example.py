@@ -83,7 +83,7 @@ def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_clean
         assert text.startswith(f"{conda}/swarmcache\n")
         assert len(copies_in(text, snapshot)) == 2, text
         assert len(re.findall(rf"(?m)^{SCRATCH}/.*/venvs/train/.* pixels$", text)) == 2, text
-        assert not re.search("swarmcache: (?!copying to 2 nodes)", text), text
+        assert not re.search("swarmcache: (?!copying to 2 nodes|cache in /)", text), text
         assert [site.box.file_server.bytes_read(file) for file in files] == [*SIZES.values()]
         for node in site.box.nodes:
             assert text_of(work / f"log.{node.name}") == "saved\n"
@@ -122,7 +122,9 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
 
         assert len(re.findall(rf"^/var/tmp/.*{MODEL}$", job.output(), re.MULTILINE)) == 2
         assert served_bytes == sum(SIZES.values())
-        assert re.fullmatch("swarmcache: 2 nodes got 3.0 MiB from the file server.*\n", job.stderr)
+        choices, summary = job.stderr.splitlines()
+        assert choices.startswith("swarmcache: cache in /var/tmp (")
+        assert summary.startswith("swarmcache: 2 nodes got 3.0 MiB from the file server")
         for node in ("n1", "n2"):
             guest.run(f"cmp /export/models/llama/weights /export/job/checkpoint.{node}")
             assert guest.run(f"cat /export/job/log.{node}") == "saved"
