@@ -37,7 +37,7 @@ from swarmcache.commands.doctor.findings import (
     name_list,
 )
 from swarmcache.commands.doctor.head_checks import check_head, daemon_traces, is_head
-from swarmcache.commands.doctor.job_checks import check_job
+from swarmcache.commands.doctor.job_checks import check_job, check_namespaces
 from swarmcache.commands.doctor.mount_checks import check_mounts
 from swarmcache.commands.doctor.running_checks import check_running_settings
 from swarmcache.config import Config
@@ -68,7 +68,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     config = loaded.config
     report.add(Finding(each.problem, each.place, each.remedy) for each in loaded.warnings)
     where = str(config.file) if config.file else "no file: all settings have their defaults"
-    report.add([Note("the source of the settings", where)])
+    report.add([Note("the source of the settings", where), *check_namespaces()])
     status: Document | None = None
     listener_uid: int | None = None
     daemon_uid: int | None = None

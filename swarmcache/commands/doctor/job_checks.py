@@ -11,6 +11,7 @@ from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.units import rounded_size
 from swarmcache.commands import interfaces
 from swarmcache.commands.doctor.findings import Found, Note, name_list
+from swarmcache.commands.run.mounts import namespace
 from swarmcache.commands.run.workspace import places
 from swarmcache.config import Config
 from swarmcache.core.run.networks import ranked
@@ -23,6 +24,11 @@ def check_job(config: Config) -> Found:
     if (job := job_of(os.environ)) != NO_JOB:
         yield from _check_disk(config.run.cache_dir, job)
         yield from _check_network(config.run.interface)
+
+
+def check_namespaces() -> Found:
+    if obstacle := namespace.obstacle():
+        yield Note(f"run --mount has no effect: {obstacle}; use --data and --env", "this node")
 
 
 def _check_disk(setting: str | None, job: str) -> Found:

@@ -235,6 +235,7 @@ def test_without_user_namespaces_the_job_reads_the_originals_and_nothing_is_copi
     (line,) = (each for each in done.stderr.splitlines() if "--mount" in each)
     assert "turned off" in line and "--data and --env" in line
     assert "got 0 B from the file server" in done.stderr
+    assert "--mount has no effect" in on_node_with(limit, tmp_path, "swarmcache doctor").stdout
 
 
 def test_programs_stay_the_originals_if_the_cache_cannot_run_them(tmp_path):

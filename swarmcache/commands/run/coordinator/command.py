@@ -32,8 +32,8 @@ CacheDirOption = Annotated[
     str | None,
     typer.Option(
         metavar="DIR",
-        help="Put the cache below DIR. Default: $SLURM_TMPDIR, $TMPDIR, /tmp or /var/tmp, if it is"
-        " on a local disk.",
+        help="Put the cache below DIR. Default: run.cache_dir, the job's scratch directory, or the"
+        " usual local one with the most room.",
     ),
 ]
 PrefetchOption = Annotated[
@@ -65,7 +65,11 @@ KeepCacheOption = Annotated[
 ]
 InterfaceOption = Annotated[
     str | None,
-    typer.Option(metavar="NAME", help="The network interface between the nodes, such as ib0."),
+    typer.Option(
+        metavar="NAME",
+        help="The network interface between the nodes, such as ib0. Default: the fastest that"
+        " connects them; with --share, run.interface or that of the host name.",
+    ),
 ]
 StartTimeoutOption = Annotated[
     float, timeout_option("Stop waiting for a node that is silent so long.", min_s=1)
