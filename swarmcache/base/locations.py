@@ -23,6 +23,7 @@ SWARMS_DIRS = ("/var/tmp", "/tmp", "/dev/shm")  # noqa: S108
 SWARM_SOCKET_NAME = "daemon.sock"
 # Beside that socket. While this file is locked, a daemon that is absent is about to be replaced.
 STANDBY_NAME = "standby"
+SHARE_NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.+-]{0,99}"  # of ``--share``; it becomes a file name
 NO_JOB = "none"
 # In the environment of a job with ``run --mount``: the name of its swarm.
 MOUNTS_VARIABLE = "_SWARMCACHE_MOUNTS"

@@ -26,10 +26,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
+from swarmcache.base.locations import SHARE_NAME_PATTERN
 from swarmcache.core.sharing import VACANT, Term
 from swarmcache.errors import DirectoryUnusable
 
-NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.+-]{0,99}")
+NAME = re.compile(SHARE_NAME_PATTERN)
 SECRET_BYTES = 32
 # A name is removed this long after its last election. If it is still in use, its tracker puts the
 # term back.

@@ -5,8 +5,8 @@ The daemons do the rest (``daemon/cluster/sharing.py``).
 
 from __future__ import annotations
 
-import hmac
 import os
+import re
 import select
 import signal
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.base.locations import NO_JOB
+from swarmcache.base.locations import NO_JOB, SHARE_NAME_PATTERN
 from swarmcache.commands import BadOption, report
 from swarmcache.commands.run.processes import die_with
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
@@ -36,13 +36,10 @@ class _Found(msgspec.Struct):
 
 def checked_name(name: str | None) -> str | None:
     """Raises BadOption."""
-    if name is not None:
-        from swarmcache.storage.meeting_place import NAME
-
-        if not NAME.fullmatch(name):
-            raise BadOption(
-                "--share", "expected up to 100 letters, digits and _.+-, starting with none of .+-"
-            )
+    if name is not None and not re.fullmatch(SHARE_NAME_PATTERN, name):
+        raise BadOption(
+            "--share", "expected up to 100 letters, digits and _.+-, starting with none of .+-"
+        )
     return name
 
 
@@ -52,7 +49,7 @@ def shared(plan: Plan, name: str, environ: Mapping[str, str], timeout_s: float) 
     if not os.path.isabs(state):
         state = os.path.expanduser("~/.local/state")
     root = os.path.join(state, "swarmcache", "share")
-    found = _visit(root, timeout_s)
+    found = _visit(root, name, timeout_s)
     if found.problem:
         report(f"{ALONE}: {found.problem}")
         return plan
@@ -61,8 +58,7 @@ def shared(plan: Plan, name: str, environ: Mapping[str, str], timeout_s: float) 
             f"--share: {root} is on a local disk, so jobs on other nodes may not find this one:"
             f" {_ELSEWHERE}"
         )
-    secret = hmac.new(found.secret, name.encode(), "sha256").hexdigest().encode()
-    return msgspec.structs.replace(plan, secret=secret, meeting_root=os.fsencode(root))
+    return msgspec.structs.replace(plan, secret=found.secret, meeting_root=os.fsencode(root))
 
 
 def advice_to_array(environ: Mapping[str, str]) -> str:
@@ -76,14 +72,14 @@ def advice_to_array(environ: Mapping[str, str]) -> str:
     return ""
 
 
-def _visit(root: str, timeout_s: float) -> _Found:
+def _visit(root: str, name: str, timeout_s: float) -> _Found:
     """In a child, because only a fatal signal ends a wait for a hung file server."""
     if not os.path.isabs(root):
         return _Found(problem=f"there is no home directory for the meeting place: {_ELSEWHERE}")
     result, result_end = os.pipe()
     parent, child = os.getpid(), os.fork()
     if child == 0:
-        _visit_as_child(root, parent, result_end)
+        _visit_as_child(root, name, parent, result_end)
     os.close(result_end)
     with open(result, "rb") as pipe:
         if not select.select([pipe], [], [], min(timeout_s, _WAIT_MAX_S))[0]:
@@ -97,23 +93,25 @@ def _visit(root: str, timeout_s: float) -> _Found:
     return msgspec.msgpack.decode(data, type=_Found)
 
 
-def _visit_as_child(root: str, parent: int, result_fd: int) -> NoReturn:
+def _visit_as_child(root: str, name: str, parent: int, result_fd: int) -> NoReturn:
     try:
         die_with(parent)
         for fd in {0, 1, 2} - {result_fd}:  # a hung process must not keep the job's pipes open
             os.dup2(os.open(os.devnull, os.O_RDWR), fd)
-        found = _read(root)
+        found = _read(root, name)
         found.problem = found.problem.encode(errors="replace").decode()
         os.write(result_fd, msgspec.msgpack.encode(found))
     finally:
         os._exit(0)
 
 
-def _read(root: str) -> _Found:
+def _read(root: str, name: str) -> _Found:
+    import hmac  # only the child pays for these modules
+
     from swarmcache.storage.meeting_place import read_secret
 
     try:
-        secret = read_secret(root)
+        secret = hmac.new(read_secret(root), name.encode(), "sha256").hexdigest().encode()
         with closing(MountTable()) as table:
             mount = find_mount(table.current(), os.fsencode(os.path.realpath(root)))
     except SwarmcacheError as error:
