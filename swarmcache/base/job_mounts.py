@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.locations import SWARMS_DIRS
+from swarmcache.base.locations import MOUNTS_VARIABLE, SWARMS_DIRS
 
 # In a job's directory of links. The record is a symbolic link to "PID NAMESPACE".
 RECORD = ".swarmcache-namespace"
-# The mount points, and then the directories that they stand for with a final slash. NUL ends each.
-POINTS = ".swarmcache-mounts"
+# Entries "MODE PATH", each ended by NUL: the mount points with the modes of their originals, and
+# with a final slash the directories that were named.
+_POINTS = ".swarmcache-mounts"
 LINKS_SUFFIX = ".paths"
 
 
@@ -22,6 +23,28 @@ def namespace_of(process: int | str) -> str:
         return os.readlink(f"/proc/{process}/ns/mnt")
     except OSError:
         return ""
+
+
+def read_points(directory: str) -> dict[bytes, int]:
+    """The mode of each, oldest first."""
+    try:
+        with open(f"{directory}/{_POINTS}", "rb") as file:
+            entries = [each.partition(b" ") for each in file.read().split(b"\0")[:-1]]
+    except OSError:
+        return {}
+    return {path: int(mode, 8) for mode, _, path in entries}
+
+
+def add_points(directory: str, modes: dict[bytes, int]) -> None:
+    """Raises OSError."""
+    with open(f"{directory}/{_POINTS}", "ab") as file:
+        file.write(b"".join(b"%o %s\0" % (mode, path) for path, mode in modes.items()))
+
+
+def own_points() -> dict[bytes, int]:
+    """``read_points`` for the namespace that this process is in, if any."""
+    record = find_record(swarm) if (swarm := os.environ.get(MOUNTS_VARIABLE)) else None
+    return read_points(record[0]) if record and record[2] == namespace_of("self") else {}
 
 
 def find_record(swarm: str) -> tuple[str, int, str] | None:

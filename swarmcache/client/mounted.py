@@ -9,8 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
-from swarmcache.base.job_mounts import POINTS, find_record, namespace_of
-from swarmcache.base.locations import MOUNTS_VARIABLE
+from swarmcache.base.job_mounts import own_points
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.files.source import real_path_of, requested_path
 from swarmcache.errors import ReasonCode
@@ -22,22 +21,11 @@ if TYPE_CHECKING:
 
 def get_unless_mounted(request: Request, stage: Stage) -> Iterator[Answer]:
     """Answer for the mounted paths, and run a stage for the others."""
-    points = _points()
+    points = set(own_points())
     answers = [_answer(path, points) if points else None for path in request.paths]
     others = stage(request.part([index for index, each in enumerate(answers) if each is None]))
     for answer in answers:
         yield next(others) if answer is None else answer
-
-
-def _points() -> set[bytes]:
-    record = find_record(os.environ[MOUNTS_VARIABLE])
-    if record is None or record[2] != namespace_of("self"):
-        return set()
-    try:
-        with open(f"{record[0]}/{POINTS}", "rb") as file:
-            return set(file.read().split(b"\0")[:-1])
-    except OSError:
-        return set()
 
 
 def _answer(asked: bytes, points: set[bytes]) -> Answer | None:

@@ -70,7 +70,7 @@ class Message(msgspec.Struct, tag_field="swarmcache", tag=True):
 
 
 class Options(msgspec.Struct):
-    """The user's options for each node. Paths are absolute."""
+    """The user's options for each node. Paths are absolute. ``logs``: the job's output files."""
 
     inputs: list[Input]
     cache_dir: bytes | None
@@ -81,6 +81,7 @@ class Options(msgspec.Struct):
     max_stale_s: float = 0.0
     writable: list[bytes] = []
     extract_limit_bytes: int | None = None
+    logs: list[bytes] = []
 
     @property
     def hands_over(self) -> bool:

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Container
 from contextlib import suppress
 
 from swarmcache.base.copies import is_user_directory, was_written
+from swarmcache.base.job_mounts import own_points
 from swarmcache.base.locations import OWN_DIRECTORY
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
+_HIDDEN = "only you can read it, because run --mount hides the mode of its original"
 _FILE_MODES = (0o444, 0o555)  # in a cache
 
 
@@ -22,10 +25,15 @@ class Modes:
 
     def __init__(self) -> None:
         self._tops = {b"/": b""}
+        self._mounted = own_points()
 
     def of(self, real_path: bytes, status: os.stat_result) -> tuple[int, str]:
         """Return the mode for the copy of a file or directory, and a note or ""."""
         mode, is_directory = stat.S_IMODE(status.st_mode), stat.S_ISDIR(status.st_mode)
+        if real_path in self._mounted:
+            return self._mounted[real_path], ""
+        if self._mounted and _is_below_any(real_path, self._mounted):
+            return mode & stat.S_IRWXU | stat.S_IWUSR, _HIDDEN
         top = self._top(real_path if is_directory else os.path.dirname(real_path))
         if not top:
             return mode, ""
@@ -54,3 +62,9 @@ class Modes:
         for each in reversed(unknown):
             top = self._tops[each] = top or (each if is_user_directory(each) else b"")
         return top
+
+
+def _is_below_any(path: bytes, directories: Container[bytes]) -> bool:
+    while (path := path.rpartition(b"/")[0]) and path not in directories:
+        pass
+    return bool(path)

@@ -204,6 +204,28 @@ with swarmcache.hold("nfs/a").check() as path:
     assert (nfs / "b").read_bytes() == (nfs / "a").read_bytes()
 
 
+def test_cp_keeps_the_mode_of_a_private_original_and_run_warns_of_other_tools(tmp_path):
+    crowd(tmp_path / "nfs/many")
+    put(tmp_path, "nfs/records", size=LARGE)
+    (tmp_path / "nfs").chmod(0o755)
+    (tmp_path / "nfs/records").chmod(0o640)
+
+    done = run(tmp_path, "--mount=nfs", "swarmcache", "cp", "nfs/records", "nfs/many/0.jpg", ".")
+
+    assert [(tmp_path / it).stat().st_mode & 0o777 for it in ("records", "0.jpg")] == [0o640, 0o600]
+    assert "nfs/records as readable by all" in done.stderr
+
+
+def test_a_job_reads_its_own_log_and_uv_finds_its_project_unchanged(tmp_path):
+    put(tmp_path, "nfs/pyproject.toml")
+    script = "stat -c %z nfs/pyproject.toml; cp nfs/log seen"
+    line = f"{SWARMCACHE} run --mount nfs -- sh -c '{script}' >nfs/log; stat -c %z nfs/*.toml"
+
+    ctime = subprocess.check_output(line, shell=True, cwd=tmp_path, env={"PATH": os.defpath})
+
+    assert (tmp_path / "seen").read_bytes() == ctime
+
+
 def test_a_process_that_outlives_the_job_gets_the_originals_back(tmp_path):
     crowd(tmp_path / "nfs")
     script = "(until [ -e go ]; do sleep .1; done; ls nfs | wc -l >a; mv a count) >log 2>&1 &"

@@ -74,6 +74,9 @@ def prepare_run(
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
+    for fd in (1, 2) if mount else ():
+        with suppress(OSError):
+            options.logs.append(os.readlink(b"/proc/self/fd/%d" % fd))
     if max_stale is not None or writable or extract_limit is not None:
         from swarmcache.commands.get.main import directory_options, extract_limit_bytes
 

@@ -115,7 +115,7 @@ class _Fetcher:
             self._announce(indexes[0], (each for each in answers if each.cached), time.time_ns())
             return answers
 
-        mounting = Mounting(Table(self._order.options.writable, self._advance), get, warn)
+        mounting = Mounting(Table(self._order.options, self._advance), get, warn)
         try:
             mounting.fetch([self._inputs[index].path for index in indexes])
             self._mount = partial(mounting.mount, self._order.directories[-1])

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from itertools import islice
 
 from swarmcache.base.copies import is_alike, user_directory_of
-from swarmcache.base.job_mounts import POINTS
+from swarmcache.base.job_mounts import add_points
 from swarmcache.commands.run.mounts.sources import parents_of
 from swarmcache.commands.run.mounts.table import Table
 from swarmcache.commands.run.reports import send, send_problem
@@ -31,13 +31,14 @@ class Mounter:
     """Create it outside, where root's files show their owner. ``directory``: that of the links."""
 
     def __init__(self, table: Table, directory: str) -> None:
-        self._table, self._directory = table, os.fsencode(directory)
+        self._table, self._directory = table, directory
         self._read_only: dict[bytes, bytes] = {}  # a mount of each of the user's cache directories
         for copy in [*table.files.values(), *(each.copy for each in table.wholes.values())]:
             if not copy.startswith(tuple(self._read_only)):
                 self._read_only[user_directory_of(copy) + b"/"] = b""
         self._claims: dict[bytes, bytes] = {}  # by real path: the first name that led there
-        self._points: list[bytes] = []
+        self._points: dict[bytes, int] = {}  # with the modes of the originals
+        self._private: list[bytes] = []
         self._failures: dict[str, list[bytes]] = {}  # by cause
 
     def run(self) -> None:
@@ -53,9 +54,12 @@ class Mounter:
             self._for_each(self._mount_whole, wholes)
         if rest := list(files):
             self._failures[f"a job has at most {MOUNTS_MAX:,} mounts"] = rest
-        with open(os.path.join(self._directory, POINTS.encode()), "ab") as file:
-            points = [*reversed(self._points), *(each + b"/" for each in table.tops)]
-            file.write(b"".join(each + b"\0" for each in points))
+        add_points(self._directory, self._points | {each + b"/": 0 for each in table.tops})
+        if self._private:
+            send_problem(
+                f"--mount: the job sees {_listed(self._private)} as readable by all, and cp or tar"
+                " would pass that on: use 'swarmcache cp', which keeps the real mode"
+            )
         for cause, paths in self._failures.items():
             send_problem(f"--mount: using the original of {_listed(paths)}: {cause}", kind=cause)
         if named := [e for e in {*wholes} & {*self._points} if not table.wholes[e].is_library]:
@@ -65,7 +69,7 @@ class Mounter:
             )
 
     def _mount_read_only(self, top: bytes, stack: ExitStack) -> None:
-        point = tempfile.mkdtemp(prefix=b".swarmcache-", dir=self._directory)
+        point = os.fsencode(tempfile.mkdtemp(prefix=".swarmcache-", dir=self._directory))
         bind(top, point)
         stack.callback(unmount, point)
         make_read_only(point)
@@ -94,8 +98,12 @@ class Mounter:
             original = _opened(path, stack)
             real, status = os.readlink(original), os.stat(original)
             is_first = self._claims.setdefault(real, path) == path
-            if not is_first or self._is_covered(real) or _is_secret(real, status):
+            if not is_first or self._is_covered(real):
                 return
+            if not status.st_mode & stat.S_IROTH and _is_more_private_than_directory(real, status):
+                if status.st_size <= _SECRET_MAX_BYTES:  # such as a key, whose mode matters
+                    return
+                self._private.append(real)
             if not is_alike(os.stat(copy), status):
                 raise OSError(0, "changed since it was copied")
             self._bind(copy, original, real)
@@ -112,7 +120,7 @@ class Mounter:
     def _bind(self, copy: bytes, original: bytes, real: bytes) -> None:
         top = next(each for each in self._read_only if copy.startswith(each))
         bind(os.path.join(self._read_only[top], copy[len(top) :]), original)
-        self._points.append(real)
+        self._points[real] = stat.S_IMODE(os.stat(original).st_mode)
 
 
 def _opened(path: bytes, stack: ExitStack) -> bytes:
@@ -122,11 +130,9 @@ def _opened(path: bytes, stack: ExitStack) -> bytes:
     return b"/proc/self/fd/%d" % fd
 
 
-def _is_secret(path: bytes, status: os.stat_result) -> bool:
-    """A key or token is more private than its directory, and a copy would not keep its mode."""
-    others = stat.S_IRGRP | stat.S_IROTH
-    is_private = status.st_size <= _SECRET_MAX_BYTES and not status.st_mode & others
-    return is_private and bool(os.stat(os.path.dirname(path)).st_mode & others)
+def _is_more_private_than_directory(path: bytes, status: os.stat_result) -> bool:
+    readers = os.stat(os.path.dirname(path)).st_mode & (stat.S_IRGRP | stat.S_IROTH)
+    return bool(readers & ~status.st_mode)
 
 
 def _listed(paths: list[bytes]) -> str:

@@ -11,9 +11,8 @@ import select
 import signal
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from pathlib import Path
 
-from swarmcache.base.job_mounts import POINTS, RECORD, namespace_of
+from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
 from swarmcache.base.procfs import process_ids
 from swarmcache.commands.run import system_calls
 from swarmcache.commands.run.mounts import ssh
@@ -110,7 +109,7 @@ def _unmount_if_used(directory: str, holder: int) -> None:
     """A process that outlives the job gets the originals back before the copies are removed."""
 
     def unmount() -> None:
-        for point in Path(directory, POINTS).read_bytes().split(b"\0")[:-1]:
+        for point in reversed(read_points(directory)):
             with suppress(OSError):
                 if not point.endswith(b"/"):
                     system_calls.unmount(point)

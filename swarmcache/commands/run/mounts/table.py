@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, Directory, choose, fit
+from swarmcache.protocol.run import Options
 
+# uv installs a project again if the ctime of one of these has changed.
+_OF_PROJECT = (b"pyproject.toml", b"setup.py", b"setup.cfg")
 _JOURNAL = re.compile(rb"-(wal|journal|shm)$")
 _LIBRARY = re.compile(rb"\.so(\.\d+)*$")
 
@@ -50,12 +53,13 @@ class Table:
     ``noexec``: a program stays the original, because the cache's disk cannot run it.
     """
 
-    def __init__(self, writable: Sequence[bytes], on_progress: Callable[[], None]) -> None:
+    def __init__(self, options: Options, on_progress: Callable[[], None]) -> None:
         self.files: dict[bytes, bytes] = {}
         self.wholes: dict[bytes, Whole] = {}
         self.tops: list[bytes] = []
         self.noexec = False
-        self._writable, self._on_progress = [each.rstrip(b"/") for each in writable], on_progress
+        self._writable = [each.rstrip(b"/") for each in options.writable]
+        self._logs, self._on_progress = options.logs, on_progress
         self._trees: list[_Tree] = []
 
     def add_file(self, copy: bytes, source: bytes) -> None:
@@ -98,7 +102,7 @@ class Table:
         for name, entry in _entries(tree, directory.path):
             if entry.is_symlink():
                 self._count_link(tree, directory, name, noexec)
-            elif self._stays_original(entry.path, name, noexec):
+            elif self._stays_original(entry.path, name, noexec) or tree.source + name in self._logs:
                 tree.originals.add(name)
             elif entry.is_dir():
                 directory.children.append(child := Directory(name))
@@ -142,7 +146,9 @@ def _entries(tree: _Tree, directory: bytes) -> Iterator[tuple[bytes, os.DirEntry
 def _files_in(tree: _Tree, directory: bytes) -> Iterator[tuple[bytes, bytes]]:
     for name, entry in _entries(tree, directory):
         copy = _cached_file(entry.path) if entry.is_symlink() else entry.is_file() and entry.path
-        if copy and tree.originals.isdisjoint({name, copy.removeprefix(tree.copy)}):
+        if not copy or entry.name in _OF_PROJECT:
+            continue
+        if tree.originals.isdisjoint({name, copy.removeprefix(tree.copy)}):
             yield tree.source + name, copy
 
 
