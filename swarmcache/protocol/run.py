@@ -128,10 +128,14 @@ class Plan(Message):
 
     @property
     def editable(self) -> bool:
-        """Whether the copies are writable. A cache must be so for all the jobs that use it."""
+        """Whether the copies have a writable mode, which the job's own copies of them inherit.
+
+        Not where a job could change the files of another one. Mounts are read-only anyway.
+        """
         has_data = any(each.name and not each.is_environment for each in self.options.inputs)
-        has_others = self.options.keep_cache or self.shares_cache
-        return self.daemons and (has_data or self.options.mounts or has_others)
+        if self.shares_cache:
+            return self.options.mounts and not any(each.name for each in self.options.inputs)
+        return self.daemons and (has_data or self.options.mounts or self.options.keep_cache)
 
 
 class Fetch(Message):

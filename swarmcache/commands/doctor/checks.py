@@ -84,7 +84,9 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             report.add([Finding(what, str(config.daemon.socket), "run doctor as that user")])
             return report
         is_set_up = config.file is not None or any(
-            each.origin != "default" for key, each in loaded.given.items() if key != SOCKET_KEY
+            each.origin != "default"
+            for key, each in loaded.given.items()
+            if key != SOCKET_KEY and key[0] != "run"
         )
         if listener_uid is None and (finding := _without_installation(error, config, is_set_up)):
             report.add([finding])

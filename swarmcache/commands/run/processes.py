@@ -8,6 +8,7 @@ import resource
 import shlex
 import signal
 import sys
+from typing import NoReturn
 
 from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
 
@@ -34,6 +35,13 @@ def die_with(parent: int) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     if os.getppid() != parent:
         os._exit(1)
+
+
+def become_idle() -> NoReturn:
+    """Keep the namespaces and inheritable descriptors, with little memory. Raises OSError."""
+    os.closerange(0, 3)
+    os.environ["PATH"] = f"{os.defpath}:{os.environ.get('PATH', '')}"
+    os.execlp("sleep", "sleep", "10000d")  # noqa: S606
 
 
 def allow_descriptors() -> tuple[int, int]:

@@ -106,7 +106,7 @@ def test_what_a_job_must_write_or_cannot_copy_stays_the_original(tmp_path):
     nfs = tmp_path / "nfs"
     crowd(nfs / "set/many")
     put(nfs, "uv.lock", "s.bai", "token", "set/many/lock.mdb", "set/many/out/old")
-    put(nfs, "a.lock", size=0)
+    put(nfs, "a.lock", "mutex", size=0)
     (nfs / "token").chmod(0o600)
     nfs.chmod(0o755)
     os.mkfifo(nfs / "set/pipe")
@@ -118,7 +118,7 @@ def test_what_a_job_must_write_or_cannot_copy_stays_the_original(tmp_path):
         )
 
     assert originals == {
-        *("a.lock", "s.bai", "token", "db", "db-wal", "db-shm"),
+        *("a.lock", "mutex", "s.bai", "token", "db", "db-wal", "db-shm"),
         *("set/pipe", "set/many/lock.mdb", "set/many/out/old"),
     }
 

@@ -120,3 +120,12 @@ def test_some_jobs_have_a_cache_of_their_own(start, option):
     first, second = start("--data=S=set"), start("--data=S=set", option)
 
     assert first.ask("realpath $S") != second.ask("realpath $S")
+
+
+def test_a_shared_copy_is_read_only_even_if_a_single_job_has_kept_it_writable(start, tmp_path):
+    options = ["--keep-cache", "--data=S=set"]
+    for more, mode in [(["--writable=none"], 644), ([], 444)]:
+        job = start(*options, *more)
+
+        assert job.ask("cat $S/a; stat -c %a $S/a") == f"set/a{mode}"
+        assert "saved" not in job.end()

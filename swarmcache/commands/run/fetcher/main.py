@@ -27,7 +27,7 @@ from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
-from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.processes import become_idle, die_with
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.workspace.added_files import mark_unpacked
@@ -307,6 +307,8 @@ def main(parent: int, began_s: float) -> NoReturn:
     fetcher.run()
     time.sleep(_TICK_S)  # so that all that the job writes is later than the copies
     send(messages.Ready())
+    if order.options.mounts:  # see ``mounting._keep_automounts``
+        become_idle()
     os._exit(0)
 
 

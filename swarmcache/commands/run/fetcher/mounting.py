@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
 
+from swarmcache.base.job_mounts import read_points
+from swarmcache.base.procfs import read_mountinfo
 from swarmcache.client.answers import Answer
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
@@ -13,6 +16,7 @@ from swarmcache.commands.run.mounts.mounter import Mounter
 from swarmcache.commands.run.mounts.sources import Sources, matches_of
 from swarmcache.commands.run.mounts.table import Table
 from swarmcache.core.run.mounts import MOUNTS_MAX
+from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
 
 # Caches paths, except for these subdirectories.
@@ -72,6 +76,17 @@ class Mounting:
             namespace.call_inside(name, Mounter(self._table, name).run)
         except OSError as error:
             self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
+        _keep_automounts(read_points(name))
+
+
+def _keep_automounts(points: Iterable[bytes]) -> None:
+    """autofs unmounts a file system that no process outside uses, and the job's mounts with it."""
+    with closing(MountTable()) as table:
+        mounts = table.current()
+    if any(each.fs_type == b"autofs" for each in read_mountinfo()):
+        for point in {find_mount(mounts, each.rstrip(b"/")).point for each in points}:
+            with suppress(OSError):
+                os.set_inheritable(os.open(point, os.O_PATH), True)
 
 
 def _is_database(path: bytes) -> bool:

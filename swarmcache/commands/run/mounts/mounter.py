@@ -98,7 +98,8 @@ class Mounter:
             original = _opened(path, stack)
             real, status = os.readlink(original), os.stat(original)
             is_first = self._claims.setdefault(real, path) == path
-            if not is_first or self._is_covered(real):
+            # An empty file has nothing to gain, and may be a lock.
+            if not (is_first and status.st_size) or self._is_covered(real):
                 return
             if not status.st_mode & stat.S_IROTH and _is_more_private_than_directory(real, status):
                 if status.st_size <= _SECRET_MAX_BYTES:  # such as a key, whose mode matters

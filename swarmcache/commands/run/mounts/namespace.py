@@ -16,7 +16,7 @@ from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
 from swarmcache.base.procfs import process_ids
 from swarmcache.commands.run import system_calls
 from swarmcache.commands.run.mounts import ssh
-from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.processes import become_idle, die_with
 
 _UNMOUNT_MAX_S = 10.0
 
@@ -60,13 +60,11 @@ def _cause(error: OSError) -> str:
 
 
 def _start_holder(stack: ExitStack) -> int:
-    """The holder is ``sleep``, which takes less memory than Python. Raises OSError."""
+    """Raises OSError."""
 
     def hold() -> None:
         system_calls.unshare()
-        os.closerange(0, 3)
-        os.environ["PATH"] = f"{os.defpath}:{os.environ.get('PATH', '')}"
-        os.execlp("sleep", "sleep", "10000d")  # noqa: S606
+        become_idle()
 
     return _fork(hold, stack, None)
 

@@ -19,6 +19,7 @@ from swarmcache.protocol.run import Options
 
 # uv installs a project again if the ctime of one of these has changed.
 _OF_PROJECT = (b"pyproject.toml", b"setup.py", b"setup.cfg")
+_LOCKS = (b"/lock.mdb", b"/LOCK", b".lck")
 _JOURNAL = re.compile(rb"-(wal|journal|shm)$")
 _LIBRARY = re.compile(rb"\.so(\.\d+)*$")
 
@@ -125,7 +126,7 @@ class Table:
                 tree.outward[name] = copy
 
     def _stays_original(self, copy: bytes, name: bytes, noexec: bool) -> bool:
-        if name.endswith(b"/lock.mdb") or (name.endswith(b".lock") and not os.path.getsize(copy)):
+        if name.endswith(_LOCKS) or (name.endswith(b".lock") and not os.path.getsize(copy)):
             return True
         if noexec and os.path.isfile(copy) and (_LIBRARY.search(name) or _is_program(copy)):
             self.noexec = True

@@ -99,7 +99,7 @@ def _shared_name(plan: Plan) -> str:
 
 def _checksum(plan: Plan, host: str = "") -> str:
     """The same for the jobs that can use each other's daemon."""
-    swarm = ascii((PROTOCOL, plan.meeting_root, plan.options.share, host))
+    swarm = ascii((PROTOCOL, plan.meeting_root, plan.options.share, plan.editable, host))
     return f"{zlib.crc32(swarm.encode()):08x}{plan.options.encrypt:d}"
 
 
