@@ -1,7 +1,7 @@
 """The build hook that adds the man page to the wheel.
 
-The page's commands come from docs/commands.md, which a test keeps equal to the help texts. So a
-build neither imports swarmcache nor needs its dependencies.
+The page's commands come from docs/reference/commands.md, which a test keeps equal to the help
+texts. So a build neither imports swarmcache nor needs its dependencies.
 """
 
 import re
@@ -18,7 +18,7 @@ ESCAPES = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", "~": r"\(ti", "^
 class ManPageHook(BuildHookInterface):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         root = Path(self.root)
-        commands = "\n".join(roff_lines((root / "docs/commands.md").read_text("utf-8")))
+        commands = "\n".join(roff_lines((root / "docs/reference/commands.md").read_text("utf-8")))
         template = (root / "share/swarmcache.1.in").read_text("utf-8")
         text = template.replace("@VERSION@", self.metadata.version).replace("@COMMANDS@", commands)
         self._directory = TemporaryDirectory()

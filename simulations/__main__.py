@@ -1,4 +1,7 @@
-"""``python -m simulations flash_crowd --nodes 1000 --size 1GiB --seed 1``: see README.md."""
+"""``python -m simulations flash_crowd --nodes 1000 --size 1GiB --seed 1``
+
+See docs/internals/simulator.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``python -m simulations gossip steady --nodes 1000 --loss 0.1 --seed 1``: see README.md."""
+"""``python -m simulations gossip steady --nodes 1000 --loss 0.1 --seed 1``
+
+See docs/internals/simulator.md.
+"""
 
 from __future__ import annotations
 

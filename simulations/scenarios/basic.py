@@ -51,7 +51,7 @@ class Observed:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The measurements of one run; README.md defines them.
+    """The measurements of one run; docs/internals/simulator.md defines them.
 
     Times are relative to the request and exclude nodes that were slowed down or killed on purpose.
     """

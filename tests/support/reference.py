@@ -1,4 +1,4 @@
-"""Writes docs/commands.md from the command line's help: ``python -m tests.support.reference``."""
+"""Writes docs/reference/commands.md from the help texts: ``python -m tests.support.reference``."""
 
 import inspect
 from pathlib import Path
@@ -40,4 +40,4 @@ def _row(option):
 
 
 if __name__ == "__main__":
-    (DOCS / "commands.md").write_text(commands_page())
+    (DOCS / "reference/commands.md").write_text(commands_page())

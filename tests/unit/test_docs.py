@@ -11,13 +11,13 @@ from tests.support.reference import DOCS, commands_page
 
 
 def test_the_commands_page_is_up_to_date():
-    assert (DOCS / "commands.md").read_text() == commands_page(), (
+    assert (DOCS / "reference/commands.md").read_text() == commands_page(), (
         "run: python -m tests.support.reference"
     )
 
 
 def test_the_settings_page_lists_exactly_the_settings():
-    listed = re.findall(r"(?m)^\| `([\w.]+)` \|", (DOCS / "settings.md").read_text())
+    listed = re.findall(r"(?m)^\| `([\w.]+)` \|", (DOCS / "reference/settings.md").read_text())
     settings = [
         f"{section}.{field.encode_name}".replace("file_servers.", "file_servers.NAME.")
         for section, table in SECTIONS.items()
@@ -28,7 +28,7 @@ def test_the_settings_page_lists_exactly_the_settings():
 
 
 def test_the_api_page_has_every_public_name_and_parameter():
-    page = (DOCS / "python-api.md").read_text()
+    page = (DOCS / "reference/python-api.md").read_text()
     expected = []
     for name in swarmcache.__all__:
         value = getattr(swarmcache, name)
@@ -45,7 +45,7 @@ def anchors(page):
 
 def test_links_between_pages_resolve():
     root = DOCS.parent
-    pages = [*root.glob("*.md"), *DOCS.glob("**/*.md"), root / "simulations" / "README.md"]
+    pages = [*root.glob("*.md"), *DOCS.glob("**/*.md"), root / "tests/compat/README.md"]
     links = [
         (page, page.parent / (target or page.name), anchor)
         for page in pages

@@ -35,10 +35,10 @@ def submit(
     """Submit a job, preferring the node that has its files.
 
     Runs COMMAND, which is an sbatch or qsub command line. A dry run of the job script, which skips
-    the job's real commands (see docs/schedulers.md), finds its calls of `swarmcache get` and `cf`.
-    The node that holds the most bytes of those files and could start the job now is preferred. If
-    there is none, the job is submitted unchanged and the reason goes to stderr. stdout and the exit
-    code are those of COMMAND.
+    the job's real commands (see docs/administration/schedulers.md), finds its calls of
+    `swarmcache get` and `cf`. The node that holds the most bytes of those files and could start the
+    job now is preferred. If there is none, the job is submitted unchanged and the reason goes to
+    stderr. stdout and the exit code are those of COMMAND.
     """
     from swarmcache.commands.submit.submit import run_submit
     from swarmcache.errors import UsageError

@@ -94,7 +94,7 @@ def test_tracker_and_daemons_export_their_counters(local: LocalDaemons, tmp_path
     assert of_server["swarmcache_file_server_slots_used"] == 0
     assert of_server["swarmcache_file_server_slots_max"] == 8
 
-    documented = set(re.findall(r"`(swarmcache_\w+)`", (DOCS / "metrics.md").read_text()))
+    documented = set(re.findall(r"`(swarmcache_\w+)`", (DOCS / "reference/metrics.md").read_text()))
     exported = {name for server in (a, tracker) for name in family_names(server)}
     assert documented == {name for name in exported if name.startswith("swarmcache_")}
 
@@ -104,7 +104,7 @@ def test_the_manual_has_the_scrape_configuration_and_all_reasons_and_alerts(caps
         assert run(["monitoring", name]) == 0
         return capsys.readouterr().out
 
-    page = (DOCS / "metrics.md").read_text()
+    page = (DOCS / "reference/metrics.md").read_text()
 
     assert textwrap.indent(printed("prometheus"), "    ") in page
     alerts = re.findall(r"alert: (\w+)", printed("alerts"))

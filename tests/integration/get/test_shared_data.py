@@ -18,7 +18,8 @@ from tests.support.wheel import build_wheel
 
 pytestmark = pytest.mark.slow
 
-# The options that skip start-up files, and the line of docs/terminal.md that activates completion.
+# The options that skip start-up files, and the line of docs/start/install.md that activates
+# completion.
 SHELLS = {
     "bash": ("--norc", "source {}/share/bash-completion/completions/swarmcache"),
     "zsh": ("-f", "fpath+=({}/share/zsh/site-functions); autoload -U compinit; compinit -u"),

@@ -1064,7 +1064,7 @@ def test_the_example_of_a_training_runs(
     result = tmp_path / "nfs" / "results" / "model.pt"
     former = signal.getsignal(signal.SIGUSR1)
     try:
-        eval(example("docs/jobs.md", "Training in Python", tmp_path), {"train": train})
+        eval(example("docs/reference/get.md", "Training in Python", tmp_path), {"train": train})
     finally:
         signal.signal(signal.SIGUSR1, former)
     assert seen == [["a"], ["b"]]
@@ -1086,7 +1086,7 @@ async def test_the_example_of_the_api_page_runs(
     (tmp_path / "result.hdf").write_text("result")
     names: dict[str, object] = {}
 
-    await eval(example("docs/python-api.md", "Example", tmp_path), names)
+    await eval(example("docs/reference/python-api.md", "Example", tmp_path), names)
 
     assert str(names["path"]).startswith(str(node.cache_dir)) and names["data"] == b"dev"
     assert text_of(tmp_path / "nfs" / "results" / "result.hdf") == "result"
