@@ -14,22 +14,40 @@ HEAD = """# Commands
 
 Results go to stdout and messages to stderr. For the cache commands, a PATH names a source or its
 copy, and a directory selects all cached files below it. With `--json`, `status` and `doctor` print
-one object, and the other commands one array with an element per line.
+one object, and the other commands one array with an element per line. Common options are
+described after the last command.
 """
+# Described once, at the end of the page.
+COMMON = ("--bundle", "--progress", "--json", "--socket", "--config")
+TABLE = "| option | meaning |\n| --- | --- |\n"
 
 
 def commands_page():
     group = typer.main.get_command(build_app())
-    parts = [HEAD]
+    parts, common = [HEAD], {}
     for name, command in group.commands.items():
         arguments = [each for each in command.params if each.param_type_name == "argument"]
         names = [each.metavar or each.name.upper() for each in arguments]
         usage = " ".join(["swarmcache", name, "[OPTIONS]", *names])
         text = inspect.cleandoc(command.help).replace("\b\n", "")
         parts.append(f"## {name}\n\n    {usage}\n\n{text}\n")
-        rows = [_row(each) for each in command.params if each.param_type_name == "option"]
-        if rows:
-            parts.append("| option | meaning |\n| --- | --- |\n" + "".join(rows))
+        rows, shared = [], []
+        for option in (each for each in command.params if each.param_type_name == "option"):
+            flag, row = option.opts[0], _row(option)
+            if flag in COMMON and common.setdefault(flag, row) == row:
+                shared.append(f"`{flag}`")
+            else:
+                rows.append(row)
+        if name == "run":
+            rows_of_run = set(rows)
+        if name == "start" and rows_of_run.issuperset(rows):
+            flags = ", ".join(f"`{each.opts[0]}`" for each in command.params)
+            parts.append(f"It takes these options of `run`: {flags}.\n")
+        elif rows:
+            parts.append(TABLE + "".join(rows))
+        if shared:
+            parts.append(f"Common options: {', '.join(shared)}.\n")
+    parts.append(f"## Common options\n\n{TABLE}{''.join(common.values())}")
     return "\n".join(parts)
 
 

@@ -1,4 +1,4 @@
-"""The README's first example, installed into conda's Python and run by an ordinary user."""
+"""The README's example, and its form without mounts, in conda's Python as an ordinary user."""
 
 import os
 import re
@@ -19,7 +19,9 @@ from tests.support.slurm import SYSTEM_PATH, UID
 pytestmark = [*nfs.MARKS, pytest.mark.conda]
 
 README = (REPOSITORY / "README.md").read_text()
-EXAMPLE = re.search(r"swarmcache run --env .*\\\n.*", README)[0]
+GUIDE = (REPOSITORY / "docs/guides/training.md").read_text()
+WITH_MOUNTS = re.search(r"swarmcache run --mount .*\\\n.*", README)[0]
+WITHOUT_MOUNTS = re.search(r"swarmcache run --env (.*\\\n)+.*", GUIDE)[0]
 MODEL = "/nfs/models/llama"
 SIZES = {"weights": 3 << 20, "config": 1000}
 # After SIGTERM it needs a while, and then its copy and its daemon.
@@ -37,6 +39,12 @@ import os, sys
 print(os.path.realpath(sys.prefix), open(sys.argv[4] + "/image").read(), flush=True)
 os.execve("train.sh", ["train.sh"], {**os.environ, "MODEL": sys.argv[2]})
 """
+MOUNTED_TRAIN_PY = """
+import os, sys
+for path in (sys.executable, sys.argv[1] + "/weights"):
+    os.system(f"findmnt --noheadings --output FSTYPE,TARGET --raw --target {path}")
+os.execve("train.sh", ["train.sh"], {**os.environ, "MODEL": sys.argv[1]})
+"""
 
 
 @pytest.fixture
@@ -48,6 +56,39 @@ def conda():
     return ready[0].with_name("bin")
 
 
+def prepare(export, work, program):
+    venv = ["/usr/bin/python3", "-m", "venv", "--without-pip", "--copies", export / "venvs/train"]
+    subprocess.run(venv, check=True)
+    work.mkdir()
+    os.chown(work, UID, UID)
+    (work / "train.py").write_text(program)
+    (work / "train.sh").write_text(TRAIN)
+    (work / "train.sh").chmod(0o755)
+
+
+def test_with_mounts_one_copy_leaves_the_server_and_a_cancelled_job_saves(conda, tmp_path):
+    with site_with(2, tmp_path) as site:
+        export, work = site.box.export, site.shared / "work"
+        (export / "corpus").mkdir()
+        files = [site.box.put(f"corpus/{name}", os.urandom(size)) for name, size in SIZES.items()]
+        prepare(export, work, MOUNTED_TRAIN_PY)
+        script = f"command -v swarmcache\n{WITH_MOUNTS.replace('/nfs', str(export))}"
+        job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:{SYSTEM_PATH}")
+        text = wait_for_text(output, "training", 2)
+
+        site.slurm.call("scancel", job)
+        site.wait_until_clean()
+
+        assert text.startswith(f"{conda}/swarmcache\n")
+        for path in (export / "venvs/train/bin/python", files[0]):
+            assert text.count(f"ext4 {path}\n") == 2, text
+        assert not re.search("swarmcache: (?!copying to 2 nodes|cache in /)", text), text
+        assert [site.box.file_server.bytes_read(file) for file in files] == [*SIZES.values()]
+        for node in site.box.nodes:
+            assert text_of(work / f"log.{node.name}") == "saved\n"
+            assert (work / f"checkpoint.{node.name}").read_bytes() == files[0].read_bytes()
+
+
 def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(conda, tmp_path):
     with site_with(2, tmp_path) as site:
         export, work = site.box.export, site.shared / "work"
@@ -56,23 +97,10 @@ def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_clean
         files = [snapshot / name for name in SIZES]
         for file in files:  # sshfs rejects links with ".."
             file.resolve().rename(file)
-        venv = [
-            "/usr/bin/python3",
-            "-m",
-            "venv",
-            "--without-pip",
-            "--copies",
-            export / "venvs/train",
-        ]
-        subprocess.run(venv, check=True)
+        prepare(export, work, TRAIN_PY)
         with tarfile.open(export / "images.tar", "w") as tar:
             tar.add(site.box.put("image", b"pixels"), "image")
-        work.mkdir()
-        os.chown(work, UID, UID)
-        (work / "train.py").write_text(TRAIN_PY)
-        (work / "train.sh").write_text(TRAIN)
-        (work / "train.sh").chmod(0o755)
-        script = f"command -v swarmcache\n{EXAMPLE.replace('/nfs', str(export))}"
+        script = f"command -v swarmcache\n{WITHOUT_MOUNTS.replace('/nfs', str(export))}"
         hub = {"HF_HUB_CACHE": str(export / "hub"), "HF_HUB_OFFLINE": "1"}
         job, output = site.submit(script, f"--chdir={work}", PATH=f"{conda}:{SYSTEM_PATH}", **hub)
         text = wait_for_text(output, "training", 2)

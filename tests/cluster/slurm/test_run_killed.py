@@ -165,9 +165,7 @@ def test_the_next_job_finds_the_cache_of_a_killed_one_in_another_directory(site)
 
 
 def clean_up_recipe():
-    return re.search(
-        r"    sbatch --dependency.*?\n\n", (DOCS / "reference/run.md").read_text(), re.DOTALL
-    )[0]
+    return re.search(r"sbatch --dependency[^`]*", (DOCS / "reference/run.md").read_text())[0]
 
 
 def test_the_clean_up_job_of_the_manual_removes_the_files_of_a_killed_job(site):

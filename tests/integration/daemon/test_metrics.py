@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import textwrap
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -106,7 +105,7 @@ def test_the_manual_has_the_scrape_configuration_and_all_reasons_and_alerts(caps
 
     page = (DOCS / "reference/metrics.md").read_text()
 
-    assert textwrap.indent(printed("prometheus"), "    ") in page
+    assert f"```yaml\n{printed('prometheus')}```" in page
     alerts = re.findall(r"alert: (\w+)", printed("alerts"))
     assert re.findall(r"(?m)^\| `(Swarmcache\w+)`", page) == alerts
     assert [code for code in REASON_CODES if f"| `{code}` |" not in page] == []

@@ -1036,8 +1036,7 @@ def test_a_client_serves_one_event_loop_after_another(node: LocalNode, tmp_path:
 def example(file: str, heading: str, directory: Path) -> types.CodeType:
     """Return the code of a documentation section, with its paths moved below this directory."""
     section = (PACKAGE_PARENT / file).read_text().partition(f"## {heading}\n")[2]
-    lines = section.partition("\n## ")[0].splitlines(keepends=True)
-    code = textwrap.dedent("".join(line for line in lines if line[:4].isspace()))
+    code = section.partition("\n## ")[0].split("```python\n")[1].partition("```")[0]
     code = code.replace("/nfs/", f"{directory}/nfs/")
     compiled: types.CodeType = compile(code, file, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     return compiled
@@ -1064,7 +1063,9 @@ def test_the_example_of_a_training_runs(
     result = tmp_path / "nfs" / "results" / "model.pt"
     former = signal.getsignal(signal.SIGUSR1)
     try:
-        eval(example("docs/reference/get.md", "Training in Python", tmp_path), {"train": train})
+        eval(
+            example("docs/guides/training.md", "Fetch data from Python", tmp_path), {"train": train}
+        )
     finally:
         signal.signal(signal.SIGUSR1, former)
     assert seen == [["a"], ["b"]]
