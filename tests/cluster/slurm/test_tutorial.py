@@ -1,0 +1,28 @@
+"""The whole tutorial, as an ordinary user on Slurm."""
+
+import subprocess
+
+import pytest
+
+from tests.support.box import wait_until
+from tests.support.run_site import site_with
+from tests.support.slurm import TIMEOUT_S
+from tests.support.tutorial import TUTORIAL, follow
+
+pytestmark = pytest.mark.box
+
+
+def test_the_tutorial_gives_its_output_on_slurm(tmp_path):
+    with site_with(2, tmp_path) as site:
+        # The box's file server creates all files as root, so they must be open to others.
+        subprocess.run(["setfacl", "-m", "o::rwx,d:o::rwx", site.box.export], check=True)
+
+        def shell(script):
+            done = site.shell(f"umask 0; {script}", HOME=str(site.shared))
+            wait_until(lambda: not site.slurm.jobs(), 4 * TIMEOUT_S, "the jobs to end")
+            return done
+
+        follow(TUTORIAL, site.box.export, shell)
+
+        assert "runs alone" not in shell(f"cat {site.box.export}/*/task-*.out").stdout
+        site.wait_until_clean()

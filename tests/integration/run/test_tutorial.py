@@ -1,0 +1,25 @@
+"""The part of the tutorial that needs no cluster."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.integration.run.test_run_mount import user_namespaces  # noqa: F401
+from tests.support.tutorial import ON_ONE_MACHINE, follow
+
+
+@pytest.mark.slow
+def test_the_tutorial_gives_its_output_on_one_machine(tmp_path):
+    env = {
+        "PATH": f"{Path(SWARMCACHE).parent}:{os.defpath}",
+        "SWARMCACHE_SOCKET": str(tmp_path / "no-daemon"),
+    }
+
+    def shell(script):
+        words = ["bash", "-c", script]
+        return subprocess.run(words, env=env, capture_output=True, text=True, check=False)
+
+    follow(ON_ONE_MACHINE, tmp_path, shell)
