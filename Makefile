@@ -28,11 +28,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 PYTEST = .venv/bin/python -m pytest $(TEST_PROCESSES)
 PIP_INSTALL = .venv/bin/python -m pip install --quiet --disable-pip-version-check
+MKDOCS = .venv/docs/bin/python -m mkdocs
 APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 .NOTPARALLEL:
-.PHONY: help demo test test-long test-cluster check lint bench simulate bytecode cluster-setup \
-    box-packages bench-packages clean
+.PHONY: help demo test test-long test-cluster check lint docs docs-serve bench simulate bytecode \
+    cluster-setup box-packages bench-packages clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' Makefile
@@ -49,13 +50,19 @@ test-long: .venv/.ready bytecode ## the other tests that need no root
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
 	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)
 
-check: lint test test-long test-cluster ## everything that a change must pass
+check: lint docs test test-long test-cluster ## everything that a change must pass
 
 lint: .venv/.ready ## ruff, import-linter and mypy
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/lint-imports --no-logo
 	.venv/bin/mypy
+
+docs: .venv/docs/.ready ## build the manual into build/site; a broken link is an error
+	$(MKDOCS) build
+
+docs-serve: .venv/docs/.ready ## serve the manual, with search, at http://127.0.0.1:8000/
+	$(MKDOCS) serve $(ARGS)
 
 bench: .venv/.ready bench-packages bytecode ## the benchmarks (as root); ARGS="NAME ..." for some
 	.venv/bin/python -m benchmarks $(ARGS)
@@ -130,6 +137,13 @@ bench-packages: box-packages .venv/conda-$(firstword $(CONDA_PYTHONS))/.ready
 .venv/.cluster: pyproject.toml | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
+
+# An environment of its own, so that it can be installed while tests run.
+.venv/docs/.ready: pyproject.toml | .venv/.pip
+	$(PYTHON) -m venv --without-pip $(@D)
+	.venv/bin/python -m pip --python $(@D) install --quiet --disable-pip-version-check \
+	    --no-compile --group docs
+	touch $@
 
 clean: ## remove the virtual environment and everything generated
 	rm -rf .venv build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
