@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 PYTEST = .venv/bin/python -m pytest $(TEST_PROCESSES)
 PIP_INSTALL = .venv/bin/python -m pip install --quiet --disable-pip-version-check
-MKDOCS = .venv/docs/bin/python -m mkdocs
+MKDOCS = .venv/docs/bin/python -B -m mkdocs
 APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 .NOTPARALLEL:
