@@ -20,6 +20,7 @@ which a node may have cached.
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from collections.abc import Callable
@@ -332,8 +333,7 @@ class FileCopy:
     def _finish(self, slot: Slot, source: Source, place: Target, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
         place.recheck(source)
-        self._keep_group(place, fd)
-        self._keep_permissions(source, place, fd)
+        self._keep_permissions(source, place, fd, self._keep_group(place, fd))
         self._set_time(source, place, fd)
         self._wait(slot)
         with copy_errors("write the copy"):
@@ -350,18 +350,23 @@ class FileCopy:
                         "the data read back from the file server differs from the source"
                     )
 
-    def _keep_group(self, place: Target, fd: int) -> None:
-        """Keep the group of a replaced file that the user owns, so that its readers keep access."""
+    def _keep_group(self, place: Target, fd: int) -> int:
+        """Keep the group of a replaced file that the user owns, so that its readers keep access.
+
+        Returns the mode bits that the copy may have.
+        """
         former, status = place.former, os.fstat(fd)
         if former is None or former.st_uid != status.st_uid:
-            return
+            return 0o777
         if former.st_gid != status.st_gid:
             try:
                 os.fchown(fd, -1, former.st_gid)
             except OSError as error:
                 self.outcome.notes.append(f"the group could not be kept: {error.strerror}")
+                return _allowed_after(error, former)
+        return 0o777
 
-    def _keep_permissions(self, source: Source, place: Target, fd: int) -> None:
+    def _keep_permissions(self, source: Source, place: Target, fd: int, allowed: int) -> None:
         """Apply the source's mode and then the ACL of the replaced file, if the user owns that.
 
         Another user could have created the destination to give themselves access to the copy.
@@ -374,7 +379,7 @@ class FileCopy:
         mode, note = self._run.modes.of(source.real_path, os.fstat(source.fd))
         if note:
             self.outcome.note(note)
-        self._keep_mode(mode & 0o777, fd)
+        self._keep_mode(mode & allowed, fd)
         if acl is None or place.former is None:
             return
         if place.former.st_uid != os.fstat(fd).st_uid:
@@ -384,6 +389,7 @@ class FileCopy:
             acl.apply(fd, mode)
         except OSError as error:
             self.outcome.note(f"the ACL could not be kept: {error.strerror}")
+            self._keep_mode(mode & allowed & _allowed_after(error, place.former), fd)
 
     def _keep_mode(self, mode: int, fd: int) -> None:
         if mode != os.fstat(fd).st_mode & 0o777:
@@ -428,3 +434,9 @@ class FileCopy:
                 return fd
         self._digest.reset()
         return None
+
+
+def _allowed_after(error: OSError, former: os.stat_result) -> int:
+    """A user namespace cannot name other users or groups. No others may gain their access."""
+    others = former.st_mode & 0o007
+    return 0o700 | others << 3 | others if error.errno == errno.EINVAL else 0o777

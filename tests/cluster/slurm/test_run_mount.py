@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from tests.support.run_site import site_with, wait_for_text
+from tests.support.slurm import UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -79,3 +80,12 @@ def test_open_mpi_runs_two_ranks_on_each_node_without_a_warning(site, file):
 
     assert lines == ["exit 0", *["mpi node1 copy"] * 2, *["mpi node2 copy"] * 2]
     assert site.box.file_server.bytes_read(file) == 2 << 20
+
+
+def test_cp_gives_no_other_group_the_access_of_one_that_it_cannot_keep(site, file):
+    (result := site.shared / "result").touch(0o640)
+    os.chown(result, UID, 4242)
+
+    done = site.shell(f"swarmcache run --mount {file} swarmcache cp {file} {result}")
+
+    assert "the group could not be kept" in done.stderr and result.stat().st_mode & 0o777 == 0o600
