@@ -366,7 +366,9 @@ class FileCopy:
                 return _allowed_after(error, former)
         return 0o777
 
-    def _keep_permissions(self, source: Source, place: Target, fd: int, allowed: int) -> None:
+    def _keep_permissions(
+        self, source: Source, place: Target, fd: int, allowed: int = 0o777
+    ) -> None:
         """Apply the source's mode and then the ACL of the replaced file, if the user owns that.
 
         Another user could have created the destination to give themselves access to the copy.

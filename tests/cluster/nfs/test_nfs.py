@@ -162,3 +162,20 @@ def test_an_index_beside_mounted_files_reaches_the_other_node(nfs):
 
     assert reader.output().split() == ["waiting", "chr1"]
     assert nfs.served_bytes() - before < 1.1 * (2 << 20)
+
+
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
+def test_an_automount_with_mounted_copies_outlasts_an_idle_one(nfs):
+    nfs.n1.run("mkdir used idle; echo rows | tee used/file idle/file; chmod -R a+rX .")
+    nfs.server.run(
+        """modprobe autofs4; echo '/auto /etc/auto.test --timeout 2' >/etc/auto.master
+        echo "* -fstype=nfs,vers=4.2 nfs01:$PWD/&" >/etc/auto.test; mkdir /auto"""
+    )
+    nfs.n1.run("mount --make-rshared /; automount -p /tmp/automount.pid", user="root")
+    script = """cat /auto/idle/file; while grep -q /auto/idle /proc/mounts; do sleep 1; done
+    sleep 3; grep -c /auto/used/file /proc/mounts"""
+
+    seen = nfs.n1.run(f"swarmcache run --start-timeout 240 --mount /auto/used sh -c '{script}'")
+
+    nfs.guest.run("kill $(</tmp/automount.pid)")
+    assert seen.split() == ["rows", "1"]
