@@ -53,6 +53,7 @@ class Tracker:
             Random(os.urandom(16)),
             slots_max=config.slots_max,
             peers_max=config.transfer.peers_max,
+            stall_s=config.get.stall_s,
             earlier_leases=journal.earlier,
             first_lease_id=journal.first_lease_id,
             away_s=journal.away_s,

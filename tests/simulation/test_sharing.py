@@ -285,7 +285,7 @@ def test_a_new_tracker_forms_no_group_of_files_that_a_late_member_holds():
 
 def test_a_peer_whose_job_has_ended_is_reported_as_lost(monkeypatch):
     """The driver then does not blame a firewall."""
-    jobs, effects = Jobs(2, file_server_rate=100e3), []
+    jobs, effects = Jobs(2, file_server_rate=20e3), []
     carry_out = jobs.cluster.carry_out
     monkeypatch.setattr(
         jobs.cluster, "carry_out", lambda node, new: (effects.extend(new), carry_out(node, new))

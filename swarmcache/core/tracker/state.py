@@ -52,6 +52,7 @@ class TrackerState:
     * ``first_lease_id``: greater than every id used before.
     * ``away_s``: the downtime before this start; None for the first start.
     * ``grants_from_s``: when an acting tracker may begin to grant.
+    * ``stall_s``: the nodes' ``get.stall``.
     * ``slots_table``: sent to nodes as ``Registered.slots_max``.
     * ``statistics_interval_s``: the period of ``ReportStatistics``; None disables it.
     * ``wall_offset_s``: the cluster's wall clock minus ``now_s``.
@@ -63,6 +64,7 @@ class TrackerState:
         *,
         slots_max: Callable[[str], int],
         peers_max: int = 40,
+        stall_s: float = 0.0,
         earlier_leases: Mapping[int, str] | None = None,
         first_lease_id: int = 1,
         away_s: float | None = None,
@@ -80,7 +82,12 @@ class TrackerState:
         self._nodes = TrackerNodes()
         self._replicas = TrackerReplicas(rng, self._nodes, self._statistics)
         self._swarms = TrackerSwarms(
-            rng, self._nodes, self._servers.ledger, self._replicas.holders, peers_max=peers_max
+            rng,
+            self._nodes,
+            self._servers.ledger,
+            self._replicas.holders,
+            peers_max=peers_max,
+            stall_s=stall_s,
         )
         self._groups = TrackerGroups(self._nodes, self._replicas, self._swarms)
         self._writes = TrackerWrites(self._servers.ledger)

@@ -45,7 +45,9 @@ from swarmcache.protocol.control import (
     Suspected,
 )
 
-QUERY_S = 1.0
+# How long a member may take to reply to a query, at least and at most. Its chunks are then read
+# again. The nodes wait ``get.stall`` for that, which must cover two queries and a read.
+QUERY_S, QUERY_MAX_S, QUERY_STALL_FRACTION = 1.0, 6.0, 0.2
 
 # A search queries at least this many members, if the swarm has them. A few neighbours may fail
 # together with the guardian after passing its chunks on.
@@ -176,7 +178,9 @@ class TrackerSwarms:
         holders: Callable[[bytes], Collection[str]],
         *,
         peers_max: int,
+        stall_s: float = 0.0,
     ) -> None:
+        self._query_s = min(max(QUERY_S, QUERY_STALL_FRACTION * stall_s), QUERY_MAX_S)
         self._rng = rng
         self._nodes = nodes
         self._ledger = ledger
@@ -606,7 +610,7 @@ class TrackerSwarms:
         self._next_query_id += 1
         self._searches[query_id] = Search(swarm.version_id, chunks, set(nodes), suspect)
         swarm.searches.add(query_id)
-        self._timers.set(query_id, now_s + QUERY_S)
+        self._timers.set(query_id, now_s + self._query_s)
         query = Query(swarm.version_id, query_id, mask_to_bytes(chunks))
         for node in nodes:
             self._nodes.send(node, query, effects)

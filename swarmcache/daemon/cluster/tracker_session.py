@@ -254,6 +254,7 @@ class TrackerClient:
             Random(os.urandom(16)),
             slots_max=self._slots_max,
             peers_max=self._config.transfer.peers_max,
+            stall_s=self._config.get.stall_s,
             first_lease_id=LEASE_IDS_FROM + int.from_bytes(os.urandom(7)),
             grants_from_s=grants_from_s,
             slots_table=self._slots,

@@ -1,4 +1,4 @@
-"""Chooses the space limits of a job's cache, and the settings for ``--share``. Pure logic.
+"""Chooses the space limits of a job's cache, and its timeout. Pure logic.
 
 The defaults of the settings suit a cache that lasts and that users share. A job's own cache may
 fill its disk, as ``cp -r`` may. Whatever the user has set applies as it is.
@@ -28,7 +28,6 @@ def space_settings(
     return {key: value for key, value in settings.items() if key not in given}
 
 
-def shared_settings(given: Collection[str]) -> dict[str, str]:
-    """Those of a shared swarm. It needs no gossip, since the meeting place names its tracker."""
-    stall = {} if "get.stall" in given else {"get.stall": f"{STALL_S:g}s"}
-    return {"gossip.rate_max": "off", **stall}
+def stall_setting(given: Collection[str]) -> dict[str, str]:
+    """The nodes of a job are all busy at once, and a job can afford to wait for a slow one."""
+    return {} if "get.stall" in given else {"get.stall": f"{STALL_S:g}s"}

@@ -1,4 +1,4 @@
-"""An agent's server process: the node's daemon. Without ``--share``, one forks the tracker."""
+"""An agent's server process: the node's daemon. Without ``--share``, one has the tracker too."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import socket
 import tempfile
 import zlib
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from itertools import chain, islice
 from typing import NoReturn, TypeVar
 
@@ -18,7 +18,7 @@ from swarmcache.base.locations import SWARM_SOCKET_NAME
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.base.units import HostPort, rounded_size
 from swarmcache.commands.run.reports import send, send_problem
-from swarmcache.commands.run.server.limits import shared_settings, space_settings
+from swarmcache.commands.run.server.limits import space_settings, stall_setting
 from swarmcache.commands.run.server.log import FirstAttempts, start_logging
 from swarmcache.commands.run.server.members import follow_members
 from swarmcache.commands.run.server.network import Networks, find_tracker, next_join
@@ -69,12 +69,16 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     addresses = {"cluster.tracker": tracker, "daemon.listen": str(HostPort(own.address, 0))}
     config = load({**options, **addresses}, os.environ)
     attempts = start_logging(directories.own / "log", alone=plan.alone)
-    if listener is not None:
+    if listener is not None and not plan.alone:  # other nodes may need it after this one has left
         if os.fork() == 0:
             uvloop.new_event_loop().run_until_complete(_serve_tracker(config, listener))
         listener.close()
     os.close(alive_fd)
     loop = uvloop.new_event_loop()
+    resources = AsyncExitStack()  # until the process exits
+    if listener is not None and plan.alone:
+        application = Tracker(config, lifecycle.cluster_keyring(config)).application()
+        loop.run_until_complete(resources.enter_async_context(serving_on(listener, application, 8)))
     daemon = loop.run_until_complete(_start(plan, config, directories, given, None))
     loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
 
@@ -99,7 +103,8 @@ async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_f
     """The daemon starts before it offers its address, so a refused connection means its end."""
     assert plan.meeting_root is not None and plan.options.share is not None
     options, given = _options(plan, host, directories)
-    config = load({**options, **shared_settings(given)}, os.environ)
+    # The meeting place names the tracker, so no gossip is needed.
+    config = load({**options, "gossip.rate_max": "off"}, os.environ)
     attempts = start_logging(directories.own / "log", alone=False)
     encrypted = config.cluster.encryption == "require"
     place = MeetingPlace(os.fsdecode(plan.meeting_root), plan.options.share, encrypted=encrypted)
@@ -134,6 +139,7 @@ def _options(
     if plan.options.encrypt:
         options["cluster.encryption"] = "require"
     given = {".".join(key) for key in load_with_origins(options, os.environ).given}
+    options |= stall_setting(given)
     memory_bytes = None
     if directories.in_memory:
         memory_bytes = min(filter(None, [memory_limit_bytes(), plan.memory_bytes]))
