@@ -87,6 +87,7 @@ START: Options = {
 RUN: Options = {
     **START,
     "--mount": ("mount", str),
+    "--no-wait": ("no_wait", True),
     "--env": ("env", str),
     "--data": ("data", str),
     "--extract": ("extract", str),

@@ -82,6 +82,11 @@ class Options(msgspec.Struct):
     writable: list[bytes] = []
     extract_limit_bytes: int | None = None
     logs: list[bytes] = []
+    no_wait: bool = False
+
+    def awaits(self, each: Input) -> bool:
+        """Whether the command starts only once this input is cached."""
+        return not (self.no_wait and each.kind in (Kind.DATA, Kind.MOUNT))
 
     @property
     def hands_over(self) -> bool:
@@ -118,7 +123,7 @@ class Plan(Message):
     @property
     def stays(self) -> bool:
         """Whether the agents stay until the end of the job."""
-        return self.daemons or self.options.hands_over
+        return self.daemons or self.options.hands_over or self.options.no_wait
 
     @property
     def shares_cache(self) -> bool:
@@ -167,6 +172,10 @@ class Activate(Message):
 
     host: str
     request: bytes
+
+
+class Started(Message):
+    """The job starts, although a node is not ready."""
 
 
 class Heartbeat(Message):
@@ -320,7 +329,7 @@ class Exited(Message):
     """The agent has exited. Its wrapper script sends this."""
 
 
-Order = Join | Activate | Heartbeat | Stop
+Order = Join | Activate | Started | Heartbeat | Stop
 _StartReport = Hello | Probed | Chosen | Serving
 _InputReport = Linked | Storing | Fetching | Cached | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited

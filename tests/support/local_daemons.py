@@ -207,7 +207,12 @@ class LocalDaemons:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def start_tracker(self, settings: str = "", command: Sequence[str | Path] = COMMAND) -> Server:
+    def start_tracker(
+        self,
+        settings: str = "",
+        command: Sequence[str | Path] = COMMAND,
+        listen: str = "127.0.0.1:0",
+    ) -> Server:
         """``settings``: in TOML. ``command``: as in ``start_daemon``."""
         config = self._directory / "config-tracker.toml"
         config.write_text(settings)
@@ -217,7 +222,7 @@ class LocalDaemons:
             "--config",
             config,
             "--listen",
-            "127.0.0.1:0",
+            listen,
             "--state-dir",
             self._directory / "state",
             command=command,

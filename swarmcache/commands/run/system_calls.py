@@ -1,4 +1,4 @@
-"""The system calls for namespaces and mounts, which Python 3.11 lacks. All raise OSError.
+"""The system calls for namespaces, mounts and inotify, which Python 3.11 lacks. All raise OSError.
 
 A process with several threads can neither create nor join a namespace.
 """
@@ -12,13 +12,15 @@ import os
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_SLAVE = 1, 32, 4096, 16384, 1 << 19
 _MNT_DETACH = 2
+_IN_WRITES = 0x3C2  # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
 _SIGPIPE, _SIGXFSZ = 13, 25  # importing ``signal`` would take a third of a task's start
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _check(result: int) -> None:
-    if result != 0:
+def _check(result: int) -> int:
+    if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def _mount(source: bytes | None, target: bytes, flags: int) -> None:
@@ -65,6 +67,18 @@ def make_read_only(point: bytes) -> None:
 
 def unmount(point: bytes) -> None:
     _check(_libc.umount2(point, _MNT_DETACH))
+
+
+def open_inotify() -> int:
+    return _check(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+
+
+def watch_writes(inotify: int, directory: bytes) -> int:
+    """Returns the number that the directory's events have."""
+    number = _libc.inotify_add_watch(inotify, directory, _IN_WRITES)
+    if number < 0 and ctypes.get_errno() == errno.ENOSPC:
+        raise OSError("it has too many directories to watch (sysctl fs.inotify.max_user_watches)")
+    return _check(number)
 
 
 def restore_signals() -> None:

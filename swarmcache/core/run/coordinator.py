@@ -225,7 +225,8 @@ class Coordinator:
                 silence = f"no response in {self._silence_max_s:g} s (--start-timeout)"
                 self._problems.add(node.name, f"{_NO_DAEMON}: {node.failure or silence}")
         self.phase, self._phase_ends_s = Phase.RUNNING, math.inf
-        return self._tell()
+        is_early = not hopeless and not all(node.ready or node.exited for node in self._nodes)
+        return [*(self._to_all(messages.Started()) if is_early else ()), *self._tell()]
 
     def _end(self, now_s: float) -> list[Effect]:
         """End the launchers that hang. An agent that still waits for the job cleans up alone."""

@@ -23,14 +23,14 @@ _FETCHER = "swarmcache.commands.run.fetcher.main"
 
 
 class FetcherProcess:
-    """Call ``start`` once, then ``advance`` regularly and whenever one of ``fds`` is readable.
+    """Call ``launch``, ``start``, and ``advance`` regularly and when one of ``fds`` is readable.
 
     Invariant: ``Ready`` is sent once, also if the fetcher dies.
     """
 
-    def __init__(self, on_copy: Callable[[Copy], None]) -> None:
-        self._on_copy, self.size_bytes = on_copy, 0
-        self.started = self.done = False
+    def __init__(self, on_copy: Callable[[Copy], None], on_cache: Callable[[bytes], None]) -> None:
+        self._on_copy, self._on_cache, self.size_bytes = on_copy, on_cache, 0
+        self.started = self.done = self._ended = self._job_started = False
         self._process: subprocess.Popen[bytes] | None = None
         self._inputs: list[Input] = []
         self.copies: list[Copy] = []
@@ -40,15 +40,11 @@ class FetcherProcess:
 
     @property
     def fds(self) -> list[int]:
-        stdout = None if self._process is None or self.done else self._process.stdout
-        return [] if stdout is None else [stdout.fileno()]
+        stdout = self._process.stdout if self._process and self.started else None
+        return [] if stdout is None or self._ended else [stdout.fileno()]
 
-    def start(self, order: Fetch, environ: Mapping[str, str]) -> None:
-        self.started = True
-        self._inputs = order.options.inputs
-        if not self._inputs:
-            self._finish()
-            return
+    def launch(self, environ: Mapping[str, str]) -> None:
+        """It imports its modules while the daemon starts."""
         try:
             self._process = subprocess.Popen(
                 [*python_module(_FETCHER), str(os.getpid()), repr(self._began_s)],
@@ -58,24 +54,45 @@ class FetcherProcess:
                 stderr=subprocess.STDOUT,
             )
         except OSError as error:
-            self._fail(str(error.strerror))
-            return
-        assert self._process.stdin is not None
-        os.set_blocking(self.fds[0], False)
-        with suppress(BrokenPipeError):  # its output says why
-            self._process.stdin.write(messages.encode(order))
-            self._process.stdin.flush()
+            self._output = str(error.strerror)
+
+    def start(self, order: Fetch) -> None:
+        self.started, self._inputs = True, order.options.inputs
+        self._sent_s = time.monotonic()
+        if not self._inputs:
+            self._finish()
+        elif self._process is None:
+            self._fail(self._output)
+        else:
+            os.set_blocking(self.fds[0], False)
+            self._write(messages.encode(order) + b"\n" * self._job_started)
+
+    def job_started(self) -> None:
+        self._job_started = True
+        if self.started:
+            self._write(b"\n")
+
+    def _write(self, data: bytes) -> None:
+        if self._process is not None and self._process.stdin is not None:
+            with suppress(BrokenPipeError):  # its output says why
+                self._process.stdin.write(data)
+                self._process.stdin.flush()
 
     def advance(self) -> None:
         for fd in self.fds:
             with suppress(BlockingIOError):
                 self._relay(os.read(fd, 1 << 16))
-        if self.fds and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:  # it may hang
+        if (
+            self.fds and not self.done and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S
+        ):  # it may hang
             self._send(messages.Serving(advanced=False))
 
     def close(self) -> None:
         if self._process is not None:
             self._process.kill()  # without waiting for it, since its mount may hang
+        with suppress(BlockingIOError):  # the job may have written into a copy that came just now
+            while self.done and self.fds:
+                self._relay(os.read(self.fds[0], 1 << 16))
 
     def _relay(self, data: bytes) -> None:
         *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
@@ -86,10 +103,13 @@ class FetcherProcess:
                 self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
                 self.size_bytes += report.size_bytes
                 self._on_copy(self.copies[-1])
+            elif isinstance(report, messages.Storing):
+                self._on_cache(report.directory)
             elif isinstance(report, Ready):
                 self._finish()
             else:
                 self._send(report)
+        self._ended = not data
         if not (data or self.done):
             self._fail(self._output)
 

@@ -39,7 +39,7 @@ class Node:
 
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
         self._plan, self._environ, self.has_daemon = plan, dict(os.environ), has_daemon
-        self._fetcher = FetcherProcess(self._on_copy)
+        self.fetcher = FetcherProcess(self._on_copy, self._announce_cache)
         bases = cache_bases(plan, os.environ) if plan.daemons else []
         parents, is_needed = socket_places(), needed_by_jobs(plan.name)
         searched = [each.path for each in parents + bases]
@@ -62,8 +62,11 @@ class Node:
                 send_problem(str(error), fatal=True)
         elif not has_daemon:
             send_problem("its permanent daemon does not answer", fatal=True)
+        if plan.options.inputs:
+            self.fetcher.launch(self._environ)
         if plan.options.mounts and self._links:
-            _hold_namespace(self._links[-1], stack)
+            # The first in which tasks look for it.
+            _hold_namespace(next(it for it in self._links if plan.name.encode() in it), stack)
 
     def _use(self, directories: Directories) -> None:
         self._directories, self._shared = directories, directories.shared
@@ -81,14 +84,10 @@ class Node:
         self._announce_cache(bytes(cache.parent))
 
     @property
-    def fetched(self) -> bool:
-        return self._fetcher.done
-
-    @property
     def fds(self) -> list[int]:
         """Call ``advance`` when one of these is readable."""
-        if self.server is None or self._fetcher.started:
-            return self._fetcher.fds
+        if self.server is None or self.fetcher.started:
+            return self.fetcher.fds
         return [self.server.ready_fd]
 
     def tell(self, order: messages.Join) -> None:
@@ -96,15 +95,15 @@ class Node:
             self.server.tell(order)
 
     def advance(self) -> None:
-        had_fetched = self.fetched
+        had_fetched = self.fetcher.done
         self._watch_daemon()
         starting = self.server is not None and self.has_daemon and not self.server.is_ready()
-        if not (starting or self._fetcher.started):
+        if not (starting or self.fetcher.started):
             plan = self._plan
             order = messages.Fetch(plan.options, self._links, plan.editable, self.has_daemon)
-            self._fetcher.start(order, self._environ)
-        self._fetcher.advance()
-        if self._shared is not None and self.fetched and not had_fetched:
+            self.fetcher.start(order)
+        self.fetcher.advance()
+        if self._shared is not None and self.fetcher.done and not had_fetched:
             self._shared.settle()
 
     def _watch_daemon(self) -> None:
@@ -137,7 +136,7 @@ class Node:
             self._announce_cache(user_directory_of(copy.path))
 
     def _announce_cache(self, cache: bytes) -> None:
-        if cache:
+        if cache and not any((cache + b"/").startswith(each + b"/") for each in self._caches):
             with suppress(OSError):
                 for directory in () if self._caches else self._links:
                     links.point_at_cache(directory, cache)
@@ -146,11 +145,11 @@ class Node:
 
     def stop(self, wait_max_s: float) -> None:
         """The daemon serves until the added files are saved."""
-        self._fetcher.close()
-        search = Search(self._fetcher.copies, self._links, self._editable, self._began_ns)
+        self.fetcher.close()
+        search = Search(self.fetcher.copies, self._links, self._editable, self._began_ns)
         save_added_files(self._plan, search, self._environ, self._on_saved, self._watch_daemon)
         if self._is_guest:
-            send(messages.Totals(0, 0, self._fetcher.size_bytes, 0, []))
+            send(messages.Totals(0, 0, self.fetcher.size_bytes, 0, []))
         if self.server is not None:
             self.server.stop(wait_max_s)
         self._resign()

@@ -90,6 +90,8 @@ def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
             order = msgspec.json.decode(line, type=messages.Order)
             if isinstance(order, messages.Join):
                 node.tell(order)
+            elif isinstance(order, messages.Started):
+                node.fetcher.job_started()
             elif isinstance(order, messages.Activate) and order.host == socket.gethostname():
                 from swarmcache.commands.run.node_activation import start_activation
 
@@ -99,7 +101,7 @@ def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
             lifetime.terminated = True
             send(messages.Terminated())
         node.advance()
-        if not plan.stays and (node.fetched or lifetime.stdin_ended or lifetime.terminated):
+        if not plan.stays and (node.fetcher.done or lifetime.stdin_ended or lifetime.terminated):
             return lifetime
         pulse.send(messages.Alive())
         if lifetime.is_over(time.monotonic(), users.exist):

@@ -83,6 +83,14 @@ MountOption = Annotated[
         " name, and mount the copy read-only at the original path. May be repeated.",
     ),
 ]
+NoWaitOption = Annotated[
+    bool,
+    typer.Option(
+        "--no-wait",
+        help="Start COMMAND on the originals, and switch to each copy when it is complete. Only"
+        " --extract and --env are waited for.",
+    ),
+]
 EnvOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -118,6 +126,7 @@ def run(
     data: DataOption = None,
     extract: ExtractOption = None,
     prefetch: PrefetchOption = None,
+    no_wait: NoWaitOption = False,
     max_stale: MaxStaleOption = None,
     writable: WritableOption = None,
     extract_limit: ExtractLimitOption = None,

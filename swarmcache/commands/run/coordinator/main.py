@@ -59,6 +59,7 @@ def prepare_run(
     env: list[str] | None = None,
     data: list[str] | None = None,
     extract: list[str] | None = None,
+    no_wait: bool = False,
     max_stale: str | None = None,
     writable: list[str] | None = None,
     extract_limit: str | None = None,
@@ -74,6 +75,7 @@ def prepare_run(
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
+    options.no_wait = no_wait
     for fd in (1, 2) if mount else ():
         with suppress(OSError):
             options.logs.append(os.readlink(b"/proc/self/fd/%d" % fd))
@@ -283,7 +285,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
     daemons = not _has_daemon()
     if daemons and settings_require_encryption():  # the other nodes may have other settings
         options = msgspec.structs.replace(options, encrypt=True)
-    stays = daemons or options.hands_over
+    stays = daemons or options.hands_over or options.no_wait
     needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
     # Invalid hosts are an error in any case.
     launchers = (

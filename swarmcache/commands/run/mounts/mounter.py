@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from itertools import islice
 
 from swarmcache.base.copies import is_alike, user_directory_of
-from swarmcache.base.job_mounts import add_points
+from swarmcache.base.job_mounts import add_points, read_points
 from swarmcache.commands.run.mounts.sources import parents_of
 from swarmcache.commands.run.mounts.table import Table
 from swarmcache.commands.run.reports import send, send_problem
@@ -24,6 +24,7 @@ from swarmcache.protocol.run import Serving
 
 _THREADS = 16  # each mount waits for a lookup at the file server
 _NAMED_MAX = 4
+_CHANGED = "changed since it was copied"
 _SECRET_MAX_BYTES = 16 << 10
 
 
@@ -36,6 +37,7 @@ class Mounter:
         for copy in [*table.files.values(), *(each.copy for each in table.wholes.values())]:
             if not copy.startswith(tuple(self._read_only)):
                 self._read_only[user_directory_of(copy) + b"/"] = b""
+        self._earlier = read_points(directory)
         self._claims: dict[bytes, bytes] = {}  # by real path: the first name that led there
         self._points: dict[bytes, int] = {}  # with the modes of the originals
         self._private: list[bytes] = []
@@ -50,7 +52,10 @@ class Mounter:
             for top in self._read_only:
                 self._mount_read_only(top, stack)
             # The files come first, while their paths still lead through the original directories.
-            self._for_each(self._mount_file, islice(files, max(0, MOUNTS_MAX - len(wholes))))
+            self._for_each(
+                self._mount_file,
+                islice(files, max(0, MOUNTS_MAX - len(wholes) - len(self._earlier))),
+            )
             self._for_each(self._mount_whole, wholes)
         if rest := list(files):
             self._failures[f"a job has at most {MOUNTS_MAX:,} mounts"] = rest
@@ -90,10 +95,13 @@ class Mounter:
                     send(Serving())
 
     def _is_covered(self, real: bytes) -> bool:
-        return any(each in self._table.wholes for each in parents_of(real))
+        above = (each in self._table.wholes or each in self._earlier for each in parents_of(real))
+        return real in self._earlier or any(above)
 
     def _mount_file(self, path: bytes) -> None:
         copy = self._table.files[path]
+        if self._table.is_written(path):
+            return
         with ExitStack() as stack:
             original = _opened(path, stack)
             real, status = os.readlink(original), os.stat(original)
@@ -106,21 +114,26 @@ class Mounter:
                     return
                 self._private.append(real)
             if not is_alike(os.stat(copy), status):
-                raise OSError(0, "changed since it was copied")
-            self._bind(copy, original, real)
+                raise OSError(0, _CHANGED)
+            self._bind(copy, original, real, path)
 
     def _mount_whole(self, real: bytes) -> None:
         whole = self._table.wholes[real]
         with ExitStack() as stack:
             original = _opened(real, stack)
-            self._bind(whole.copy, original, real)
+            self._bind(whole.copy, original, real, whole.source)
             for name in whole.originals:
                 with suppress(FileNotFoundError):
                     bind(original + b"/" + name, real + b"/" + name)
 
-    def _bind(self, copy: bytes, original: bytes, real: bytes) -> None:
+    def _bind(self, copy: bytes, original: bytes, real: bytes, source: bytes) -> None:
+        if self._table.is_written(source):
+            raise OSError(0, _CHANGED)
         top = next(each for each in self._read_only if copy.startswith(each))
         bind(os.path.join(self._read_only[top], copy[len(top) :]), original)
+        if self._table.is_written(source):
+            unmount(real)
+            raise OSError(0, _CHANGED)
         self._points[real] = stat.S_IMODE(os.stat(original).st_mode)
 
 

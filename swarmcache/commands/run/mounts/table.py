@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
 from swarmcache.base.copies import user_directory_of
+from swarmcache.commands.run.writes import Writes
 from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, Directory, choose, fit
 from swarmcache.protocol.run import Options
 
@@ -29,6 +30,7 @@ class Whole:
     """A directory's copy. ``originals``: relative paths in it that are mounted back."""
 
     copy: bytes
+    source: bytes
     originals: list[bytes]
     is_library: bool
 
@@ -52,9 +54,13 @@ class Table:
     """``files``: each copy by the path of its original. ``wholes``: likewise, by real path.
 
     ``noexec``: a program stays the original, because the cache's disk cannot run it.
+    ``is_written``: whether the running job may have written at or below a path.
     """
 
-    def __init__(self, options: Options, on_progress: Callable[[], None]) -> None:
+    def __init__(
+        self, options: Options, on_progress: Callable[[], None], writes: Writes | None
+    ) -> None:
+        self.is_written: Callable[[bytes], bool] = writes.touched if writes else lambda _: False
         self.files: dict[bytes, bytes] = {}
         self.wholes: dict[bytes, Whole] = {}
         self.tops: list[bytes] = []
@@ -95,11 +101,14 @@ class Table:
             for copy in outward:
                 self.files[copy.removeprefix(user_directory_of(copy))] = copy
             originals = [name[len(start) :] for name in tree.originals if name.startswith(start)]
-            self.wholes[real] = Whole(tree.copy + each.path, originals, tree.is_library)
+            self.wholes[real] = Whole(
+                tree.copy + each.path, tree.source + each.path, originals, tree.is_library
+            )
         return sorted({*further} - {*self.tops})
 
     def _count(self, tree: _Tree, directory: Directory, noexec: bool) -> None:
         self._on_progress()
+        directory.blocked = self.is_written(tree.source + directory.path)
         for name, entry in _entries(tree, directory.path):
             if entry.is_symlink():
                 self._count_link(tree, directory, name, noexec)

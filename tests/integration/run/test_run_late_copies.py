@@ -1,0 +1,84 @@
+"""A running job is switched to its copies. These arrive only when the test starts the tracker."""
+
+import os
+import subprocess
+from contextlib import ExitStack, closing
+
+import pytest
+
+from swarmcache.commands.run.writes import Writes
+from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.integration.run.test_run_mount import crowd, put, user_namespaces  # noqa: F401
+from tests.integration.run.test_run_node_cache import Job
+from tests.support.box import wait_until
+from tests.support.local_daemons import LocalDaemons
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def local(tmp_path_factory):
+    with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
+        yield local
+
+
+@pytest.fixture
+def start(local, tmp_path):
+    def start(stall, *options):
+        tracker = local.start_tracker()
+        daemon = local.start_daemon(
+            settings=f'[get]\nstall = "{stall}"\n[gossip]\nrate_max = "off"'
+        )
+        tracker.kill()
+        environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(daemon.socket)}
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        words = [SWARMCACHE, "run", *options, "sh"]
+        process = subprocess.Popen(words, env=environ, cwd=tmp_path, text=True, **pipes)
+        return Job(stack.enter_context(process))
+
+    with ExitStack() as stack:
+        yield start
+
+
+def test_a_fallback_is_not_final(start, local, tmp_path):
+    put(tmp_path, "linked/a", "mounted/a")
+    job = start("0.3s", "--data=D=linked", "--mount=mounted")
+    copies = "[ $D/a -ef linked/a ] || printf link; mountpoint -q mounted/a && printf mount"
+    assert job.ask(copies) == ""
+
+    local.start_tracker(listen=local.tracker.address)
+
+    wait_until(lambda: job.ask(copies) == "linkmount", 100, "the switch")
+    assert "using the original path" in job.end()
+
+
+def test_no_wait_starts_at_once_and_hides_nothing_that_the_job_writes(start, local, tmp_path):
+    put(tmp_path, "read/a", "written/a", "set/a", "set/edited", "set/many/out/a", "last")
+    crowd(tmp_path / "set/many/images")
+    inputs = ["--data=R=read", "--data=W=written", "--mount=set", "--data=L=last"]
+    job = start("10m", "--no-wait", *inputs)
+    results = "$R.index $W/new set/edited set/many/out/new"
+    job.ask(f"printf 1 | tee {results}")
+
+    local.start_tracker(listen=local.tracker.address)
+    wait_until(lambda: job.ask("[ $L -ef last ]; echo $?") == "1", 100, "the last switch")
+
+    assert job.ask(f"printf 2 | tee -a {results} >/dev/null; cat {results}") == "12" * 4
+    assert job.ask("mountpoint -q set/a && mountpoint -q set/many/images; echo $?") == "0"
+    assert job.ask("realpath $R") != str(tmp_path / "read"), job.end()
+    assert "--data W: it was written to while it was copied" in job.end()
+    assert (tmp_path / "written/new").read_text() == (tmp_path / "read.index").read_text() == "12"
+
+
+def test_a_write_after_the_last_scan_is_noticed(tmp_path):
+    put(tmp_path, "a/b/file", "c/file")
+    with closing(Writes(2**62)) as writes:
+        writes.watch(bytes(tmp_path), bytes(tmp_path))
+        (tmp_path / "c/file").read_bytes()
+        (tmp_path / "a/b/new").touch()
+
+        touched = [
+            it for it in ("a", "a/b", "a/b/file", "c") if writes.touched(bytes(tmp_path / it))
+        ]
+
+    assert touched == ["a", "a/b"]
