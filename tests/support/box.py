@@ -824,7 +824,10 @@ class FileServer:
         self._export = export
         self._journal = host.logs / "journal"
         self._journal.touch()
+        self._tally = host.logs / "tally"  # one byte per request
+        self._tally.touch()
         script = [sys.executable, "-I", __file__, "serve", host.address, str(self._journal)]
+        script.append(str(self._tally))
         self.process = host.start(script, log="file-server")
         self.process.wait_for_stderr("file server ready", START_TIMEOUT_S)
 
@@ -858,6 +861,10 @@ class FileServer:
     def bytes_read(self, path: Path | None = None) -> int:
         """The file bytes sent to nodes, counting repeats."""
         return sum(access.length for access in self.reads(path))
+
+    def operations(self) -> int:
+        """The number of SFTP requests so far, of all kinds."""
+        return self._tally.stat().st_size
 
     def readers_peak(self, path: Path | None = None, *, pause_s: float = 0.1) -> int:
         """The largest number of hosts that were reading at the same instant.
@@ -1087,10 +1094,11 @@ TCP_NOTSENT_LOWAT = 25  # not every Python has it in socket
 class _Connection:
     """Proxies one node's SFTP connection and logs its reads and writes."""
 
-    def __init__(self, client: socket.socket, host: str, journal: int) -> None:
+    def __init__(self, client: socket.socket, host: str, journal: int, tally: int) -> None:
         self._client = client
         self._host = host
         self._journal = journal
+        self._tally = tally
         self._server = subprocess.Popen(
             [SFTP_SERVER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
         )
@@ -1106,6 +1114,7 @@ class _Connection:
         with self._client.makefile("rb") as requests:
             for packet in _packets(requests):
                 self._note_request(packet, time.monotonic())
+                os.write(self._tally, b".")
                 _write_all(self._server.stdin.fileno(), packet)
         self._server.stdin.close()
         self._server.wait()
@@ -1188,9 +1197,10 @@ def _write_all(descriptor: int, data: bytes) -> None:
         view = view[os.write(descriptor, view) :]
 
 
-def _serve(address: str, journal_file: str) -> None:
+def _serve(address: str, journal_file: str, tally_file: str) -> None:
     """Accept connections from nodes until killed."""
     journal = os.open(journal_file, os.O_WRONLY | os.O_APPEND)
+    tally = os.open(tally_file, os.O_WRONLY | os.O_APPEND)
     listener = socket.create_server((address, SFTP_PORT), backlog=NODES_MAX)
     print("file server ready", file=sys.stderr, flush=True)
     while True:
@@ -1198,7 +1208,7 @@ def _serve(address: str, journal_file: str) -> None:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         client.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES)
         name = socket.gethostbyaddr(client_address)[0]
-        connection = _Connection(client, name, journal)
+        connection = _Connection(client, name, journal, tally)
         threading.Thread(target=connection.serve, daemon=True).start()
 
 
