@@ -27,11 +27,13 @@ from benchmarks import (
     slow_reads,
     swarm,
     tracker_scale,
+    whole_job,
 )
 from benchmarks.local_cluster import clean_environment
 from benchmarks.report import Figure, Options, Skipped, machine, table
 from benchmarks.tools import TOOLS
 from swarmcache.base.quantities import parse_size
+from tests.support.box import NODES_MAX
 
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,
@@ -40,6 +42,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "encryption": encryption.measure,
     "single": single.measure,
     "slow_reads": slow_reads.measure,
+    "whole_job": whole_job.measure,
     "job_start": job_start.measure,
     "job_conda": job_start.measure_conda,
     "job_shards": job_start.measure_shards,
@@ -69,6 +72,7 @@ def main() -> int:
         arguments.round_trip_ms,
         arguments.tools,
         arguments.file_sizes,
+        arguments.nodes,
     )
     figures: list[Figure] = []
     skipped: dict[str, str] = {}
@@ -107,7 +111,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(BENCHMARKS))
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--runs", type=int, help="repetitions; default: per benchmark")
-    parser.add_argument("--files", type=int, help="files of many_files, directories, sizes")
+    parser.add_argument("--files", type=int, help="number of files; default: per benchmark")
     parser.add_argument("--rate-mbit", type=int, help="link rate; default: per benchmark")
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument("--round-trip-ms", type=float, nargs="+", default=(), help="of the links")
@@ -115,6 +119,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--file-sizes", type=parse_size, nargs="+", default=(), help="rows of sizes, such as 16KiB"
     )
+    parser.add_argument("--nodes", type=int, nargs="+", default=(), help="rows of whole_job")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, as a smoke test")
     arguments = parser.parse_args()
     for name in arguments.names:
@@ -132,6 +137,8 @@ def _parse() -> argparse.Namespace:
         parser.error("--file-sizes: expected at least 1 byte")
     if not all(0 <= each <= 1000 for each in arguments.round_trip_ms):
         parser.error("--round-trip-ms: expected numbers from 0 to 1000")
+    if not all(1 <= each <= NODES_MAX for each in arguments.nodes):
+        parser.error(f"--nodes: expected numbers from 1 to {NODES_MAX}")
     return arguments
 
 

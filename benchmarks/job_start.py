@@ -120,7 +120,7 @@ def _cluster(options: Options, nodes: int) -> Iterator[tuple[Box, slurm.Slurm]]:
 def _bare_start(box: Box, cluster: slurm.Slurm, runs: int) -> Figure:
     """The whole of ``swarmcache run -- true``, with its clean-up, beside ``srun true``."""
     turn = f"{_NOW}; swarmcache run --cache-dir {LOCAL} -- true; {_NOW}; srun true; {_NOW}"
-    output = _run_job(box, cluster, f"for _ in $(seq {runs}); do {turn}; done", {})
+    output = run_job(box, cluster, f"for _ in $(seq {runs}); do {turn}; done", {})
     if "no daemon" in output:
         raise ChildProcessError(output[-2000:])
     times = _times(output)
@@ -217,14 +217,14 @@ def _stage(
     }
     steps = f'srun sh -c "$TASK" && {_NOW} && srun sh -ec "$CHECK"'
     began_s, ended_s = _times(
-        _run_job(box, cluster, f"{_NOW}; {staging.before} sh -c '{steps}'", env)
+        run_job(box, cluster, f"{_NOW}; {staging.before} sh -c '{steps}'", env)
     )
     for node in box.nodes:
         node.run(["rm", "-rf", COPY, *(f"{COPY}.{each}" for each in ("out", "tar", "path"))])
     return ended_s - began_s
 
 
-def _run_job(box: Box, cluster: slurm.Slurm, script: str, env: Mapping[str, str]) -> str:
+def run_job(box: Box, cluster: slurm.Slurm, script: str, env: Mapping[str, str]) -> str:
     """Return the output of a batch script on all nodes. Raises ChildProcessError if it fails."""
     output = Path(tempfile.mkdtemp(dir=box.directory), "output")
     os.chown(output.parent, slurm.UID, slurm.UID)

@@ -32,6 +32,7 @@ class Options:
     round_trips_ms: Sequence[float] = ()
     tools: Sequence[str] = ()
     file_sizes_bytes: Sequence[int] = ()
+    nodes: Sequence[int] = ()
 
     def choose_runs(self, usual: int) -> int:
         """The number of repetitions, given the benchmark's default."""
