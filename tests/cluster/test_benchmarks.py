@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -10,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import training, training_task
 from benchmarks.report import Figure, Spread, in_turns, table
+from tests.support import slurm
+from tests.support.box import SFTP_PORT, Box, require
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -43,6 +47,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("directories", 12, marks=pytest.mark.box),
         pytest.param("swarm", 4, marks=pytest.mark.box),
         pytest.param("slow_reads", 2, marks=pytest.mark.box),
+        pytest.param("whole_job", 4 * (len(training.VARIANTS) - 1), marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 6, marks=pytest.mark.box),
     ],
 )
@@ -54,6 +59,50 @@ def test_every_benchmark_runs_in_its_smallest_variant(name: str, count: int) -> 
     assert (result["skipped"], result["failed"]) == ({}, [])
     assert len(result["figures"]) == count
     assert all(figure["value"]["median"] > 0 for figure in result["figures"])
+
+
+@pytest.mark.box
+@pytest.mark.slow
+def test_a_user_measures_cold_runs_on_the_node_that_wrote_the_files(tmp_path: Path) -> None:
+    require()
+    with Box(1, None, directory=tmp_path) as box:
+        cluster = slurm.Slurm(box, {"node1": 1}, "/bin/true")
+        node, directory = box.nodes[0], box.directory / "my files"
+        directory.mkdir()
+        # The server creates files as root, so this mount shows them as the user's. Like NFS, it
+        # keeps the pages that the node has written.
+        options = f"directport={SFTP_PORT},allow_other,kernel_cache,uid={slurm.UID}"
+        node.run(["sshfs", f"fs:{box.export}", directory, "-o", options])
+        # -S hides all installed packages.
+        words = ["salloc", sys.executable, "-S", "-m", "benchmarks.my_cluster", directory]
+        words += ["--quick", "--runs=1", "--cache-dir", node.disk]
+        env = {**cluster.env, "TMPDIR": str(node.disk)}
+
+        done = node.run(words, env=env, uid=slurm.UID, directory=ROOT, timeout_s=100)
+
+        assert re.search(r"run --mount: time to the end .* no cache: ", done.stdout)
+        reads = [each for each in box.file_server.reads() if each.path.endswith("/model")]
+        models = {Path(each.path) for each in reads}
+        assert len(models) == len(training.VARIANTS)
+        assert min(map(box.file_server.bytes_read, models)) >= training.MIB
+        assert os.listdir(box.export) == os.listdir(node.disk) == []
+
+
+def test_the_training_rejects_a_corrupt_file(tmp_path: Path) -> None:
+    file = tmp_path / "model"
+    training_task.write_checked(file, training.MIB + 100)
+    training_task.read_checked(file)
+    os.truncate(file, training.MIB + 99)
+
+    with pytest.raises(ValueError, match="model is corrupt"):
+        training_task.read_checked(file)
+
+
+def test_each_epoch_divides_all_samples_anew() -> None:
+    first, second = (list(training_task.batches(41, rank, 2)) for rank in (0, 1))
+
+    assert [sorted([*a, *b]) for a, b in zip(first, second, strict=True)] == [list(range(41))] * 3
+    assert len(set(map(frozenset, first))) == 3
 
 
 def test_an_unknown_name_lists_the_known_ones() -> None:

@@ -1,0 +1,117 @@
+"""Time a training job on your Slurm cluster, with and without swarmcache. Needs no root.
+
+Run it once in an allocation, from a checkout, with swarmcache in PATH:
+
+    salloc --nodes=4 --exclusive python3 -m benchmarks.my_cluster /nfs/scratch/me
+
+Each run gets new files, which are removed afterwards. The server may have them in memory, and the
+host that writes them may keep their attributes. The nodes' clocks must agree, as with NTP.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from benchmarks import training
+from benchmarks.report import table
+from benchmarks.training import Job, Result
+
+JOB = Job(model_mib=2048, samples=20_000, sample_kib=110, modules=training.NUMPY)
+
+
+def main() -> None:
+    """Print the comparison, or exit with the reason why there is none."""
+    arguments = _parse()
+    nodes = int(os.environ.get("SLURM_JOB_NUM_NODES", "0"))
+    if not nodes:
+        sys.exit("my_cluster: not in a Slurm job; start it with salloc or sbatch")
+    if not shutil.which("swarmcache"):
+        sys.exit("my_cluster: swarmcache is not in PATH")
+    job = training.QUICK
+    if not arguments.quick:
+        modules = JOB.modules if importlib.util.find_spec("numpy") else training.STANDARD_MODULES
+        job = Job(arguments.model_mib, arguments.files, arguments.file_kib, modules)
+    if job.samples < nodes:
+        sys.exit(f"my_cluster: {job.samples} files are too few for {nodes} nodes")
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, _interrupt)
+    print(
+        f"a model of {job.model_mib} MiB, {job.samples} files of {job.sample_kib} KiB,"
+        f" and imports of {', '.join(job.modules)}",
+        file=sys.stderr,
+    )
+    run = partial(_run, job, nodes, arguments.cache_dir)
+    try:
+        figures = training.compare(job, arguments.directory.resolve(), nodes, arguments.runs, run)
+    except OSError as error:
+        sys.exit(f"my_cluster: {error}")
+    as_json = json.dumps({"figures": [figure.as_dict() for figure in figures]})
+    print(as_json if arguments.json else table(figures))
+
+
+def _interrupt(number: int, _frame: object) -> None:
+    """Unwind, so that the inputs are removed even if the signal comes again."""
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(128 + number)
+
+
+def _run(job: Job, nodes: int, cache_dir: Path | None, variant: str, inputs: Path) -> Result:
+    with subprocess.Popen(
+        ["sh", "-c", job.script(variant, inputs, nodes, cache_dir)],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            output, _ = process.communicate()
+        except SystemExit:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGTERM)
+            process.communicate()  # NFS cannot remove a directory while its files are open
+            raise
+    return training.times(output, nodes)
+
+
+def _parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python3 -m benchmarks.my_cluster",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("directory", type=Path, help="a writable directory on the file server")
+    numbers = {
+        "--model-mib": (JOB.model_mib, "size of the model"),
+        "--files": (JOB.samples, "number of small files"),
+        "--file-kib": (JOB.sample_kib, "size of a small file"),
+        "--runs": (training.RUNS, "repetitions"),
+    }
+    for option, (default, text) in numbers.items():
+        parser.add_argument(option, type=_count, default=default, help=f"{text}; default {default}")
+    parser.add_argument("--cache-dir", type=Path, help="passed to swarmcache run")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("--quick", action="store_true", help="tiny sizes instead, as a smoke test")
+    arguments = parser.parse_args()
+    if not arguments.directory.is_dir():
+        parser.error(f"{arguments.directory}: not a directory")
+    return arguments
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError("expected a whole number of at least 1")
+    return int(text)
+
+
+if __name__ == "__main__":
+    main()
