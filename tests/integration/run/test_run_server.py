@@ -42,7 +42,7 @@ async def late_prepare(*arguments):
 
 tracker_session.connect, server.Tracker = short_first_attempt, late_tracker
 server._prepare, server._TRACKER_WAIT_MAX_S = late_prepare, float(sys.argv[2])
-plan = Plan("swarm", "", b"s" * 64, Options([], None, False, None), True, [], None, 1)
+plan = Plan("swarm", "", b"s" * 64, Options([], None, False, "lo"), False, [], None, 1)
 server.serve(plan, Directories(own, own / "files", False, False), os.dup(2), 1)
 """
 

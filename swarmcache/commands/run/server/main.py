@@ -7,8 +7,8 @@ import os
 import socket
 import tempfile
 import zlib
-from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from itertools import chain, islice
 from typing import NoReturn, TypeVar
 
@@ -75,10 +75,9 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
         listener.close()
     os.close(alive_fd)
     loop = uvloop.new_event_loop()
-    resources = AsyncExitStack()  # until the process exits
     if listener is not None and plan.alone:
-        application = Tracker(config, lifecycle.cluster_keyring(config)).application()
-        loop.run_until_complete(resources.enter_async_context(serving_on(listener, application, 8)))
+        tracker_here = _tracker(config, listener)  # it serves until the process exits
+        loop.run_until_complete(tracker_here.__aenter__())
     daemon = loop.run_until_complete(_start(plan, config, directories, given, None))
     loop.run_until_complete(_serve(daemon, directories, attempts, ready_fd))
 
@@ -147,10 +146,16 @@ def _options(
     return options | space_settings(given, kept=directories.kept, memory_bytes=memory_bytes), given
 
 
-async def _serve_tracker(config: Config, listener: socket.socket) -> NoReturn:
-    """Serve until stdin has ended and all nodes have left, since they may be saving checkpoints."""
+@asynccontextmanager
+async def _tracker(config: Config, listener: socket.socket) -> AsyncIterator[Tracker]:
     tracker = Tracker(config, lifecycle.cluster_keyring(config))
     async with serving_on(listener, tracker.application(), 4096):
+        yield tracker
+
+
+async def _serve_tracker(config: Config, listener: socket.socket) -> NoReturn:
+    """Serve until stdin has ended and all nodes have left, since they may be saving checkpoints."""
+    async with _tracker(config, listener) as tracker:
         await _end_of_stdin()
         while len(tracker.view().nodes):  # noqa: ASYNC110 (it has no event)
             await asyncio.sleep(0.02)
