@@ -30,6 +30,7 @@ BASELINE = "no cache"
 VARIANTS = {
     BASELINE: "",
     "run --mount": "swarmcache run {options} --",
+    "run --mount --no-wait": "swarmcache run --no-wait {options} --",
 }
 FIRST_STEP, END = "time to the first step", "time to the end"
 SERVER_BYTES, SERVER_OPERATIONS = "server sends", "server operations"
