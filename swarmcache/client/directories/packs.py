@@ -11,8 +11,8 @@ import errno
 import os
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 
 from swarmcache.chunks import FileVersion
 from swarmcache.client.calls import open_files
@@ -21,7 +21,7 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, Root, matches
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.core.directories.snapshot import Entry
+from swarmcache.core.directories.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
 from swarmcache.runtime.buffers import own_buffer
@@ -50,8 +50,8 @@ class Pack:
         self.unread: dict[int, Entry] = {}
         self.unchecked: dict[bytes, Entry] = {}
         size_bytes = 0
-        for entry in entries:
-            if entry.packed and entry.size_bytes:
+        for entry in packed_among(entries):
+            if entry.size_bytes:
                 self.unread[size_bytes] = entry
                 size_bytes += entry.size_bytes
         self.data = own_buffer(size_bytes)
@@ -66,9 +66,9 @@ def read_pack(
     Raises SourceChanged if a file does not match its entry, SourceFailed.
     """
     _wait_until_settled(list(pack.unread.values()))
-    group, offsets = TaskGroup(workers), list(pack.unread)
-    for start in range(0, len(offsets), FILES_PER_TASK):
-        group.submit(_read_files, root, pack, offsets[start : start + FILES_PER_TASK], gate, step)
+    group = TaskGroup(workers)
+    for offsets in workers.batches(list(pack.unread), FILES_PER_TASK):
+        group.submit(_read_files, root, pack, offsets, gate, step)
     group.wait()
     _check_unchecked(root, pack, group, gate, step)
     return pack.data
@@ -83,18 +83,20 @@ def _wait_until_settled(files: list[Entry]) -> None:
 def _read_files(
     root: Root, pack: Pack, offsets: list[int], gate: Callable[[], None], step: Callable[[], None]
 ) -> None:
-    buffer = pack.data
+    buffer, nfs4 = pack.data, _Nfs4Devices()
     for offset in offsets:
         entry = pack.unread[offset]
         gate()
-        with _reported_for(entry):
-            if not _read_file(root, entry, buffer[offset : offset + entry.size_bytes]):
+        try:
+            if not _read_file(root, entry, buffer[offset : offset + entry.size_bytes], nfs4):
                 pack.unchecked[entry.source or entry.name] = entry
+        except OSError as error:
+            raise _failed(entry, error) from error
         del pack.unread[offset]
         step()
 
 
-def _read_file(root: Root, entry: Entry, buffer: memoryview) -> bool:
+def _read_file(root: Root, entry: Entry, buffer: memoryview, nfs4: _Nfs4Devices) -> bool:
     """Fill the buffer, and return whether the file is known to match its entry afterwards.
 
     Raises SourceChanged, OSError.
@@ -102,20 +104,25 @@ def _read_file(root: Root, entry: Entry, buffer: memoryview) -> bool:
     fd = open_files.track(os.open(entry.source or entry.name, FILE, dir_fd=root.fd))
     try:
         # The open has refreshed the attributes, and the read invalidates the atime among them.
-        before = os.fstat(fd) if _is_nfs4(root.status.st_dev) else None
-        while buffer and (count := os.readv(fd, [buffer])):
+        before = os.fstat(fd) if nfs4[root.status.st_dev] else None
+        while (count := os.readv(fd, [buffer])) < len(buffer):
+            if not count:
+                raise _changed(entry)
             buffer = buffer[count:]
-        if buffer:
+        status = before if before and nfs4[before.st_dev] else os.fstat(fd)
+        if not matches(entry, status):
             raise _changed(entry)
-        status = before if before and _is_nfs4(before.st_dev) else os.fstat(fd)
-        _compare(entry, status)
-        return not _is_nfs4(status.st_dev)
+        return not nfs4[status.st_dev]
     finally:
         open_files.close(fd)
 
 
-def _is_nfs4(device: int) -> bool:
-    return any(option.startswith(b"vers=4") for option in nfs_options(device) or ())
+class _Nfs4Devices(dict[int, bool]):
+    """Whether each device is NFS 4. It serves one task, because device numbers are reused."""
+
+    def __missing__(self, device: int) -> bool:
+        self[device] = any(option.startswith(b"vers=4") for option in nfs_options(device) or ())
+        return self[device]
 
 
 def _check_unchecked(
@@ -164,9 +171,11 @@ def _check_each(root: Root, pack: Pack, paths: list[bytes], gate: Callable[[], N
     for path in paths:
         entry = pack.unchecked[path]
         gate()
-        with _reported_for(entry):
+        try:
             refresh_attributes(path, root.fd)
             _compare(entry, os.lstat(path, dir_fd=root.fd))
+        except OSError as error:
+            raise _failed(entry, error) from error
         del pack.unchecked[path]
 
 
@@ -179,10 +188,6 @@ def _changed(entry: Entry) -> SourceChanged:
     return SourceChanged(f"{os.fsdecode(entry.name)!r} in it changed after the scan")
 
 
-@contextmanager
-def _reported_for(entry: Entry) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        kind = _OUTDATED.get(error.errno, SourceFailed)
-        raise kind(f"{os.fsdecode(entry.name)!r} in it: {reason_of(error)}") from error
+def _failed(entry: Entry, error: OSError) -> SourceChanged | SourceFailed:
+    kind = _OUTDATED.get(error.errno, SourceFailed)
+    return kind(f"{os.fsdecode(entry.name)!r} in it: {reason_of(error)}")

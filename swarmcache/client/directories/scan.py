@@ -13,6 +13,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -23,7 +24,7 @@ from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import Names, nfs_options
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.directories.listings import Listed, Listings
+from swarmcache.client.directories.listings import Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.files.transient import is_transient
@@ -207,7 +208,8 @@ class _Scanner:
         self._gate()
         if refreshed or not self._refresh_first:
             status = os.lstat(path, dir_fd=self._root.fd)
-            if refreshed or nfs_options(status.st_dev) is None:
+            device = status.st_dev
+            if refreshed or device == self._root.status.st_dev or nfs_options(device) is None:
                 return status
         refresh_attributes(path, self._root.fd)
         return os.lstat(path, dir_fd=self._root.fd)
@@ -231,8 +233,7 @@ class _Scanner:
         finally:
             os.close(fd)
         for names, refreshed in ((stale, False), (current, True)):
-            for start in range(0, len(names), NAMES_PER_TASK):
-                batch = names[start : start + NAMES_PER_TASK]
+            for batch in self._workers.batches(names, NAMES_PER_TASK):
                 self._group.submit(self._examine, region, batch, refreshed)
 
     def _read(
@@ -243,9 +244,11 @@ class _Scanner:
 
         They wait, because old NFS clients start a listing again if an entry is refreshed meanwhile.
         """
+        if not self._listings.may_refresh(device):
+            return self._read_names(prefix, fd), []
         stale: list[bytes] = []
         current: list[bytes] = []
-        for count, listed in enumerate(self._listing(fd, device)):
+        for count, listed in enumerate(self._listings.read(fd, device, self._records_max + 1)):
             if not count % NAMES_PER_TASK:
                 self._gate()
             if max(count, len(self._records)) > self._records_max:
@@ -262,12 +265,16 @@ class _Scanner:
                 current.append(name)
         return stale, current
 
-    def _listing(self, fd: int, device: int) -> Iterator[Listed]:
-        if self._listings.may_refresh(device):
-            yield from self._listings.read(fd, device, self._records_max + 1)
-            return
+    def _read_names(self, prefix: bytes, fd: int) -> list[bytes]:
+        names: list[bytes] = []
         with os.scandir(fd) as listing:
-            yield from (Listed(os.fsencode(entry.name)) for entry in listing)
+            while batch := [entry.name for entry in islice(listing, NAMES_PER_TASK)]:
+                self._gate()
+                if max(len(names), len(self._records)) > self._records_max:
+                    raise _TooLarge
+                encoded = os.fsencode("/".join(batch)).split(b"/")
+                names += [prefix + name for name in encoded if not is_transient(name)]
+        return names
 
     def _needs_no_call(self, status: os.stat_result) -> bool:
         """Whether ``_add_file`` neither waits nor fails."""

@@ -7,9 +7,16 @@ ending after its timeout. These are daemon threads.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from queue import SimpleQueue
+from typing import TypeVar
+
+# A task costs as much Python as a few files. Several for each thread let the threads end together.
+TASKS_PER_THREAD = 4
+TASK_ITEMS_MAX = 256  # a task runs to its end even if another has failed
+
+_Item = TypeVar("_Item")
 
 
 class Workers:
@@ -35,6 +42,12 @@ class Workers:
                         raise
                     self._threads_max = self._threads
             self._queue.put(task)
+
+    def batches(self, items: list[_Item], items_min: int) -> Iterator[list[_Item]]:
+        """Divide work into tasks, which grow only while there are enough to occupy all threads."""
+        share = len(items) // (TASKS_PER_THREAD * max(self._threads_max, 1))
+        size = max(items_min, min(share, TASK_ITEMS_MAX))
+        return (items[start : start + size] for start in range(0, len(items), size))
 
     def close(self) -> None:
         """Let the threads end after the queued tasks, without waiting for them."""

@@ -121,11 +121,11 @@ def test_a_timeout_blames_the_file_server(cluster, tree, call, name):
 def test_a_pack_continues_where_it_hung(cluster, tree, monkeypatch):
     resumed, read_file, reads = threading.Event(), packs._read_file, Counter()
 
-    def hang_in_the_second(root, entry, buffer):
+    def hang_in_the_second(root, entry, *rest):
         reads[entry.name] += 1
         if len(reads) == 2:
             resumed.wait(60)
-        return read_file(root, entry, buffer)
+        return read_file(root, entry, *rest)
 
     monkeypatch.setattr(packs, "_read_file", hang_in_the_second)
     with ThreadPoolExecutor() as threads:
