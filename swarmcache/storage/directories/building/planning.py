@@ -13,7 +13,14 @@ from msgspec import structs
 
 from swarmcache.core.directories.plan import Clearing, Found, Route, clearing_for, route_of
 from swarmcache.core.directories.recency import Owner
-from swarmcache.core.directories.snapshot import MAGIC, DirectorySource, Entry, Kind, Snapshot
+from swarmcache.core.directories.snapshot import (
+    MAGIC,
+    DirectorySource,
+    Entry,
+    Kind,
+    Snapshot,
+    packed_among,
+)
 from swarmcache.errors import LocalError
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.records.charges import entry_bytes
@@ -123,12 +130,13 @@ class Plan:
         """
         record, old, entries = self._record, self._old, self._listing.segment(index).values()
         missing = not (self._exists or old.checksums or self._view.contested)
-        locks = {entry.name for entry in entries if is_lock_file(entry)}
+        locks = {entry.name for entry in entries if not entry.size_bytes and is_lock_file(entry)}
         record.lock_files |= locks
         rest: list[Examined]
         if missing:
-            usual = [entry for entry in entries if entry.packed and not entry.source]
-            rest = [(entry, None) for entry in entries if entry.source or not entry.packed]
+            usual = [entry for entry in packed_among(entries) if not entry.source]
+            mixed = entries if len(usual) < len(entries) else ()
+            rest = [(entry, None) for entry in mixed if entry.source or not entry.packed]
         elif former is not None and old.writable == record.writable and locks <= old.lock_files:
             usual, rest = self._old_check.sift(former, entries)
         elif self._exists:
