@@ -10,10 +10,10 @@ import os
 import stat
 import zlib
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
@@ -24,8 +24,12 @@ from swarmcache.protocol.run import Input, Kind
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 _CACHE_TAG = b"CACHEDIR.TAG"
 _LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
+_PROGRESS_ENTRIES = 32  # under a second even if each costs a seek
 # Beside the directories of the inputs among the saved files. No input can have these names.
 _BY_PATH, _REPLACED = b"by-path", b"replaced-copies"
+
+# Given a directory and its entries, returns those that a walk is to examine.
+_Sift = Callable[[bytes, Iterable[os.DirEntry[bytes]]], Iterable[os.DirEntry[bytes]]]
 
 
 class Copy(NamedTuple):
@@ -100,13 +104,35 @@ class Search:
             ):
                 unpacked.frombytes(file.read())
         marks, folder = set(unpacked), each.name.encode() or b"prefetch"
-        for path, status in self._walk(copy.path, lambda path: path not in self._named):
+        sift = partial(self._without_old_files, copy.since_ns)
+        for path, status in self._walk(copy.path, lambda path: path not in self._named, sift):
             if self._is_new(path, status, copy.since_ns) and _mark(path, status) not in marks:
                 name = path[len(copy.path) + 1 :] or os.path.basename(path)
                 original = path.removeprefix(top) if top else b""
                 zone = Zone.FILE if path == copy.path else Zone.INSIDE
                 saved_as = folder + b"/" + name if each.is_linked else _BY_PATH + original
                 yield AddedFile(path, each.option, zone, name, saved_as, original)
+
+    def _without_old_files(
+        self, since_ns: int, directory: bytes, entries: Iterable[os.DirEntry[bytes]]
+    ) -> Iterator[os.DirEntry[bytes]]:
+        """Nearly all files of a copy are unchanged. This rules them out at the least cost."""
+        since_ns = 0 if self._may_be_moved(directory, since_ns) else since_ns
+        fd = os.open(directory, os.O_PATH)
+        try:
+            for count, entry in enumerate(entries):
+                if not count % _PROGRESS_ENTRIES:
+                    self._on_progress()
+                try:
+                    if entry.is_file(follow_symlinks=False) and entry.name != _CACHE_TAG:
+                        ctime_ns = os.lstat(entry.name, dir_fd=fd).st_ctime_ns
+                        if ctime_ns <= (since_ns if ctime_ns % 10**9 else since_ns - _LAG_NS):
+                            continue
+                except OSError:
+                    pass  # the walk decides
+                yield entry
+        finally:
+            os.close(fd)
 
     def _beside(self) -> Iterator[AddedFile]:
         """What is new in the directories above the copies, and in those that the job has used."""
@@ -186,9 +212,9 @@ class Search:
         return self._moved[directory]
 
     def _walk(
-        self, top: bytes, enter: Callable[[bytes], bool]
+        self, top: bytes, enter: Callable[[bytes], bool], sift: _Sift | None = None
     ) -> Iterator[tuple[bytes, os.stat_result]]:
-        for each in _walk(top, enter):
+        for each in _walk(top, enter, sift):
             self._on_progress()
             yield each
 
@@ -207,7 +233,9 @@ def _mark(path: bytes, status: os.stat_result) -> int:
     return hash((zlib.crc32(path), status.st_size, status.st_mtime_ns))
 
 
-def _walk(top: bytes, enter: Callable[[bytes], bool]) -> Iterator[tuple[bytes, os.stat_result]]:
+def _walk(
+    top: bytes, enter: Callable[[bytes], bool], sift: _Sift | None = None
+) -> Iterator[tuple[bytes, os.stat_result]]:
     """The files and symbolic links at or below ``top``, except for caches and locks."""
     with suppress(OSError):
         if not stat.S_ISDIR((status := os.lstat(top)).st_mode):
@@ -216,8 +244,9 @@ def _walk(top: bytes, enter: Callable[[bytes], bool]) -> Iterator[tuple[bytes, o
     directories = [top]
     while directories:
         entries: list[os.DirEntry[bytes]] = []
-        with suppress(OSError), os.scandir(directories.pop()) as listing:
-            entries = [entry for entry in listing if not _is_disposable(entry.name)]
+        with suppress(OSError), os.scandir(directory := directories.pop()) as listing:
+            sifted = sift(directory, listing) if sift else listing
+            entries = [entry for entry in sifted if not _is_disposable(entry.name)]
         if any(entry.name == _CACHE_TAG and not entry.is_symlink() for entry in entries):
             continue
         for entry in entries:
