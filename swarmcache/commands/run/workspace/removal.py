@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import stat
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,7 +18,18 @@ from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY
 _DEPTH_MAX = 32
 _THREADS = 16
 _BATCH_FILES = 32
+# An unlink that does not wait takes 5 to 15 µs. More threads would only contend for the GIL.
+_UNLINK_SLOW_S = 30e-6
+_LAG_MAX_S = 0.02  # behind that pace; more than a busy node's scheduler causes
+_ROUND_BATCHES = 16 * _THREADS
 _STACK_BYTES = 256 << 10  # the default is ``ulimit -s``, which counts against ``ulimit -v``
+
+
+class _Batch(NamedTuple):
+    """Some files of one directory."""
+
+    directory: bytes
+    names: list[bytes]
 
 
 class _Top(NamedTuple):
@@ -35,7 +47,7 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
     """
     with suppress(OSError):
         path.chmod(0o700)
-        _unlink_concurrently(_files(path, path.lstat().st_dev, on_progress))
+        _unlink_all(_batches(path, path.lstat().st_dev, on_progress))
         top_fd = os.open(path, OPEN_DIRECTORY)
         try:
             names = os.listdir(top_fd)
@@ -46,19 +58,39 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
         path.rmdir()
 
 
-def _unlink_concurrently(files: Iterator[str]) -> None:
-    """Uses threads, because an unlink may wait for the disk to read an inode or discard blocks."""
+def _unlink_all(batches: Iterator[_Batch]) -> None:
+    """An unlink may wait for the disk to read an inode or discard blocks, so this begins with a
+    round of many threads. It then works alone, until it lags and needs another round."""
+    for first in batches:
+        _unlink_concurrently(islice(chain([first], batches), _ROUND_BATCHES))
+        lag_s = 0.0
+        for batch in batches:
+            due_s = time.monotonic() + _UNLINK_SLOW_S * len(batch.names)
+            _unlink(batch)
+            if (lag_s := max(0.0, lag_s + time.monotonic() - due_s)) > _LAG_MAX_S:
+                break
+
+
+def _unlink(batch: _Batch) -> None:
+    with suppress(OSError):
+        fd = os.open(batch.directory, OPEN_DIRECTORY)
+        try:
+            for name in batch.names:
+                os.unlink(name, dir_fd=fd)
+        finally:
+            os.close(fd)
+
+
+def _unlink_concurrently(batches: Iterator[_Batch]) -> None:
     lock = threading.Lock()
 
     def unlink_batches() -> None:
         while True:
             with lock:
-                batch = list(islice(files, _BATCH_FILES))
-            if not batch:
+                batch = next(batches, None)
+            if batch is None:
                 return
-            for file in batch:
-                with suppress(OSError):
-                    os.unlink(file)
+            _unlink(batch)
 
     with ExitStack() as stack:
         stack.callback(threading.stack_size, threading.stack_size(_STACK_BYTES))
@@ -69,17 +101,21 @@ def _unlink_concurrently(files: Iterator[str]) -> None:
         unlink_batches()
 
 
-def _files(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[str]:
-    """What this cannot reach by its path is left to ``_remove``."""
-    directories = [str(top)]
+def _batches(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[_Batch]:
+    """What this cannot reach by its path, or ``_unlink`` fails on, is left to ``_remove``."""
+    directories = [bytes(top)]
     while directories:
-        with suppress(OSError), os.scandir(directories.pop()) as entries:
-            for entry in entries:
+        with suppress(OSError), os.scandir(directory := directories.pop()) as listing:
+            while entries := list(islice(listing, _BATCH_FILES)):
                 on_progress()
-                if not entry.is_dir(follow_symlinks=False):
-                    yield entry.path
-                elif entry.stat(follow_symlinks=False).st_dev == device:
-                    directories.append(entry.path)
+                names = []
+                for entry in entries:
+                    if not entry.is_dir(follow_symlinks=False):
+                        names.append(entry.name)
+                    elif entry.stat(follow_symlinks=False).st_dev == device:
+                        directories.append(entry.path)
+                if names:
+                    yield _Batch(directory, names)
 
 
 def _remove(name: str, parent_fd: int, depth: int, top: _Top) -> None:

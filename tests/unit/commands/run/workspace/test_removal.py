@@ -5,9 +5,11 @@ import random
 import subprocess
 import sys
 import threading
+from unittest.mock import Mock
 
 import pytest
 
+from swarmcache.commands.run.workspace import removal
 from swarmcache.commands.run.workspace.removal import remove_tree
 
 MIB = 1 << 20
@@ -114,4 +116,21 @@ def test_the_threads_fit_where_stacks_are_as_large_as_the_memory_limit(tmp_path)
     output = subprocess.check_output([*limited, sys.executable, "-c", program, top], text=True)
 
     assert "thread" in output
+    assert not top.exists()
+
+
+@pytest.mark.parametrize(("unlink_s", "rounds"), [(10e-6, 1), (10e-3, 3)])
+def test_the_threads_return_only_while_unlinks_wait(tmp_path, monkeypatch, unlink_s, rounds):
+    (top := tmp_path / "top").mkdir()
+    for number in range(6 * removal._BATCH_FILES):
+        (top / str(number)).touch()
+    concurrently = Mock(wraps=removal._unlink_concurrently)
+    clock = Mock(monotonic=lambda: -unlink_s * len(os.listdir(top)))
+    monkeypatch.setattr(removal, "time", clock)
+    monkeypatch.setattr(removal, "_ROUND_BATCHES", 1)
+    monkeypatch.setattr(removal, "_unlink_concurrently", concurrently)
+
+    remove_tree(top)
+
+    assert concurrently.call_count == rounds
     assert not top.exists()
