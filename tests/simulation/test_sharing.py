@@ -299,3 +299,21 @@ def test_a_peer_whose_job_has_ended_is_reported_as_lost(monkeypatch):
     jobs.wait(30)
 
     assert [each.lost for each in effects if isinstance(each, WarnUnreachable)] == [True]
+
+
+def test_a_peer_that_is_slow_to_answer_causes_no_second_read():
+    jobs = Jobs(3)
+    jobs.start_each(jobs.nodes)
+    jobs.wait(5)
+    holder, other = (node for node in jobs.nodes if node is not jobs.the_tracker())
+    jobs.get(holder)
+    jobs.wait(5)
+
+    jobs.processes.stop(holder)
+    jobs.get(other)
+    jobs.wait(5)
+    jobs.processes.resume(holder)
+    jobs.wait(5)
+
+    assert not jobs.clients.waiting and not jobs.cluster.originals
+    assert jobs.cluster.file_server.up.carried_bytes == MIB

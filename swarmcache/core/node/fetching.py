@@ -37,7 +37,7 @@ FILE_SERVER_WAIT_S = waits.FILE_SERVER_WAIT_S
 ABANDON_S = 60.0
 # A peer is unreachable once connections or chunk requests have failed for this long, or for this
 # fraction of ``stall_s`` if that is shorter: the rest must suffice to get a lease and read a chunk.
-UNREACHABLE_AFTER_MAX_S = 12.0
+UNREACHABLE_AFTER_MAX_S = 2.0
 UNREACHABLE_AFTER_FRACTION = 0.4
 # For this multiple of that time after a chunk, a download expects the peers that it has not tried
 # to work. So the peer that replaces a failed one has time to reply.
@@ -143,7 +143,8 @@ class Fetching:
     @property
     def unreachable_after_s(self) -> float:
         """How long a peer must have been failing to count as unreachable."""
-        return min(UNREACHABLE_AFTER_MAX_S, UNREACHABLE_AFTER_FRACTION * self.stall_s)
+        most_s = UNREACHABLE_AFTER_MAX_S * waits.patience(self.stall_s)
+        return min(most_s, UNREACHABLE_AFTER_FRACTION * self.stall_s)
 
     def set_waiting_for_slot(self, waiting: bool) -> None:
         """Record whether the download is queued for a slot. Ignored unless it has joined."""

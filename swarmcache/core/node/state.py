@@ -40,6 +40,7 @@ from swarmcache.core.node.swarming.in_flight import (
 )
 from swarmcache.core.node.swarms import Swarms
 from swarmcache.core.node.writes import Writes
+from swarmcache.core.waits import patience
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol import control
 
@@ -100,7 +101,10 @@ class NodeState:
         parts = (self._downloads, self.small_files, self.session, self.swarms)
         self._reads = LeasedReads(self.leases, *parts, self._writes)
         self._disk_events = DiskEvents(
-            *parts, lambda version, layout: Download(version, layout, rng, window, address.rack)
+            *parts,
+            lambda version, layout: Download(
+                version, layout, rng, window, address.rack, patience(stall_s)
+            ),
         )
         self._queries = TrackerQueries(self.session)
         self._scans = Scans(stall_s)

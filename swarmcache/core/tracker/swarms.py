@@ -31,6 +31,7 @@ from swarmcache.core.tracker.events import TrackerEffect
 from swarmcache.core.tracker.neighbourhood import Neighbourhood
 from swarmcache.core.tracker.nodes import TrackerNodes
 from swarmcache.core.tracker.slot_ledger import SlotLedger
+from swarmcache.core.waits import patience
 from swarmcache.protocol.control import (
     LOADS_MAX,
     Holding,
@@ -45,9 +46,7 @@ from swarmcache.protocol.control import (
     Suspected,
 )
 
-# How long a member may take to reply to a query, at least and at most. Its chunks are then read
-# again. The nodes wait ``get.stall`` for that, which must cover two queries and a read.
-QUERY_S, QUERY_MAX_S, QUERY_STALL_FRACTION = 1.0, 6.0, 0.2
+QUERY_S = 1.0
 
 # A search queries at least this many members, if the swarm has them. A few neighbours may fail
 # together with the guardian after passing its chunks on.
@@ -180,7 +179,7 @@ class TrackerSwarms:
         peers_max: int,
         stall_s: float = 0.0,
     ) -> None:
-        self._query_s = min(max(QUERY_S, QUERY_STALL_FRACTION * stall_s), QUERY_MAX_S)
+        self._query_s = QUERY_S * patience(stall_s)
         self._rng = rng
         self._nodes = nodes
         self._ledger = ledger

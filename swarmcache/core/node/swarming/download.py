@@ -143,9 +143,11 @@ class Download:
         rng: Random,
         window: int,
         rack: str,
+        patience: float = 1.0,
     ) -> None:
         """``window``: the most streams without a retry, equal to a peer's number of upload slots.
-        ``rack``: this node's rack."""
+        ``rack``: this node's rack. ``patience``: see ``core/waits.py``."""
+        self._patience = patience
         self.version = version
         self._version_id = version.version_id
         self.layout = layout
@@ -830,8 +832,8 @@ class Download:
             b"".join(self._digests[chunk : chunk + count]),
             peer.address,
             self.held.bit_count(),
-            deadline_s=DEADLINE_S + length_bytes / DEADLINE_RATE_BYTES_PER_S,
-            stall_s=STALL_S,
+            deadline_s=DEADLINE_S * self._patience + length_bytes / DEADLINE_RATE_BYTES_PER_S,
+            stall_s=STALL_S * self._patience,
             stream=stream.number,
         )
 
