@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from itertools import chain, zip_longest
@@ -115,3 +116,9 @@ def cache(root: Path) -> Iterator[CacheDir]:
     cache = open_cache(root)
     yield cache
     cache.close()
+
+
+@pytest.fixture
+def user_namespaces():
+    if subprocess.run(["unshare", "-Urm", "true"], check=False).returncode:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no user namespaces")

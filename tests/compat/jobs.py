@@ -51,7 +51,11 @@ def slurm_job(number):
 
 def directories(top):
     """The records in the directories of a running job, which are what a killed one leaves."""
-    return {"temporary": _records(top / "a"), "kept": _records(top / "b", "--keep-cache")}
+    return {
+        "temporary": _records(top / "a"),
+        "kept": _records(top / "b", "--keep-cache"),
+        "shared": _records(top / "c", "--share=sweep"),
+    }
 
 
 def _records(base, *options):
@@ -77,6 +81,7 @@ def _records(base, *options):
             for path in owner.iterdir()
             if path.is_symlink()
         }
+        found |= {f"base/{it.relative_to(base)}": {"text": ""} for it in base.glob("*/.member-*")}
     text = json.dumps(found).replace(str(base), "@BASE@")
     return json.loads(text.replace(f"swarmcache-{os.geteuid()}-", "swarmcache-@UID@-"))
 

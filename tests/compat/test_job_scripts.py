@@ -74,9 +74,11 @@ def fill_home(home, nfs):
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_job_script_gives_its_results(site, tmp_path, name):
+def test_a_job_script_gives_its_results(site, tmp_path, name, request):
     cluster, daemon = site
     script, nfs = SCRIPTS[name].read_text(), cluster.files / name
+    if "--mount" in script:
+        request.getfixturevalue("user_namespaces")
     fill_file_server(nfs)
     fill_home(tmp_path, nfs)
     env = jobs.environment(tmp_path) | jobs.slurm_job(str(10**9 + secrets.randbelow(10**9)))

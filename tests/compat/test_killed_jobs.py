@@ -7,13 +7,22 @@ import sys
 import pytest
 
 from tests.compat import adapter, jobs, processes, stored
-from tests.compat.frozen import listing, load
+from tests.compat.conftest import BEFORE_0_4
+from tests.compat.frozen import RELEASES, listing, load
 from tests.support import fork_server
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("cache", ["temporary", "kept"])
+@pytest.mark.parametrize(
+    ("release_since_0_4", "cache"),
+    [
+        pytest.param(release, cache, id=f"{release.name}-{cache}")
+        for release in RELEASES
+        if release.name not in BEFORE_0_4
+        for cache in load(release, "job_directories")
+    ],
+)
 def test_the_epilog_removes_the_temporary_directories_of_its_own_job(
     release_since_0_4, tmp_path, cache
 ):

@@ -5,7 +5,8 @@ import sys
 
 
 def kind(*paths):
-    in_source = (os.path.realpath(each).startswith(os.environ["NFS"]) for each in paths)
+    unmounted = (each for each in paths if not os.statvfs(each).f_flag & os.ST_RDONLY)
+    in_source = (os.path.realpath(each).startswith(os.environ["NFS"]) for each in unmounted)
     return "original" if any(in_source) else "copy"
 
 

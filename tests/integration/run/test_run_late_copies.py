@@ -8,12 +8,12 @@ import pytest
 
 from swarmcache.commands.run.writes import Writes
 from tests.integration.run.test_run_inputs import SWARMCACHE
-from tests.integration.run.test_run_mount import crowd, put, user_namespaces  # noqa: F401
+from tests.integration.run.test_run_mount import crowd, put
 from tests.integration.run.test_run_node_cache import Job
 from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
 
 @pytest.fixture

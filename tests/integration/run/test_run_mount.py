@@ -18,7 +18,7 @@ from tests.integration.run.test_run_inputs import SWARMCACHE, node, run  # noqa:
 from tests.support.box import wait_until
 from tests.support.mock_hub import fill_cache
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
 LARGE = (1 << 20) + 1
 LIST = """
@@ -30,12 +30,6 @@ print(json.dumps({
     for path in files
 }))
 """
-
-
-@pytest.fixture(autouse=True)
-def user_namespaces():
-    if subprocess.run(["unshare", "-Urm", "true"], check=False).returncode:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no user namespaces")
 
 
 def put(top, *names, size=10):
