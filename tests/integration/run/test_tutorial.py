@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from tests.integration.run.test_run_inputs import SWARMCACHE
-from tests.integration.run.test_run_mount import user_namespaces  # noqa: F401
 from tests.support.tutorial import ON_ONE_MACHINE, follow
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("user_namespaces")
 def test_the_tutorial_gives_its_output_on_one_machine(tmp_path):
     env = {
         "PATH": f"{Path(SWARMCACHE).parent}:{os.defpath}",
