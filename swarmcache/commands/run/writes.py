@@ -8,10 +8,13 @@ before the switch and just after it.
 from __future__ import annotations
 
 import os
+import stat
 import struct
 import threading
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from swarmcache.base.procfs import processes_of
 from swarmcache.commands.run import system_calls
 
 _EVENT = struct.Struct("iIII")  # struct inotify_event, without its name
@@ -46,6 +49,16 @@ class Writes:
             for path in (os.path.join(directory, name) for name in [*below, *files]):
                 self._examine(path, source + path[len(copy) :])
 
+    def examine_processes(self, sources: Iterable[bytes]) -> None:
+        """A working directory, or a file that is open for writing, stays the original."""
+        by_real_path = {os.path.realpath(each): each for each in sources}
+        for path in set(_paths_to_be_written()):
+            top = path
+            while top:
+                if top in by_real_path:
+                    self._add(by_real_path[top] + path[len(top) :])
+                top = top.rpartition(b"/")[0]
+
     def _examine(self, path: bytes, original: bytes) -> None:
         if self.is_recent(path):
             self._add(original)
@@ -79,3 +92,14 @@ class Writes:
         while path and path not in self._touched:
             self._touched.add(path)
             path = path.rpartition(b"/")[0]
+
+
+def _paths_to_be_written() -> Iterator[bytes]:
+    """The link of a descriptor in /proc has the access mode as its permissions."""
+    for process in processes_of(os.geteuid()):
+        with suppress(OSError):
+            yield os.readlink(b"/proc/%d/cwd" % process.pid)
+            for fd in list(os.scandir(b"/proc/%d/fd" % process.pid)):
+                with suppress(OSError):
+                    if fd.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
+                        yield os.readlink(fd)

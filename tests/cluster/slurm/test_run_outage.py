@@ -23,6 +23,7 @@ def site(tmp_path_factory):
 @pytest.mark.parametrize("settings", [{}, {"SWARMCACHE_GET__STALL": "3s"}], ids=["usual", "short"])
 def test_its_job_reads_the_copy(site, settings):
     node, file = site.box["node3"], site.box.put(os.urandom(4).hex(), os.urandom(SIZE_BYTES))
+    os.utime(site.box.export, (0, 0))  # with whole seconds, the file might seem to be the job's
     task = f"until realpath {{F}} | grep ^{SCRATCH}; do sleep .5; done; cmp {{F}} {file}"
     words = ["swarmcache", "run", "--hosts=node1,node2,node3", f"--data=F={file}"]
     node.shape(up_mbit=None, down_mbit=8)

@@ -53,21 +53,23 @@ def test_a_fallback_is_not_final(start, local, tmp_path):
 
 
 def test_no_wait_starts_at_once_and_hides_nothing_that_the_job_writes(start, local, tmp_path):
-    put(tmp_path, "read/a", "written/a", "set/a", "set/edited", "set/many/out/a", "last")
+    names = ["WRITTEN", "BESIDE", "OPENED", "ENTERED", "READ"]
+    put(tmp_path, *(f"{name}/d/a" for name in names), "set/a", "set/edited", "set/many/out/a")
+    put(tmp_path, "set/opened")
     crowd(tmp_path / "set/many/images")
-    inputs = ["--data=R=read", "--data=W=written", "--mount=set", "--data=L=last"]
-    job = start("10m", "--no-wait", *inputs)
-    results = "$R.index $W/new set/edited set/many/out/new"
+    job = start("10m", "--no-wait", "--mount=set", *(f"--data={name}={name}/d" for name in names))
+    print("top=$PWD/set; exec 3>>$OPENED/a 4>>$top/opened; cd $ENTERED", file=job.process.stdin)
+    results = "$BESIDE.index $WRITTEN/new $top/edited $top/many/out/new"
     job.ask(f"printf 1 | tee {results}")
 
     local.start_tracker(listen=local.tracker.address)
-    wait_until(lambda: job.ask("[ $L -ef last ]; echo $?") == "1", 100, "the last switch")
+    wait_until(lambda: job.ask("realpath $READ") != f"{tmp_path}/READ/d", 100, "the last switch")
 
     assert job.ask(f"printf 2 | tee -a {results} >/dev/null; cat {results}") == "12" * 4
-    assert job.ask("mountpoint -q set/a && mountpoint -q set/many/images; echo $?") == "0"
-    assert job.ask("realpath $R") != str(tmp_path / "read"), job.end()
-    assert "--data W: it was written to while it was copied" in job.end()
-    assert (tmp_path / "written/new").read_text() == (tmp_path / "read.index").read_text() == "12"
+    job.ask("printf yes >&3; printf yes >&4; printf yes >new")
+    assert job.ask("tail -qc3 $OPENED/a $top/opened $ENTERED/new") == "yes" * 3
+    assert job.ask("mountpoint -q $top/a && mountpoint -q $top/many/images; echo $?") == "0"
+    assert job.end().count("so the job keeps the original") == 4
 
 
 def test_a_write_after_the_last_scan_is_noticed(tmp_path):

@@ -20,7 +20,7 @@ _TOO_MANY = (
     f"it has many neighbours, so only the {neighbours.LINKS_MAX:,} most similar names are beside"
     " the copy"
 )
-_WRITTEN = "it was written to while it was copied, so the job keeps the original"
+_WRITTEN = "files were written or in use in or beside it, so the job keeps the original"
 
 
 class Linking:
@@ -43,12 +43,11 @@ class Linking:
         """``writes``: those of a job that is running."""
         each, copy = self._inputs[index], os.fsencode(answer)
         sources = self.members.get(index, [each.path])
+        if each.kind is Kind.DATA:  # through the link, the job may have written beside it too
+            sources = [*sources, os.path.dirname(each.path.rstrip(b"/")) + b"/."]
         try:
             if self.has_neighbours(index, answer):
-                copy = self._complete_file(index, answer, writes)
-            elif writes and each.kind is Kind.DATA and each.name and os.path.isdir(copy):
-                # Through the link, the job may have written beside the directory too.
-                self._link_neighbours(index, {copy: os.path.realpath(each.path)}, writes)
+                copy = self._complete_file(index, answer)
             _check_untouched(writes, sources)
             self._point(index, copy)
             try:
@@ -59,7 +58,7 @@ class Linking:
         except NotCached as error:
             self._warn(index, str(error))
 
-    def _complete_file(self, index: int, answer: Answer, writes: Writes | None) -> bytes:
+    def _complete_file(self, index: int, answer: Answer) -> bytes:
         """Return the path for a file or a prefix. Raises NotCached."""
         path, copy = self._inputs[index].path, os.fsencode(answer)
         directory, name = os.path.split(path)
@@ -69,25 +68,17 @@ class Linking:
             sources.setdefault(answer.copy_path, os.path.realpath(path))
         if journal := os.fsdecode(neighbours.journal_of(path)):
             raise NotCached(f"{journal!r} has changes to it; using the original path")
-        self._link_neighbours(index, sources, writes)
-        return given if index in self.members else copy
-
-    def _link_neighbours(
-        self, index: int, sources: dict[bytes, bytes], writes: Writes | None
-    ) -> None:
         try:
             with Client() as client:
                 for ours, theirs in sources.items():
-                    if neighbours.link_neighbours(
-                        client.connections, ours, theirs, {*self.current}
+                    if not neighbours.link_neighbours(
+                        client.connections, ours, theirs, self.current
                     ):
-                        continue
-                    if writes and writes.is_recent(os.path.dirname(theirs)):
-                        raise NotCached(_WRITTEN)
-                    self._warn(index, _TOO_MANY)
+                        self._warn(index, _TOO_MANY)
         except OSError as error:
             text = f"cannot link its neighbours: {reason_of(error)}; using the original path"
             raise NotCached(text) from error
+        return given if index in self.members else copy
 
     def _point(self, index: int, target: bytes) -> None:
         with self._lock:

@@ -147,6 +147,7 @@ class _Fetcher:
                 answers = get(exact=True)
             for path, answer in zip(paths, answers, strict=True):
                 writes.examine(answer.copy_path, path)
+            writes.examine_processes(paths)
         return answers
 
     def _writes_if_running(self, indexes: Sequence[int]) -> Writes | None:
@@ -197,7 +198,8 @@ class _Fetcher:
         if not (self._is_ready or any(answer.usable for answer in answers)):
             send(messages.Unusable(index, "; ".join(answers[0].complaints())))
             return
-        for complaint in chain(*(answer.complaints() for answer in answers)):
+        is_written = writes is not None and writes.touched(each.path)  # the switch reports that
+        for complaint in () if is_written else chain(*(it.complaints() for it in answers)):
             self._warn(index, complaint)
         self._announce([index], answers)
         if not each.is_linked or not (cached := [answer for answer in answers if answer.cached]):
