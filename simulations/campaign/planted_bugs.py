@@ -340,7 +340,7 @@ BUGS = (
     PlantedBug(
         "a search without replies never ends",
         "core.tracker.swarms:TrackerSwarms._search",
-        "self._timers.set(query_id, now_s + QUERY_S)",
+        "self._timers.set(query_id, now_s + self._query_s)",
         "pass",
     ),
     PlantedBug(
