@@ -115,7 +115,8 @@ class CacheRoot:
             if not self._has(INDEX_NAME):
                 raise DiskFailed(f"{self.own}/{INDEX_NAME} was removed")
             for name, fd in (("objects", self.objects_fd), ("partial", self.partial_fd)):
-                if not self._has(name):
+                # Another thread may have made the directory, and not yet renewed its descriptor.
+                if not self._has(name) or self._restoring.locked():
                     self._restore(name, fd)
 
     def _has(self, name: str) -> bool:
