@@ -10,7 +10,7 @@ import stat
 
 from swarmcache.base.locations import OWN_DIRECTORY
 
-# In a user's editable cache directory: changed copies that a later request has replaced.
+# In the cache of ``run``: changed copies that a later request has replaced.
 REPLACED_DIRECTORY = b".swarmcache-replaced"
 # Allows for a rename after the last write. A source is at least 10 ms old when it is copied.
 _SAME_MOMENT_NS = 5 * 10**6

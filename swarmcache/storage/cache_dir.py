@@ -134,6 +134,7 @@ class CacheDir:
         self, *, keeps_used: bool, editable: bool, start_s: float | None = None
     ) -> None:
         """Call it before the first request; see ``JobOptions``."""
+        self._objects.keeps_replaced = editable or start_s is not None  # or jobs share it
         start_s = time.time() if start_s is None else start_s
         self.evictor.hooks.job_start_s = start_s if keeps_used else None
         self._objects.editable_since_ns = int(start_s * 1e9) if editable else None

@@ -79,8 +79,17 @@ def choose(work, mounts, environ):
     env = {"PATH": "/usr/sbin:/usr/bin", "WORK": str(work), "FUSE": str(fuse)}
     subprocess.run(["sh", "-ec", TOOLS + mounts], env=env, pass_fds=[fuse], cwd=work, check=True)
     os.chroot(Path(work, "root"))
-    plan = Plan("name", job_of(environ), b"", Options([], None, False, None), True, [], None, 1)
-    best = cache_bases(plan, environ, lasting="LASTING" in environ)[0]
+    plan = Plan(
+        "name",
+        job_of(environ),
+        b"",
+        Options([], None, "LASTING" in environ, None),
+        True,
+        [],
+        None,
+        1,
+    )
+    best = cache_bases(plan, environ)[0]
     return f"{best.path}{' in memory' * best.in_memory}"
 
 

@@ -49,6 +49,7 @@ class ObjectFiles:
         self.fd = fd
         # Set for the cache of one job, whose copies are writable: when that job began.
         self.editable_since_ns: int | None = None
+        self.keeps_replaced = False  # the files of jobs, which ``run`` saves
 
     @property
     def editable(self) -> bool:

@@ -129,3 +129,13 @@ def test_a_shared_copy_is_read_only_even_if_a_single_job_has_kept_it_writable(st
 
         assert job.ask("cat $S/a; stat -c %a $S/a") == f"set/a{mode}"
         assert "saved" not in job.end()
+
+
+def test_a_result_that_another_job_replaces_with_a_new_original_is_saved(start, tmp_path):
+    first = start("--data=S=set")
+    first.ask("printf mine >$S/all.csv")
+    (tmp_path / "set/all.csv").write_text("theirs")
+    start("--data=S=set")
+
+    assert "all.csv" in first.end()
+    assert [each.read_text() for each in tmp_path.glob("swarmcache-saved-*/**/all.csv")] == ["mine"]

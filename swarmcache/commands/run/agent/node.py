@@ -80,7 +80,7 @@ class Node:
         else:
             self.server = ServerProcess(self._plan, directories)
         self.has_daemon, cache = True, directories.cache.resolve()
-        self._editable = bytes(cache) if self._plan.editable else b""
+        self._editable = bytes(cache) if self._plan.editable or self._shared else b""
         self._announce_cache(bytes(cache.parent))
 
     @property

@@ -120,6 +120,12 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
         return EXIT_FAILED
     for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
         report(line)
+    has_data = any(each.name and each.kind is Kind.DATA for each in options.inputs)
+    if options.no_wait and has_data and not plan.daemons:
+        report(
+            "--no-wait: with a permanent daemon, what this job writes into a --data input can"
+            " replace your other jobs' unsaved files of that name: use --mount if they write there"
+        )
     edited = any(each.original and each.kind is not Kind.MOUNT for each in options.inputs)
     if options.writable and edited and not plan.daemons:
         report(

@@ -179,9 +179,10 @@ class Search:
             ):
                 name = path[len(top) :]
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
-        for path, _ in self._walk(replaced := top + b"/" + REPLACED_DIRECTORY, lambda _: True):
+        for path, status in self._walk(replaced := top + b"/" + REPLACED_DIRECTORY, lambda _: True):
             name = path[len(replaced) :]
-            yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
+            if status.st_ctime_ns > self._began_ns - _LAG_NS:  # or else an earlier job's
+                yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
 
     def _is_replica(self, status: os.stat_result) -> bool:
         """Whether a ``get`` or ``cp`` has put this file here, and it is unchanged."""

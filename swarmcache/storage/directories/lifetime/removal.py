@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
-from swarmcache.base.copies import REPLACED_DIRECTORY
+from swarmcache.base.copies import REPLACED_DIRECTORY, was_written
 from swarmcache.base.locations import ASIDE_PREFIX
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
@@ -161,7 +161,8 @@ class Remover:
     def replace(self, files: UserFiles, user: User, path: bytes, scratch: str) -> None:
         """``UserFiles.rename``, also over a link to a replica."""
         with self.replicas.lock, self._replacing(files, user, [path]):
-            if files.editable and files.is_of_job(files.status(path)):  # ``run`` saves it
+            status = files.status(path) if self.replicas.objects.keeps_replaced else None
+            if status is not None and files.is_of_job(status) and was_written(status):
                 with files.new_hard_link(path) as changed:
                     files.rename(changed, b"/" + REPLACED_DIRECTORY + path)
             files.rename(scratch, path)
