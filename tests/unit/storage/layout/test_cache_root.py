@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
+from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from tests.support.disk_helpers import needs_root, open_cache
 
 
@@ -99,3 +102,26 @@ def test_a_tmp_cleaner_spares_an_open_cache(root: Path, tmp_path: Path) -> None:
     cache.close()
     subprocess.run(clean, check=True, timeout=10)
     assert not (root / "copy").exists()
+
+
+def test_a_second_thread_waits_for_a_removed_directory_to_be_restored(tmp_path, monkeypatch):
+    def use():
+        root.check_alive()
+        os.mkdir("made", dir_fd=root.partial_fd)
+
+    def dup2_late(*arguments, dup2=os.dup2, **keywords):
+        second.append(pool.submit(use))
+        wait(second, timeout=0.2)
+        dup2(*arguments, **keywords)
+
+    second = []
+    with ExitStack() as stack, ThreadPoolExecutor() as pool, monkeypatch.context() as patch:
+        root = CacheRoot(stack, str(tmp_path / "cache"), make=True)
+        os.mknod(f"{root.own}/{INDEX_NAME}")
+        os.rmdir(f"{root.own}/partial")
+        patch.setattr(os, "dup2", dup2_late)
+
+        root.check_alive()
+        second[0].result()
+
+    assert os.listdir(f"{root.own}/partial") == ["made"]
