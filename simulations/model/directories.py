@@ -334,6 +334,7 @@ class _Request:
         self._model.packs.add(version.version_id)
         self._daemon.readers[number] = (version.version_id, self._session, segment)
         wanted = events.FileWanted(number, version, FILE_SERVER, USER, chunk_bytes)
+        wanted.needs_client = True
         wanted.stall_factor = PACK_STALL_FACTOR if node.machine.session.connected else 1
         self._runtime.post(node, wanted)
 

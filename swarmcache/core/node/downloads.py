@@ -72,6 +72,7 @@ class Downloads:
                 )
                 return
             fetching = self._begin_fetching(event, event.can_read, now_s, effects)
+            fetching.needs_client = event.needs_client
         elif event.user not in fetching.users or (event.can_read and not fetching.can_read):
             fetching.users[event.user] = None
             fetching.can_read = fetching.can_read or event.can_read

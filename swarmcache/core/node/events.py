@@ -35,6 +35,7 @@ class FileWanted:
 
     ``chunk_size_bytes``: this node's proposal. ``can_read``: the client passed an open file
     descriptor of the source. ``stall_factor`` lengthens the timeout of a new download.
+    ``needs_client``: only a waiting client can read the source, as with a pack.
     """
 
     request: int
@@ -44,6 +45,7 @@ class FileWanted:
     chunk_size_bytes: int
     can_read: bool = True
     stall_factor: int = 1
+    needs_client: bool = False
 
 
 @dataclass(slots=True)

@@ -73,7 +73,7 @@ class Fetching:
     postpones that. ``delivered_at_s``: when the last such chunk came. ``reported``: the peers that
     were last named to the tracker as unreachable. ``reading``: this node has a reader of the file
     version, hung or not. ``slow_at_s``: when the download was last known to wait for a slow file
-    server. ``read_error``: why this node's last read failed.
+    server. ``read_error``: why this node's last read failed. ``needs_client``: see ``FileWanted``.
     """
 
     version: FileVersion
@@ -95,6 +95,7 @@ class Fetching:
     reading: bool = False
     slow_at_s: float = -math.inf
     read_error: str = ""
+    needs_client: bool = False
     requests: dict[int, float] = field(default_factory=dict)
 
     @property
@@ -171,6 +172,7 @@ class Fetching:
             progress_at_s=now_s,
             failures=self.failures + 1,
             reading=self.reading,
+            needs_client=self.needs_client,
             requests=requests,
         )
 
@@ -243,6 +245,10 @@ class Fetching:
     def _abandon_at_s(self) -> float:
         if isinstance(self.version, Group):
             return self._deadline_s(self.progress_at_s)
+        # Without its client it would fail every lease, and the tracker's backoff would then delay
+        # the next request.
+        if self.needs_client and self.phase is not Phase.PUBLISHING:
+            return self.progress_at_s
         return self.progress_at_s + ABANDON_S
 
     def _deadline_s(self, since_s: float) -> float:

@@ -107,6 +107,7 @@ class PackTransfers:
     ) -> Origin:
         chunk_size_bytes, origin = pack_layout(version.size_bytes).chunk_size_bytes, Origin.PEER
         event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
+        event.needs_client = True
 
         async def read(lease_id: int) -> tuple[memoryview, int]:
             nonlocal origin

@@ -42,8 +42,8 @@ def start(local, tmp_path):
 
 def test_a_fallback_is_not_final(start, local, tmp_path):
     put(tmp_path, "linked/a", "mounted/a")
-    job = start("0.3s", "--data=F=linked/a", "--mount=mounted/a")
-    copies = "[ $F -ef linked/a ] || printf link; mountpoint -q mounted/a && printf mount"
+    job = start("0.3s", "--data=D=linked", "--mount=mounted")
+    copies = "[ $D/a -ef linked/a ] || printf link; mountpoint -q mounted/a && printf mount"
     assert job.ask(copies) == ""
 
     local.start_tracker(listen=local.tracker.address)

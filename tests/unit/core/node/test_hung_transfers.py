@@ -6,6 +6,7 @@ from swarmcache.core.node.events import (
     AnswerOriginal,
     AnswerSlot,
     FetchChunk,
+    FileWanted,
     RangeReadDone,
     RangeReadFailed,
     ReadRange,
@@ -24,12 +25,13 @@ from swarmcache.protocol.control import (
     Heartbeat,
     HungMount,
     Join,
+    Leave,
     RangeFailed,
     Register,
     Renewed,
     WantWrite,
 )
-from tests.unit.core.node.test_state import HIGHER, Bench, have, of, sent, version
+from tests.unit.core.node.test_state import CHUNK_BYTES, HIGHER, Bench, have, of, sent, version
 from tests.unit.core.node.test_writes import SERVER, NodeBench
 
 FILE = version()
@@ -169,6 +171,17 @@ def test_a_request_behind_the_hung_read_of_an_abandoned_download_does_not_blame_
     (answer,) = of(AnswerOriginal, wait(bench, FILE_SERVER_WAIT_S + 1))
 
     assert answer.reason_code == ReasonCode.FILE_SERVER_HANGS
+
+
+def test_a_download_that_needs_a_client_ends_with_its_last_request():
+    bench = Bench()
+    bench.apply(FileWanted(1, FILE, "nfs", "ada", CHUNK_BYTES, needs_client=True))
+    bench.begin(FILE, 2)
+    wait(bench, 3)
+    bench.want(FILE, 3)
+
+    assert not sent(Leave, wait(bench, 3))
+    assert sent(Leave, wait(bench, 3))
 
 
 def test_a_failing_read_is_no_reason_to_wait_and_is_named():
