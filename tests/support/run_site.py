@@ -59,9 +59,11 @@ class Site:
         (self.shared / "ssh").chmod(0o755)
         path = f"{self.shared}:{self.slurm.env['PATH']}"
         self.env = {**self.slurm.env, "PATH": path, "TMPDIR": SCRATCH}
+        self.ssh_servers = {}
         for node in box.nodes[1:3]:
             command = ["python", "-IS", "-c", SSHD, f"ssh.{node.name}"]
-            node.start(command, env=self.env, uid=UID, directory=self.shared)
+            server = node.start(command, env=self.env, uid=UID, directory=self.shared)
+            self.ssh_servers[node.name] = server
             wait_until((self.shared / f"ssh.{node.name}").exists, TIMEOUT_S, "the ssh server")
 
     def shell(self, script, **env):

@@ -28,9 +28,14 @@ def test_its_job_reads_the_copy(site, settings):
     words = ["swarmcache", "run", "--hosts=node1,node2,node3", f"--data=F={file}"]
     node.shape(up_mbit=None, down_mbit=8)
     before = node.bytes_received_so_far()
+    # The node joins late, so it has neither a lease nor the tracker, which would grant it one. With
+    # a lease it would wait for the file server instead of falling back.
+    node.stop(site.ssh_servers[node.name])
     job = site.first.start(
         [*words, "ssh", node.name, f"{task} && echo same"], env=site.env | settings, uid=UID
     )
+    wait_until(lambda: site.box.file_server.bytes_read(file) >= SIZE_BYTES, 120, "the read")
+    node.cont(site.ssh_servers[node.name])
     wait_until(lambda: node.bytes_received_so_far() > before + SIZE_BYTES // 2, 120, "the copy")
 
     node.cut_off()
