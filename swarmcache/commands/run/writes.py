@@ -16,6 +16,7 @@ from contextlib import suppress
 
 from swarmcache.base.procfs import processes_of
 from swarmcache.commands.run import system_calls
+from swarmcache.core.directories.recency import with_ancestors
 
 _EVENT = struct.Struct("iIII")  # struct inotify_event, without its name
 
@@ -53,11 +54,9 @@ class Writes:
         """A working directory, or a file that is open for writing, stays the original."""
         by_real_path = {os.path.realpath(each): each for each in sources}
         for path in set(_paths_to_be_written()):
-            top = path
-            while top:
+            for top in with_ancestors(path):
                 if top in by_real_path:
                     self._add(by_real_path[top] + path[len(top) :])
-                top = top.rpartition(b"/")[0]
 
     def _examine(self, path: bytes, original: bytes) -> None:
         if self.is_recent(path):
