@@ -70,6 +70,8 @@ def test_no_wait_starts_at_once_and_hides_nothing_that_the_job_writes(start, loc
     assert job.ask("tail -qc3 $OPENED/a $top/opened $ENTERED/new") == "yes" * 3
     assert job.ask("mountpoint -q $top/a && mountpoint -q $top/many/images; echo $?") == "0"
     assert job.end().count("so the job keeps the original") == 4
+    for result in ("WRITTEN/d/new", "BESIDE/d.index"):
+        assert (tmp_path / result).read_text() == "12"
 
 
 def test_a_write_after_the_last_scan_is_noticed(tmp_path):
