@@ -4,6 +4,12 @@
 for path in "${reachable[@]}"; do
   while [[ $path ]]; do chmod o+x "$path"; path=${path%/*}; done
 done
+# The guest has its own /tmp, because other tests create and remove files in the host's.
+mount --mkdir -t tmpfs -o mode=1777 none /local/tmp
+for path in "${reachable[@]}"; do
+  [[ $path != /tmp/* ]] || mount --mkdir --bind "$path" "/local$path"
+done
+mount --move /local/tmp /tmp
 echo /usr/sbin/modprobe >/proc/sys/kernel/modprobe
 rm -rf /etc/swarmcache
 mkdir -p /var/cache/swarmcache /local/head
@@ -24,7 +30,7 @@ for name in ann bob; do install -d -o $name -g $name /home/$name; done
 
 if ((systemd)); then
   rm -rf /etc/systemd/system/*.wants /.dockerenv  # none of the host's services
-  # systemd would empty /tmp first, which takes minutes if the host has many files there.
+  # systemd would empty /tmp, where the checkout may be.
   ln -sf /dev/null /etc/tmpfiles.d/tmp.conf
   cat >/etc/systemd/system/guest.service <<UNIT
 [Unit]
