@@ -253,6 +253,12 @@ class Cached(Message):
     size_bytes: int = 0
 
 
+class Repeated(Message):
+    """A fetcher has asked for its copies again. The daemon counts hits, but the job had none."""
+
+    size_bytes: int
+
+
 class Unusable(Message):
     """The node can neither cache nor read the input with this index."""
 
@@ -331,7 +337,7 @@ class Exited(Message):
 
 Order = Join | Activate | Started | Heartbeat | Stop
 _StartReport = Hello | Probed | Chosen | Serving
-_InputReport = Linked | Storing | Fetching | Cached | Unusable | Unfit
+_InputReport = Linked | Storing | Fetching | Cached | Repeated | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
 Report = _StartReport | _InputReport | Ready | Reply | Alive | Problem | _EndReport
 

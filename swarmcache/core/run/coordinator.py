@@ -75,6 +75,7 @@ class _Node:
     reached: dict[str, bool] = field(default_factory=dict)
     chosen: messages.Chosen | None = None
     totals: messages.Totals | None = None
+    repeated_bytes: int = 0
     saving: messages.Leaving = field(default_factory=messages.Leaving)
     inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
 
@@ -381,7 +382,10 @@ class Coordinator:
                 self._failed(node, message.text)
             case messages.Problem():
                 self._problems.add(node.name, message.text, message.kind)
+            case messages.Repeated():
+                node.repeated_bytes = message.size_bytes
             case messages.Totals():
+                message.cache_bytes = max(0, message.cache_bytes - node.repeated_bytes)
                 # An agent counts what another job's daemon has served, before its own took over.
                 message.cache_bytes += node.totals.cache_bytes if node.totals else 0
                 node.totals = message

@@ -139,3 +139,13 @@ def test_a_result_that_another_job_replaces_with_a_new_original_is_saved(start, 
 
     assert "all.csv" in first.end()
     assert [each.read_text() for each in tmp_path.glob("swarmcache-saved-*/**/all.csv")] == ["mine"]
+
+
+def test_the_summary_counts_the_hits_of_the_job_but_not_the_scan_before_a_switch(start, tmp_path):
+    (tmp_path / "set/a").write_bytes(bytes(100))
+    job = start("--prefetch=model", "--no-wait", "--data=S=set")
+    wait_until(lambda: job.ask("[ $S -ef set ] || echo copy"), 60, "the switch")
+
+    job.ask("swarmcache get model")
+
+    assert "105 B from the file server, 0 B from peers and 5 B from the cache" in job.end()

@@ -29,7 +29,8 @@ class FetcherProcess:
     """
 
     def __init__(self, on_copy: Callable[[Copy], None], on_cache: Callable[[bytes], None]) -> None:
-        self._on_copy, self._on_cache, self.size_bytes = on_copy, on_cache, 0
+        self._on_copy, self._on_cache = on_copy, on_cache
+        self.size_bytes = self.repeated_bytes = 0
         self.started = self.done = self._ended = self._job_started = False
         self._process: subprocess.Popen[bytes] | None = None
         self._inputs: list[Input] = []
@@ -103,6 +104,8 @@ class FetcherProcess:
                 self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
                 self.size_bytes += report.size_bytes
                 self._on_copy(self.copies[-1])
+            elif isinstance(report, messages.Repeated):
+                self.repeated_bytes += report.size_bytes
             elif isinstance(report, messages.Storing):
                 self._on_cache(report.directory)
             elif isinstance(report, Ready):

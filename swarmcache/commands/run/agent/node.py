@@ -150,6 +150,8 @@ class Node:
         save_added_files(self._plan, search, self._environ, self._on_saved, self._watch_daemon)
         if self._is_guest:
             send(messages.Totals(0, 0, self.fetcher.size_bytes, 0, []))
+        elif self.fetcher.repeated_bytes:
+            send(messages.Repeated(self.fetcher.repeated_bytes))
         if self.server is not None:
             self.server.stop(wait_max_s)
         self._resign()

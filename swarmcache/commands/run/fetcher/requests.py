@@ -32,6 +32,7 @@ class Requests:
         self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
         self._waits: dict[int, str] = {}  # by request
         self._advanced = False
+        self._cached: set[str] = set()  # the paths as they were requested
 
     def get(
         self, first: Input, paths: list[bytes], unneeded: list[bytes], *, exact: bool = False
@@ -49,12 +50,18 @@ class Requests:
                 try:
                     answers = list(self._answers(client, first, request, unneeded, exact))
                     if all(each.cached for each in answers) or not is_replaced():
+                        self._report_repeated(answers)
                         return answers
                 except SwarmcacheError:
                     if not is_replaced():
                         raise
                 finally:
                     self._waits[number] = ""
+
+    def _report_repeated(self, answers: list[Answer]) -> None:
+        if again := [each for each in answers if each.hit and each.asked in self._cached]:
+            send(messages.Repeated(sum(each.size_bytes for each in again)))
+        self._cached.update(each.asked for each in answers if each.cached)
 
     def _answers(
         self, client: Client, first: Input, request: Request, unneeded: list[bytes], exact: bool
