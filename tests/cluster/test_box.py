@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -498,15 +499,40 @@ def namespaces_alive() -> set[str]:
     return found
 
 
-def test_nothing_is_left_after_a_failure(able: None, tmp_path: Path) -> None:
-    mounts = Path("/proc/self/mounts").read_text()
+@pytest.fixture
+def namespace_of():
+    """Keeps each namespace open, or the kernel would reuse its number for another test's host."""
+    with contextlib.ExitStack() as stack:
+
+        def identity(pid):
+            path = Path(f"/proc/{pid}/ns/net")
+            stack.enter_context(path.open("rb"))
+            return os.readlink(path)
+
+        yield identity
+
+
+def mounts_without_other_tests(tmp_path):
+    """Concurrent tests mount file systems in their own temporary directories."""
+    temporary = (f"{tempfile.gettempdir()}/", "/var/tmp/")
+    return [
+        line
+        for line in Path("/proc/self/mounts").read_text().splitlines()
+        if Path(point := line.split()[1]).is_relative_to(tmp_path)
+        or tmp_path.is_relative_to(point)
+        or not point.startswith(temporary)
+    ]
+
+
+def test_nothing_is_left_after_a_failure(able, tmp_path, namespace_of):
+    mounts = mounts_without_other_tests(tmp_path)
     processes: list[Process] = []
     with (
         pytest.raises(RuntimeError, match="test has failed"),
         Box(hosts=2, directory=tmp_path) as box,
     ):
         node = box.nodes[0]
-        own = {os.readlink(f"/proc/{host.keeper.pid}/ns/net") for host in [*box.nodes, box.fs]}
+        own = {namespace_of(host.keeper.pid) for host in [*box.nodes, box.fs]}
         assert own <= namespaces_alive()
         stopped = node.start(["sleep", "1003"])
         node.stop(stopped)
@@ -517,18 +543,18 @@ def test_nothing_is_left_after_a_failure(able: None, tmp_path: Path) -> None:
         raise RuntimeError("test has failed")
     assert all(process.returncode is not None for process in processes)
     assert not own & namespaces_alive()
-    assert mounts == Path("/proc/self/mounts").read_text()
+    assert mounts == mounts_without_other_tests(tmp_path)
 
 
-def test_nothing_is_left_after_the_test_run_was_killed(able: None, tmp_path: Path) -> None:
+def test_nothing_is_left_after_the_test_run_was_killed(able, tmp_path, namespace_of):
     program = """
-import os, sys, time
+import sys
 from pathlib import Path
 from tests.support.box import Box
 with Box(hosts=2, directory=Path(sys.argv[1])) as box:
     box.nodes[0].start(["setsid", "-f", "sleep", "1005"]).wait(9)
     hosts = [*box.nodes, box.head, box.fs]
-    print(*(os.readlink(f"/proc/{host.keeper.pid}/ns/net") for host in hosts), flush=True)
+    print(*(host.keeper.pid for host in hosts), flush=True)
     sys.stdin.read()
 """
     with subprocess.Popen(
@@ -538,7 +564,7 @@ with Box(hosts=2, directory=Path(sys.argv[1])) as box:
         stdout=subprocess.PIPE,
     ) as run:
         assert run.stdout is not None
-        own = set(run.stdout.readline().decode().split())
+        own = set(map(namespace_of, run.stdout.readline().decode().split()))
         assert own and own <= namespaces_alive()
         run.kill()
     wait_until(lambda: not own & namespaces_alive(), TIMEOUT_S, "end of all hosts")
