@@ -7,14 +7,17 @@ import json
 import sys
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from benchmarks import (
     api,
     compare,
+    compare_directory,
     dashboard,
     directories,
     directory_costs,
+    directory_swarm,
     encryption,
     hit,
     job_start,
@@ -28,7 +31,9 @@ from benchmarks import (
     swarm,
     tracker_scale,
     whole_job,
+    width,
 )
+from benchmarks.datasets import SHAPES
 from benchmarks.local_cluster import clean_environment
 from benchmarks.report import Figure, Options, Skipped, machine, table
 from benchmarks.tools import TOOLS
@@ -49,6 +54,9 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "hit": hit.measure,
     "api": api.measure,
     "sizes": sizes.measure,
+    "compare_directory": compare_directory.measure,
+    "directory_swarm": directory_swarm.measure,
+    "width": width.measure,
     "directories": directories.measure,
     "directory_costs": directory_costs.measure,
     "lists": lists.measure,
@@ -57,6 +65,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "tracker_scale": tracker_scale.measure,
     "dashboard": dashboard.measure,
 }
+FOR_ANY_INSTALLATION = ("compare_directory", "directory_swarm", "width")
 
 
 def main() -> int:
@@ -73,6 +82,8 @@ def main() -> int:
         arguments.tools,
         arguments.file_sizes,
         arguments.nodes,
+        arguments.cases,
+        arguments.installation,
     )
     figures: list[Figure] = []
     skipped: dict[str, str] = {}
@@ -117,11 +128,33 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--round-trip-ms", type=float, nargs="+", default=(), help="of the links")
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
     parser.add_argument(
-        "--file-sizes", type=parse_size, nargs="+", default=(), help="rows of sizes, such as 16KiB"
+        "--file-sizes",
+        type=parse_size,
+        nargs="+",
+        default=(),
+        help="of sizes and compare_directory, such as 16KiB",
     )
-    parser.add_argument("--nodes", type=int, nargs="+", default=(), help="rows of whole_job")
+    parser.add_argument("--nodes", type=int, nargs="+", default=(), help="numbers of nodes")
+    parser.add_argument(
+        "--cases",
+        nargs="+",
+        choices=[*SHAPES, *compare_directory.CONDITIONS],
+        default=(),
+        help="datasets of width and directory_swarm; conditions of compare_directory",
+    )
+    parser.add_argument(
+        "--installation",
+        type=Path,
+        metavar="VENV",
+        help=f"measure another swarmcache; for {', '.join(FOR_ANY_INSTALLATION)}",
+    )
     parser.add_argument("--quick", action="store_true", help="tiny sizes, as a smoke test")
     arguments = parser.parse_args()
+    _check(parser, arguments)
+    return arguments
+
+
+def _check(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
     for name in arguments.names:
         if name not in BENCHMARKS:
             parser.error(f"{name}: expected one of {', '.join(BENCHMARKS)}")
@@ -139,7 +172,13 @@ def _parse() -> argparse.Namespace:
         parser.error("--round-trip-ms: expected numbers from 0 to 1000")
     if not all(1 <= each <= NODES_MAX for each in arguments.nodes):
         parser.error(f"--nodes: expected numbers from 1 to {NODES_MAX}")
-    return arguments
+    if arguments.installation:
+        if not set(arguments.names or BENCHMARKS) <= set(FOR_ANY_INSTALLATION):
+            parser.error(f"--installation: only for {', '.join(FOR_ANY_INSTALLATION)}")
+        if not all(
+            (arguments.installation / name).exists() for name in ("pyvenv.cfg", "bin/swarmcache")
+        ):
+            parser.error("--installation: expected a virtual environment with swarmcache")
 
 
 if __name__ == "__main__":

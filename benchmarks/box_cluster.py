@@ -25,9 +25,13 @@ TRANSFER_MAX_S = 3600.0
 
 @contextmanager
 def delayed_box(
-    nodes: int, rate_mbit: int, round_trip_ms: float, attr_timeout_s: float = 0.0
+    nodes: int,
+    rate_mbit: int,
+    round_trip_ms: float,
+    attr_timeout_s: float = 0.0,
+    server_latency_ms: float = 0.0,
 ) -> Iterator[Box]:
-    """A box whose links have MTU 1500. A round trip of 0 omits the delay lines. Raises Skipped."""
+    """A box whose links have MTU 1500. Without delays it has no delay lines. Raises Skipped."""
     lacks = missing() + [f"{each} is missing" for each in delayed_link.missing()]
     if lacks:
         raise Skipped(f"no test cluster: {'; '.join(lacks)}")
@@ -38,20 +42,21 @@ def delayed_box(
         program = Path(disk, "delayline")
         source = Path(__file__).with_name("delayline.c")
         subprocess.run(["cc", "-O2", "-o", program, source], check=True)
-        delay_line = (program, round_trip_ms) if round_trip_ms else None
+        delay_line = (program, round_trip_ms) if round_trip_ms or server_latency_ms else None
         with Box(
             nodes,
             rate_mbit,
             directory=Path(memory),
             attr_timeout_s=attr_timeout_s,
             delay_line=delay_line,
+            server_latency_ms=server_latency_ms,
         ) as box:
             yield box
 
 
-def start_swarmcache(box: Box) -> Cluster:
+def start_swarmcache(box: Box, command: Path | None = None) -> Cluster:
     """Start the tracker and the daemons with default settings, and wait until all are connected."""
-    cluster = Cluster(box, forked=False)
+    cluster = Cluster(box, forked=False, installed=command)
     cluster.start()
     for node in box.nodes:
         wait_until(partial(_is_connected, cluster, node), START_MAX_S, f"{node.name} to connect")

@@ -20,11 +20,12 @@ from pathlib import Path
 from types import TracebackType
 
 from swarmcache.client.daemon_client import Client
-from swarmcache.commands.demo.processes import Program
+from swarmcache.commands.demo.processes import OWN_COMMAND, Program
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 CONNECT_MAX_S = 10.0
 STATUS_PAUSE_S = 0.02
+STARTING_MAX = 8  # with more daemons starting on two cores, none may be ready in time
 
 
 def clean_environment() -> None:
@@ -139,6 +140,7 @@ class LocalCluster:
     """Everything lives in ``directory``, caches included, which may fill the whole disk.
 
     ``settings``: of ``[cache]``, such as ``{"max_usage": "1GiB"}``.
+    ``command``: an installed ``swarmcache`` that all processes run instead of this checkout.
     """
 
     def __init__(
@@ -147,7 +149,10 @@ class LocalCluster:
         nodes: int = 1,
         settings: Mapping[str, str] | None = None,
         encryption: str = "off",
+        command: Path | None = None,
     ) -> None:
+        self._client_command = command or console_script(directory)
+        self._server_command = (str(command),) if command else OWN_COMMAND
         self._encryption = encryption
         self.nodes: list[Node] = []
         self._settings = {"min_free": "0%", "max_usage": "100%", **(settings or {})}
@@ -170,7 +175,6 @@ class LocalCluster:
         self._programs.close()
 
     def _start(self, started: ExitStack) -> None:
-        script = console_script(self._directory)
         secret = self._directory / "secret"
         secret.touch(mode=0o600)
         secret.write_text(secrets.token_hex(32))
@@ -184,19 +188,22 @@ class LocalCluster:
         state_dir = ["--state-dir", str(self._directory / "tracker")]
         tracker = self._run(started, "the tracker", ["tracker", *self._common, *state_dir])
         self._address = tracker.wait_until_ready()
+        self.tracker_pid = tracker.process.pid
         for number in range(1, self._node_count + 1):
-            self.nodes.append(self._start_node(started, number, script))
+            if len(self.nodes) >= STARTING_MAX:
+                self.nodes[-STARTING_MAX].program.wait_until_ready()
+            self.nodes.append(self._start_node(started, number))
         for node in self.nodes:
             node.program.wait_until_ready()
             node.wait_until_connected()
 
-    def _start_node(self, started: ExitStack, number: int, script: Path) -> Node:
+    def _start_node(self, started: ExitStack, number: int) -> Node:
         place = self.place(number)
         place.mkdir(mode=0o700, exist_ok=True)
         socket = place / "run" / "daemon.sock"
         places = ["--cache-dir", str(place / "cache"), "--socket", str(socket)]
         daemon = ["daemon", *self._common, "--tracker", self._address, *places]
-        return Node(self._run(started, f"node {number}", daemon), socket, script)
+        return Node(self._run(started, f"node {number}", daemon), socket, self._client_command)
 
     def place(self, number: int) -> Path:
         """The directory of a node, counted from 1: its cache is ``cache`` in there."""
@@ -204,14 +211,14 @@ class LocalCluster:
 
     def start_node(self, number: int) -> Node:
         """Start a new node or restart a stopped one. Does not wait until it is ready."""
-        return self._start_node(self._programs, number, console_script(self._directory))
+        return self._start_node(self._programs, number)
 
     def end_node(self, node: Node) -> None:
         """Stop one node."""
         _end(node.program)
 
     def _run(self, started: ExitStack, name: str, arguments: list[str]) -> Program:
-        program = Program(name, arguments, os.environ)
+        program = Program(name, arguments, os.environ, self._server_command)
         started.callback(_end, program)
         return program
 

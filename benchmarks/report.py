@@ -9,8 +9,10 @@ from __future__ import annotations
 import os
 import platform
 import statistics
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+import sys
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
@@ -33,6 +35,17 @@ class Options:
     tools: Sequence[str] = ()
     file_sizes_bytes: Sequence[int] = ()
     nodes: Sequence[int] = ()
+    cases: Sequence[str] = ()
+    installation: Path | None = None
+
+    @property
+    def command(self) -> Path:
+        """The ``swarmcache`` command of the virtual environment under test."""
+        return (self.installation or Path(sys.prefix)).absolute() / "bin" / "swarmcache"
+
+    def choose_cases(self, known: Collection[str]) -> list[str]:
+        """The selected cases of a benchmark; all, if none of them is selected."""
+        return [case for case in known if case in self.cases] or list(known)
 
     def choose_runs(self, usual: int) -> int:
         """The number of repetitions, given the benchmark's default."""
@@ -82,6 +95,11 @@ class Figure:
         if self.compared_value is None or self.compared_value.median == 0:
             return None
         return self.value.median / self.compared_value.median
+
+    def with_ratio_max(self, ratio_max: float) -> Figure:
+        """This figure, with the target that its ratio is at most ``ratio_max``."""
+        met = self.ratio is not None and self.ratio <= ratio_max
+        return replace(self, target=f"ratio <= {ratio_max}", met=met)
 
     def verdict(self) -> str:
         """Whether the target is met, as text."""

@@ -23,7 +23,7 @@ from benchmarks.box_cluster import (
     wait_for_all,
 )
 from tests.support import slurm
-from tests.support.box import Argument, Box, Gate, Host, wait_until
+from tests.support.box import Argument, Box, Gate, Host, Process, wait_until
 
 LOCAL = Path("/var/tmp")  # a tmpfs of its own on each host
 # Payload share of a full Ethernet frame at MTU 1500, with TCP timestamps.
@@ -50,7 +50,7 @@ class Tool(ABC):
     def check_and_remove(self, file: Path) -> None:
         """Compare each node's copy with ``file`` and delete it."""
         for node in self.box.nodes:
-            copy = _from_outside(node, LOCAL / file.name)
+            copy = from_outside(node, LOCAL / file.name)
             check_copy(copy, file)
             copy.unlink()
 
@@ -82,18 +82,25 @@ class Pipeline(Tool):
     """The first node reads the mount, and each node forwards to the next (``pipeline.py``)."""
 
     def distribute(self, file: Path) -> float:
-        script = Path(__file__).with_name("pipeline.py")
-        stages, next_host = [], "-"
-        for node in reversed(self.box.nodes):
-            source = file if node is self.box.nodes[0] else "-"
-            arguments: list[Argument] = [script, source, LOCAL / file.name, next_host]
-            stages.append(node.start([sys.executable, "-IS", *arguments]))
-            stages[-1].wait_for_stderr("stage ready", START_MAX_S)
-            next_host = node.address
+        stages = start_pipeline(self.box, file)
         began_s = time.monotonic()
-        stages[-1].signal(signal.SIGUSR1)
-        wait_for_all(stages[::-1])
+        stages[0].signal(signal.SIGUSR1)
+        wait_for_all(stages)
         return time.monotonic() - began_s
+
+
+def start_pipeline(box: Box, source: Path) -> list[Process]:
+    """Start a stage on each node, to copy ``source`` into LOCAL. The first waits for SIGUSR1."""
+    script = Path(__file__).with_name("pipeline.py")
+    stages: list[Process] = []
+    next_host = "-"
+    for node in reversed(box.nodes):
+        origin = source if node is box.nodes[0] else "-"
+        stage = node.start([sys.executable, "-IS", script, origin, LOCAL / source.name, next_host])
+        stage.wait_for_stderr("stage ready", START_MAX_S)
+        stages.insert(0, stage)
+        next_host = node.address
+    return stages
 
 
 class MpiBcast(Tool):
@@ -286,7 +293,8 @@ class Sbcast(Tool):
         return time.monotonic() - began_s
 
 
-def _from_outside(host: Host, path: Path) -> Path:
+def from_outside(host: Host, path: Path) -> Path:
+    """The name of a host's ``path`` for this process."""
     return Path(f"/proc/{host.keeper.pid}/root{path}")
 
 

@@ -49,6 +49,9 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("slow_reads", 2, marks=pytest.mark.box),
         pytest.param("whole_job", 4 * (len(training.VARIANTS) - 1), marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 6, marks=pytest.mark.box),
+        pytest.param("compare_directory --cases slow_node", 4, marks=pytest.mark.box),
+        pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
+        ("width --cases small_files", 4),
     ],
 )
 def test_every_benchmark_runs_in_its_smallest_variant(name: str, count: int) -> None:

@@ -617,7 +617,8 @@ class Box:
     in Mbit/s, None for no limit; `directory`, an existing directory for this box alone; `disk_mib`,
     the size of each host's disk in MiB; `attr_timeout_s`, the lifetime of the nodes' attribute
     cache; `root_squash`, see below; `delay_line`, the compiled `benchmarks/delayline.c` and the
-    round trip in milliseconds that it adds between any two hosts.
+    round trip in milliseconds that it adds between any two hosts; `server_latency_ms`, what the
+    delay line adds to that for `fs`.
 
     Attributes: `nodes`, `head`, `fs`; `box["node3"]`; `export`, the file server's directory, an
     ordinary one outside and a network mount at the same path on nodes; `file_server`, with its
@@ -645,6 +646,7 @@ class Box:
         attr_timeout_s: float = 0.0,
         root_squash: bool = False,
         delay_line: tuple[Path, float] | None = None,
+        server_latency_ms: float = 0.0,
     ) -> None:
         assert 1 <= hosts <= NODES_MAX, f"{hosts} nodes"
         self.directory = directory.resolve(strict=True)
@@ -653,6 +655,7 @@ class Box:
         self.root_squash = root_squash
         self._node_names = [f"node{number}" for number in range(1, hosts + 1)]
         self._delay_line = delay_line
+        self._server_latency_ms = server_latency_ms
         self._disk_mib = disk_mib
         self._attr_timeout_s = attr_timeout_s
         self._cleanup = contextlib.ExitStack()
@@ -750,6 +753,8 @@ class Box:
             return [f"link add name {host.name} type veth peer name eth0 netns {host.keeper.pid}"]
         program, round_trip_ms = self._delay_line
         delay_us = round(round_trip_ms * 1000 / 4)  # a round trip crosses two cables twice
+        if host is self.fs:
+            delay_us += round(self._server_latency_ms * 1000 / 2)
         far = f"{host.name}-far"
         command = [str(program), host.name, far, str(delay_us)]
         process = self._switch.popen(command, stdout=subprocess.PIPE)
@@ -959,6 +964,7 @@ class Cluster:
     `settings` are dotted configuration keys, for the tracker and the daemons. `tracker` and
     `daemons` (by host name) are the most recently started processes. With `forked`, root's servers
     and commands other than `get` come from `fork_server.py`, which saves a second of CPU time each.
+    `installed` is a `swarmcache` command that all processes run instead of this checkout.
     """
 
     PROGRAM = (os.fspath(Path(sys.executable).with_name("swarmcache")),)  # the installed script
@@ -968,10 +974,16 @@ class Cluster:
     DAEMON_PORT = 7381
 
     def __init__(
-        self, box: Box, settings: Mapping[str, object] | None = None, *, forked: bool = True
+        self,
+        box: Box,
+        settings: Mapping[str, object] | None = None,
+        *,
+        forked: bool = True,
+        installed: Path | None = None,
     ) -> None:
         self.box = box
-        self._forked = forked
+        self._forked = forked and installed is None
+        self._installed = installed
         self._settings = dict(settings or {})
         self.secret_file = box.directory / "secret"
         self.secret_file.touch(mode=0o600)
@@ -1062,8 +1074,11 @@ class Cluster:
         settings = setting_variables(self._settings)
         plain = program == self.PROGRAM and not (uid or gate or wrapper)
         forked = self._forked and plain and arguments[0] != "get"
+        command = [sys.executable, *(self._FORKED_PROGRAM if forked else program)]
+        if self._installed:
+            command = [str(self._installed)]
         return host.start(
-            [*wrapper, sys.executable, *(self._FORKED_PROGRAM if forked else program), *arguments],
+            [*wrapper, *command, *arguments],
             env={"PYTHONPATH": str(REPOSITORY), **settings, **(env or {})},
             uid=uid,
             log=f"swarmcache-{os.fsdecode(arguments[0])}",

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager
@@ -19,6 +19,7 @@ from swarmcache.errors import SwarmcacheError
 READY_MAX_S = 30.0
 END_MAX_S = 10.0
 LOG_LINES_MAX = 20
+OWN_COMMAND = (sys.executable, "-m", "swarmcache")
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -73,13 +74,19 @@ class Program:
     ``dashboard`` is a tracker's URL from then on.
     """
 
-    def __init__(self, name: str, arguments: list[str], environment: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        name: str,
+        arguments: list[str],
+        environment: Mapping[str, str],
+        command: Sequence[str] = OWN_COMMAND,
+    ) -> None:
         self.name = name
         self.lines: deque[str] = deque(maxlen=LOG_LINES_MAX)
         self.address: Future[str] = Future()
         self.dashboard = ""
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "swarmcache", *arguments],
+            [*command, *arguments],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
