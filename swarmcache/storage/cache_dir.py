@@ -49,6 +49,7 @@ from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.eviction.postponed import finish_removals
 from swarmcache.storage.eviction.retention import Retention
 from swarmcache.storage.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.fs.disk_gate import DiskGate
@@ -393,6 +394,7 @@ class CacheDir:
         self.registry.flush()
         self.registry.remove_replaced()
         self.evictor.directories.remove_abandoned(self.evictor.newest_s())
+        finish_removals(self.registry, self.evictor)
 
     def list_objects(self) -> Iterator[None]:
         """Reconcile the index with the disk, right after start-up. Slow. Raises LocalError.

@@ -128,6 +128,8 @@ class Selected:
             if disk.get(self.record.directory_id) is not self.cached:
                 return False
             self.record.pinned_by = sorted(change(set(self.record.pinned_by)))
+            if self.record.pinned_by:
+                self.cached.cancel_removal()
         with disk.gate.visit():
             disk.save(self.cached)
         return True

@@ -116,7 +116,7 @@ def ls(
 def rm(
     paths: Paths,
     force: Annotated[
-        bool, typer.Option("--force", "-f", help="Also remove pinned files and their pins.")
+        bool, typer.Option("--force", "-f", help="Also remove pinned and mounted files, at once.")
     ] = False,
     as_json: JsonOption = False,
     socket: SocketOption = None,
@@ -127,10 +127,10 @@ def rm(
     Removes your copy; the data is deleted with the last user's copy. Root removes a file for all
     users, or for one user by naming that user's copy. Processes that have the file open can keep
     reading it. Pinned files are kept unless --force is given. Files being downloaded are always
-    kept.
+    kept. Without --force, a directory that a job has mounted is removed when that job ends.
 
-    Exit code 0: all files were removed. 1: a file was not cached or was kept; it is named on
-    stderr, and the others were removed.
+    Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
+    named on stderr, and the others were removed.
     """
     _run(Rm(real_paths(paths), force), socket, config_file, as_json=as_json)
 

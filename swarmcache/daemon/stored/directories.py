@@ -10,11 +10,13 @@ from dataclasses import dataclass, replace
 from msgspec import UNSET, structs
 
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.stored.interface import Outcomes, pinned_by, user_names
+from swarmcache.daemon.stored.interface import POSTPONED, Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
+from swarmcache.storage.directories.lifetime.mounted import MountedCopy
 from swarmcache.storage.directories.records.record import Scope
 from swarmcache.storage.directories.scrub import Verdict
 from swarmcache.storage.directory_catalog import Selected, SmallFiles
+from swarmcache.storage.eviction.postponed import postpone_removal
 
 CORRUPT = "a file stored with it is corrupt or missing; the next get of the directory restores it"
 CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"
@@ -30,7 +32,8 @@ class StoredDirectory:
     """It is also a ``Page`` by itself.
 
     ``earlier``: those of the request that have replied for their files. ``answered``: the large
-    files that have been replied for; the rest follow as single files.
+    files that have been replied for; the rest follow as single files. ``mounted``: the copies
+    whose removal has to wait.
     """
 
     context: Context
@@ -39,6 +42,7 @@ class StoredDirectory:
     answered: set[bytes]
     pinned_by: Sequence[int]
     in_use: bool
+    mounted: Sequence[MountedCopy]
 
     @property
     def items(self) -> Sequence[StoredDirectory]:
@@ -100,11 +104,20 @@ class StoredDirectory:
         # The names are read first, since the snapshot is removed with the copy.
         async for page in self._small_files():
             yield [Outcome(path, True, "", size_bytes) for path, size_bytes in page.files]
+
+        copy = MountedCopy(self.selected.directory.registry, self.selected.cached)
+        if copy in self.mounted:
+            postpone_removal(copy, parts=[self.selected.part])
+            yield [Outcome(self.selected.path, True, POSTPONED)]
+            return
+
         in_use = self.in_use or self.is_held()
         if not await self.context.on_disk(self.selected.remove):
             yield [Outcome(self.selected.path, False, "it is being fetched again")]
         elif in_use:
-            yield [Outcome(self.selected.path, True, "a process is still using it")]
+            yield [
+                Outcome(self.selected.path, True, "removed, although a process is still using it")
+            ]
 
     async def verify(self) -> Outcomes:
         context, record = self.context, self.selected.record

@@ -15,10 +15,19 @@ from msgspec import UNSET
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, pinned_by, user_names
+from swarmcache.daemon.stored.interface import (
+    FETCHED,
+    GONE,
+    POSTPONED,
+    Outcomes,
+    pinned_by,
+    user_names,
+)
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import USERS_MAX, Entry, Removal, User
 from swarmcache.protocol.local import CachedFile, Outcome
+from swarmcache.storage.directories.lifetime.mounted import MountedCopy
+from swarmcache.storage.eviction.postponed import postpone_removal
 
 IN_USE = "it is in use: its space is freed when it is closed"
 UNVERIFIED = "unverified after a crash; it is hashed before its next use"
@@ -40,12 +49,18 @@ class Verifier:
 
 @dataclass(frozen=True, slots=True)
 class StoredFile:
-    """``owners``: the users whose links ``remove`` removes; None stands for all."""
+    """One replica.
+
+    ``owners``: the users whose links ``remove`` removes; None stands for all. ``mounted``: the
+    directories that have this file, and whose removal has to wait.
+    """
 
     context: Context
     verifier: Verifier
     entry: Entry
     owners: Iterable[User | None]
+    mounted: Sequence[MountedCopy]
+    is_announced: bool  # the reply for one of those directories has said so
 
     @property
     def version_id(self) -> bytes:
@@ -81,7 +96,35 @@ class StoredFile:
 
     async def remove(self, *, even_pinned: bool) -> Outcomes:
         for owner in self.owners:
-            yield [await self._remove_for(owner, even_pinned)]
+            mounted = [copy for copy in self.mounted if owner in (None, copy.cached.record.user)]
+            if mounted:
+                yield [await self._postpone_for(owner, mounted, even_pinned)]
+            else:
+                yield [await self._remove_for(owner, even_pinned)]
+
+    async def _postpone_for(
+        self, owner: User | None, mounted: Sequence[MountedCopy], even_pinned: bool
+    ) -> Outcome:
+        """Remove the links of the users who have not mounted the file, and the others later."""
+        context = self.context
+        removal = await context.on_disk(context.cache.removal, self.version_id, owner, even_pinned)
+        if removal is Removal.PINNED:
+            return await self._refused_for_pins(owner)
+
+        waiting_users = {copy.cached.record.user for copy in mounted}
+        if owner is None:
+            for user in set(self.entry.links) - waiting_users:
+                await self._remove_for(user, even_pinned)
+        else:
+            await context.on_disk(self.unpin, owner.uid)
+
+        for copy in mounted:
+            postpone_removal(copy, replicas=[self.version_id])
+        return self._done("" if self.is_announced else POSTPONED)
+
+    async def _refused_for_pins(self, owner: User | None) -> Outcome:
+        names = await self.context.on_disk(user_names, self.entry.pinned_by)
+        return self._refused(pinned_by(names if owner is None else [owner.name]))
 
     async def _remove_for(self, owner: User | None, even_pinned: bool) -> Outcome:
         context, cache, version_id = self.context, self.context.cache, self.version_id
@@ -95,8 +138,7 @@ class StoredFile:
         if goes and removal in (Removal.UNLINKED, Removal.PINNED):  # linked or pinned meanwhile
             context.submit(ReplicasRecovered([version_id]))
         if removal is Removal.PINNED:
-            names = await context.on_disk(user_names, self.entry.pinned_by)
-            return self._refused(pinned_by(names if owner is None else [owner.name]))
+            return await self._refused_for_pins(owner)
         return self._done(IN_USE if in_use else "")
 
     async def verify(self) -> Outcomes:

@@ -9,6 +9,7 @@ from swarmcache.daemon.local.user_names import user_name
 from swarmcache.protocol.local import CachedFile, Outcome
 
 FETCHED = "it is being fetched, and was left alone"
+POSTPONED = "a running job has it mounted: it is removed when that job ends, or now with --force"
 GONE = "not cached any more"
 
 Outcomes = AsyncIterator[list[Outcome]]  # one for each file, in pages

@@ -17,6 +17,7 @@ from swarmcache.daemon.stored.files import FilePage, StoredFile, Verifier
 from swarmcache.daemon.stored.interface import Page
 from swarmcache.disk import Entry, User
 from swarmcache.protocol.local import AboutCache, Ls, Rm
+from swarmcache.storage.directories.lifetime.mounted import MountedCopy, mounted_copies
 from swarmcache.storage.directory_catalog import Selected, select
 
 
@@ -39,15 +40,19 @@ class Selection:
         self._outside: dict[bytes, bytes] = {}  # copies of large files that the path does not cover
         self._pins: dict[bytes, set[int]] = {}  # of directories, and through them of large files
         self._in_use: set[bytes] = set()
+        self._found_mounted: list[MountedCopy] | None = None
 
     async def pages(self) -> AsyncIterator[Page]:
         """Each page must be handled before the next is taken. Some may be empty."""
         context = self._context
         await context.on_disk(self._select)
+        mounted = await context.on_disk(self._mounted) if self._selected else []
         for number, each in enumerate(self._selected):
             key, earlier = each.record.directory_id, self._selected[:number]
             pins = sorted(self._pins.get(key, ()))
-            yield StoredDirectory(context, each, earlier, self._answered, pins, key in self._in_use)
+            yield StoredDirectory(
+                context, each, earlier, self._answered, pins, key in self._in_use, mounted
+            )
         files = self._files()
         while (page := await context.on_disk(next, files, None)) is not None:
             yield page
@@ -88,14 +93,31 @@ class Selection:
 
     def _page(self, named: bytes, entries: list[Entry]) -> FilePage:
         """The path of a copy stands for the link of its user only."""
-        context, is_copy = self._context, self._cache.contains(named)
-        files = [
-            StoredFile(
-                context, self._verifier, each, (is_copy and each.links) or [self._visible_to]
+        is_copy = self._cache.contains(named)
+        selected = {directory.cached for directory in self._selected}
+        files = []
+        for entry in map(self._with_pins, filter(self._remains, entries)):
+            owners = (is_copy and entry.links) or [self._visible_to]
+            mounted = self._mounted_with(entry.replica.version_id)
+            is_announced = any(copy.cached in selected for copy in mounted)
+            files.append(
+                StoredFile(self._context, self._verifier, entry, owners, mounted, is_announced)
             )
-            for each in map(self._with_pins, filter(self._remains, entries))
-        ]
-        return FilePage(context, files)
+        return FilePage(self._context, files)
+
+    def _mounted_with(self, version_id: bytes) -> list[MountedCopy]:
+        if version_id not in self._cache.trees.holds.counts:
+            return []
+        return [copy for copy in self._mounted() if version_id in copy.cached.kept]
+
+    def _mounted(self) -> list[MountedCopy]:
+        """The copies that the request may not remove yet. The first call blocks."""
+        request = self._request
+        # A loss of access overrides pins with ``force``, but it may be brief.
+        spares_mounts = isinstance(request, Rm) and (self._denied or not request.force)
+        if self._found_mounted is None:
+            self._found_mounted = mounted_copies(self._cache.trees.disks()) if spares_mounts else []
+        return self._found_mounted
 
     def _remains(self, entry: Entry) -> bool:
         replica = entry.replica

@@ -215,6 +215,7 @@ class Registry:
                 now_s = time.time()
                 cached.saved &= now_s // USE_SAVED_S == cached.record.used_s // USE_SAVED_S
                 cached.record.used_s = now_s
+                cached.cancel_removal()
             return cached.ready
 
     def invalidate(self, cached: CachedDirectory, segments: Iterable[int] = ()) -> None:

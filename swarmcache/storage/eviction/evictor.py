@@ -334,6 +334,11 @@ class Evictor:
                 removed += self._evict(going, newest_s, even_pinned=even_pinned)
         return removed
 
+    def take_from_user(self, user: str, version_ids: Sequence[bytes], newest_s: float) -> None:
+        """``take_away`` for one user. A replica that others have too only loses that link."""
+        with self._pass_lock:
+            self._take_from(user, version_ids, newest_s)
+
     def take_directories_away(
         self, directory_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False
     ) -> list[bytes]:

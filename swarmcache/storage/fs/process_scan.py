@@ -77,17 +77,8 @@ def scan_processes(
 
     ``identify``: fill in ``opened``. ``naming``: collect the ``words`` that contain this.
     """
-    scan = Scan()
     processes = [f"/proc/{pid}" for pid in procfs.process_ids() if pid != but]
-    views: set[tuple[str, bytes]] = set()
-    for process in processes:
-        with _gone_or_hidden():
-            view = os.readlink(f"{process}/ns/mnt"), os.readlink(f"{process}/root".encode())
-            scan.paths.add(view[1])
-            # Kernel threads of Linux 7 have an empty table, also under "/".
-            if view not in views and (mounts := mounts_of(process, file_systems, view[1])):
-                views.add(view)
-                scan.mounts.update(mounts)
+    scan = _scan_roots(processes, file_systems)
     mount_ids = {mount.mount_id for mount in scan.mounts}
     for process in processes:
         with _gone_or_hidden():
@@ -103,6 +94,26 @@ def scan_processes(
                 scan.words.update(word for word in procfs.words_of(process) if naming in word)
     for process in _at_rest.copy().keys() - set(processes):
         _at_rest.pop(process, None)
+    return scan
+
+
+def scan_mounts(file_systems: Set[FileSystem]) -> set[Mount]:
+    """Only the ``mounts`` of a scan, which cost little. Raises OSError."""
+    return _scan_roots([f"/proc/{pid}" for pid in procfs.process_ids()], file_systems).mounts
+
+
+def _scan_roots(processes: list[str], file_systems: Set[FileSystem]) -> Scan:
+    """A scan with the root directories and the mounts of these processes."""
+    scan = Scan()
+    views: set[tuple[str, bytes]] = set()
+    for process in processes:
+        with _gone_or_hidden():
+            view = os.readlink(f"{process}/ns/mnt"), os.readlink(f"{process}/root".encode())
+            scan.paths.add(view[1])
+            # Kernel threads of Linux 7 have an empty table, also under "/".
+            if view not in views and (mounts := mounts_of(process, file_systems, view[1])):
+                views.add(view)
+                scan.mounts.update(mounts)
     return scan
 
 

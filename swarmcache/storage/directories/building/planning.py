@@ -21,8 +21,9 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
     packed_among,
 )
-from swarmcache.errors import LocalError
+from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
+from swarmcache.storage.directories.lifetime.mounted import CacheMounts
 from swarmcache.storage.directories.records.charges import entry_bytes
 from swarmcache.storage.directories.records.owners import ScanView, outdated
 from swarmcache.storage.directories.records.record import (
@@ -73,6 +74,7 @@ class Plan:
         self._view, self._files, self._sparse = view, files, snapshot.sparse
         self._block_bytes = disk.charges.block_bytes
         self._check = CopyCheck(disk, record, listing, files)
+        self._mounts = CacheMounts(disk)
         old = self._old
         self._old_check = CopyCheck(disk, old, cached.listing, files)
         if old.digest != record.digest and record.scanned_s < old.scanned_s <= time.time():
@@ -157,6 +159,8 @@ class Plan:
         route = route_of(entry, found)
         if entry.kind is Kind.DIRECTORY:
             record.stamps[entry.name] = 0
+        if entry.kind is Kind.ORIGINAL:
+            self._spare_mounts(entry, status)
         if self._is_kept(entry, status):
             return route
         if route is Route.REPLICA:
@@ -178,6 +182,18 @@ class Plan:
             self._require(entry, status)
             self.cleared.append((entry, clearing))
         return route
+
+    def _spare_mounts(self, entry: Entry, status: os.stat_result | None) -> None:
+        """Refuse to replace mounted files by a link to the original, which the mount hides."""
+        if status is None or stat.S_ISLNK(status.st_mode):
+            return
+        source = entry.real_path(self._record.root)
+        copy = self._disk.copy_path(self._record) + b"/" + entry.name
+        if self._mounts.hide_source(copy, source):
+            raise CacheDirUnusable(
+                f"a job has mounted the copy of {os.fsdecode(source)!r}, which this request would"
+                f" replace by a link ({os.fsdecode(entry.target)})"
+            )
 
     def _found(self, entry: Entry, status: os.stat_result | None) -> Found:
         if status is None:
@@ -288,6 +304,7 @@ def new_record(
     return structs.replace(
         old,
         created_s=old.created_s or time.time(),
+        postponed=None,
         complete=False,
         key=source.key,
         home=source.home,

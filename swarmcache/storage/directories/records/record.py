@@ -51,6 +51,14 @@ class LargeFile(Struct, array_like=True, frozen=True, gc=False):
     size_bytes: int
 
 
+class PostponedRemoval(Struct):
+    """What goes once no job uses a copy any more; see ``eviction/postponed.py``."""
+
+    requested_s: float = 0.0
+    parts: set[bytes] = set()  # names; ``b""`` is the whole copy
+    replicas: set[bytes] = set()  # the version ids of large files
+
+
 class Record(Struct, omit_defaults=True):
     """The persistent state of a copy. Times are seconds since the epoch."""
 
@@ -68,6 +76,7 @@ class Record(Struct, omit_defaults=True):
     used_s: float = 0.0  # 0 until the first commit
     verified_s: float = 0.0  # by the scrubber
     pinned_by: list[int] = []
+    postponed: PostponedRemoval | None = None
     complete: bool = False
 
     key: bytes = b""  # ``DirectorySource.key``
@@ -233,6 +242,11 @@ class CachedDirectory:
     @property
     def ready(self) -> bool:
         return self.record.complete and not self.busy
+
+    def cancel_removal(self) -> None:
+        if self.record.postponed is not None:
+            self.record.postponed = None
+            self.saved = False
 
     def entry_at(self, path: bytes) -> Entry | None:
         name = self.record.name_of(path)

@@ -1,0 +1,79 @@
+"""Removals that were requested while a job had the copy mounted.
+
+They are part of the copy's record, so they outlast a restart. A later ``get`` or ``pin`` of the
+copy cancels them, as it would have brought the files back.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable
+
+from swarmcache.storage.directories.lifetime.mounted import MountedCopy
+from swarmcache.storage.directories.records.record import CachedDirectory, PostponedRemoval
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.eviction.evictor import Evictor
+
+
+def postpone_removal(
+    copy: MountedCopy, *, parts: Iterable[bytes] = (), replicas: Iterable[bytes] = ()
+) -> None:
+    """Add to the ``PostponedRemoval`` of a copy. The next flush saves it. Does not block."""
+    with copy.disk.lock:
+        record = copy.cached.record
+        removal = record.postponed or PostponedRemoval()
+        removal.requested_s = time.time()
+        removal.parts.update(parts)
+        removal.replicas.update(replicas)
+        record.postponed = removal
+        copy.cached.saved = False
+
+
+def finish_removals(disk: Registry, evictor: Evictor) -> None:
+    """Carry out the removals from the copies that are no longer in use. Raises LocalError."""
+    waiting = {
+        cached.record.directory_id: cached for cached in disk.all() if cached.record.postponed
+    }
+    in_use = disk.in_use(waiting)
+    for directory_id, cached in waiting.items():
+        if directory_id not in in_use:
+            _finish(disk, evictor, cached)
+
+
+def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
+    began_s = time.time()  # a copy that is handed out after this stays
+    with disk.lock:
+        record = cached.record
+        removal = record.postponed
+        if removal is None or disk.is_held(cached):
+            return
+        paths = sorted(map(record.path_of, removal.parts))
+        replicas = sorted(removal.replicas)
+
+    packs = _remove_small_files(evictor, cached, paths, began_s)
+    if packs is None:
+        return
+    evictor.take_away(packs, math.inf, began_s)
+
+    with disk.lock:
+        if cached.record.postponed is None or cached.busy:
+            return
+        cached.record.postponed = None
+        cached.saved = False
+        disk.holds.keep_only(cached, cached.kept.difference(replicas))
+    evictor.take_from_user(record.user.name, replicas, removal.requested_s)
+
+
+def _remove_small_files(
+    evictor: Evictor, cached: CachedDirectory, paths: list[bytes], newest_s: float
+) -> list[bytes] | None:
+    """Return the version ids of the packs that had them, or None if the copy is protected."""
+    record = cached.record
+    if not paths:
+        return []
+    if record.root not in paths:
+        return evictor.directories.evict_parts(cached, paths, newest_s, even_pinned=True)
+    if evictor.directories.evict(record.directory_id, newest_s, even_pinned=True) is None:
+        return None
+    return [*record.pack_ids, record.snapshot_id]
