@@ -46,9 +46,9 @@ class FileVersion:
     ``path`` is the real path, in bytes. ``origin`` distinguishes files that agree in everything
     else; see ``origin_with_identity``.
 
-    ``executable`` and ``data_bytes`` say how to store a copy and are not part of the identity.
-    ``executable`` is None if the source was not examined; for ``data_bytes`` see
-    ``sparse_data_bytes``.
+    ``executable``, ``mode`` and ``data_bytes`` say how to store a copy and are not part of the
+    identity. ``executable`` is None and ``mode`` is 0 if the source was not examined; for
+    ``data_bytes`` see ``sparse_data_bytes``.
     """
 
     path: bytes
@@ -56,6 +56,7 @@ class FileVersion:
     mtime_ns: int
     origin: str = ""
     executable: bool | None = field(default=None, compare=False, kw_only=True)
+    mode: int = field(default=0, compare=False, kw_only=True)
     data_bytes: int | None = field(default=None, compare=False, kw_only=True)
 
     @property

@@ -119,7 +119,7 @@ class Daemon:
             self.cache = cache = stack.enter_context(closing(open_cache(config)))
             for directory in cache.all_directories:
                 directory.dedicate_to_job(
-                    keeps_used=job.keeps_used, editable=job.editable, start_s=job.start_s
+                    keeps_used=job.keeps_used, modes=job.modes, start_s=job.start_s
                 )
                 if misplaced := misplaced_cache(directory.path):
                     log.warning("%s", misplaced)

@@ -38,6 +38,7 @@ from pathlib import Path
 
 from swarmcache.base.clock import boot_id
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
+from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
@@ -132,13 +133,14 @@ class CacheDir:
             self._resources = stack.pop_all()
 
     def dedicate_to_job(
-        self, *, keeps_used: bool, editable: bool, start_s: float | None = None
+        self, *, keeps_used: bool, modes: CopyModes, start_s: float | None = None
     ) -> None:
         """Call it before the first request; see ``JobOptions``."""
-        self._objects.keeps_replaced = editable or start_s is not None  # or jobs share it
+        self._objects.modes = modes
+        self._objects.keeps_replaced = modes.editable or start_s is not None  # or jobs share it
         start_s = time.time() if start_s is None else start_s
         self.evictor.hooks.job_start_s = start_s if keeps_used else None
-        self._objects.editable_since_ns = int(start_s * 1e9) if editable else None
+        self._objects.editable_since_ns = int(start_s * 1e9) if modes.editable else None
 
     def _check_new_index(self) -> None:
         """Mark the index complete if there are no objects; otherwise ``list_objects`` will."""
@@ -210,7 +212,7 @@ class CacheDir:
         replica, linked = found
         path = self._tree.path(user, version.path)
         ready = linked and replica.trusted and self._path_uses.note(path, version_id, seen_s)
-        if not (ready and self.root.leads_to(path, replica.stamp, version.executable)):
+        if not (ready and self._is_in_place(path, replica.stamp, version)):
             # Otherwise an unmounted disk would look as if its files had been deleted.
             self.root.check_mounted()
             with self.store.lock:
@@ -218,12 +220,14 @@ class CacheDir:
                 if checked is None:
                     return None
                 with self._path_uses.changing(path, version_id, seen_s):
-                    _, failed = self.links.link(
-                        checked, [user], version.executable, (version, seen_s)
-                    )
+                    _, failed = self.links.link(checked, [user], (version, seen_s))
             if failed:
                 raise failed[user.uid]
         return os.fsdecode(path)
+
+    def _is_in_place(self, path: bytes, stamp: Stamp, version: FileVersion) -> bool:
+        status = self.root.status_with(path, stamp)
+        return status is not None and self._objects.has_mode(status, version)
 
     def lookup_many(
         self, versions: Sequence[FileVersion], user: User, seen_s: float | None = None
@@ -253,7 +257,7 @@ class CacheDir:
                 return None  # it is being evicted
             path = self._tree.path(user, version.path)
             noted = self._path_uses.note(path, version_id, seen_s)
-            if noted and self.root.leads_to(path, stamp, version.executable):
+            if noted and self._is_in_place(path, stamp, version):
                 return os.fsdecode(path)
             return self.lookup(version, user, seen_s)
         except DiskFailed:

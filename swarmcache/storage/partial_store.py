@@ -47,7 +47,6 @@ from swarmcache.storage.layout.manifest_files import (
     encode_header,
     encode_manifest,
 )
-from swarmcache.storage.layout.object_files import finish
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import (
@@ -287,7 +286,7 @@ class PartialStore:
         """Set a complete file's final mtime and mode, and return its row."""
         version = partial.version
         fd = partial.file.fd
-        finish(fd, version.mtime_ns, version.executable, editable=self._store.objects.editable)
+        self._store.objects.finish(fd, version.mtime_ns, version)
         now_s = time.time()
         return Replica(
             version.version_id,

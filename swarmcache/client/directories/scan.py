@@ -28,6 +28,7 @@ from swarmcache.client.directories.listings import Listings
 from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.files.transient import is_transient
+from swarmcache.core.copy_modes import source_mode
 from swarmcache.core.directories.snapshot import (
     ENTRIES_MAX,
     PACKED_FILE_MAX_BYTES,
@@ -338,6 +339,7 @@ class _Scanner:
             status.st_ino if stable else 0,
             bool(status.st_mode & 0o111),
             source=source,
+            mode=source_mode(status.st_mode),
         )
         if entry.large and (data_bytes := sparse_data_bytes(status)) is not None:
             self.sparse[name] = data_bytes

@@ -76,6 +76,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     Only a FILE has a size and change marks. A DIRECTORY or SYMLINK has an mtime, unless it is 0.
     ``source`` is the real path of a FILE or DIRECTORY that was reached through a symbolic link out
     of the tree, and is empty otherwise. ``inode`` is 0 where nodes may number inodes differently.
+    ``mode`` has the permission bits of a FILE. It is 0 in scans by 0.5.0, which ignores it.
     """
 
     name: _Path
@@ -87,6 +88,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     executable: bool = False
     target: _Path = b""
     source: _Path = b""
+    mode: Annotated[int, Meta(ge=0, le=0o777)] = 0
 
     @property
     def packed(self) -> bool:
@@ -108,6 +110,8 @@ def packed_among(entries: Iterable[Entry]) -> list[Entry]:
     return [e for e in entries if e.kind is _FILE and e.size_bytes <= PACKED_FILE_MAX_BYTES]
 
 
+# What identifies the state of an entry. A new mode shows in the ctime, and not all scans have one.
+state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name != "mode"))
 _size_of = attrgetter("size_bytes")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
@@ -134,7 +138,7 @@ class Segment:
     def of(cls, files: list[Entry]) -> Segment:
         """A segment of these packed files alone."""
         size_bytes = sum(map(_size_of, files))
-        return cls(encode_segment(files), blake3(_encode(files)).digest(), size_bytes, len(files))
+        return cls(encode_segment(files), _pack_digest(files), size_bytes, len(files))
 
     def entries(self) -> list[Entry]:
         return decode_segment(self.data)
@@ -185,7 +189,7 @@ class Snapshot:
         self.entry_count += len(entries)
         if pack_bytes > PACK_MAX_BYTES or self.entry_count > ENTRIES_MAX:
             raise BadMessage("the snapshot has an oversized pack or too many entries")
-        digest = blake3(_encode(packed)).digest()
+        digest = _pack_digest(packed)
         identifying = all(entry.inode and entry.ctime_ns % 10**6 for entry in packed)
         first = entries[0].name if entries else b""
         self.segments.append(
@@ -247,6 +251,10 @@ class DirectorySource:
         unique = blake3(digest + self.identity.encode()).hexdigest(20).encode()
         path = _join(self.root, SYNTHETIC_PREFIX + kind + b"-" + unique)
         return FileVersion(path, size_bytes, 0, self._origin, executable=False)
+
+
+def _pack_digest(files: list[Entry]) -> bytes:
+    return blake3(_encode(list(map(state_of, files)))).digest()
 
 
 def _join(directory: bytes, name: bytes) -> bytes:
@@ -392,7 +400,7 @@ def changed_files(old: Snapshot, new: Snapshot) -> Iterator[tuple[Entry | None, 
     for entry in (e for each in new.segments if each.data not in common for e in each.entries()):
         while before is not None and before.name < entry.name:
             before = next(former, None)
-        if entry.kind is Kind.FILE and entry != before:
+        if entry.kind is Kind.FILE and (before is None or state_of(entry) != state_of(before)):
             yield (before if before is not None and before.name == entry.name else None), entry
 
 

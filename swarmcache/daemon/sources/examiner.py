@@ -20,6 +20,7 @@ from swarmcache.base.clock import boot_uuid
 from swarmcache.base.file_servers import user_mount_name
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.config import Config
+from swarmcache.core.copy_modes import source_mode
 from swarmcache.core.directories.snapshot import DirectorySource
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.sources.identity import FileSystem, Identities
@@ -243,6 +244,7 @@ def _version(path: bytes, status: os.stat_result, origin: str) -> FileVersion:
         status.st_mtime_ns,
         origin,
         executable=bool(status.st_mode & 0o111),
+        mode=source_mode(status.st_mode),
         data_bytes=sparse_data_bytes(status),
     )
 

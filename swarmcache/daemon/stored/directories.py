@@ -12,7 +12,7 @@ from msgspec import UNSET, structs
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.stored.interface import POSTPONED, Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
-from swarmcache.storage.directories.lifetime.mounted import MountedCopy
+from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.directories.records.record import Scope
 from swarmcache.storage.directories.scrub import Verdict
 from swarmcache.storage.directory_catalog import Selected, SmallFiles

@@ -26,7 +26,7 @@ from swarmcache.daemon.stored.interface import (
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import USERS_MAX, Entry, Removal, User
 from swarmcache.protocol.local import CachedFile, Outcome
-from swarmcache.storage.directories.lifetime.mounted import MountedCopy
+from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.eviction.postponed import postpone_removal
 
 IN_USE = "it is in use: its space is freed when it is closed"

@@ -17,7 +17,7 @@ from swarmcache.daemon.stored.files import FilePage, StoredFile, Verifier
 from swarmcache.daemon.stored.interface import Page
 from swarmcache.disk import Entry, User
 from swarmcache.protocol.local import AboutCache, Ls, Rm
-from swarmcache.storage.directories.lifetime.mounted import MountedCopy, mounted_copies
+from swarmcache.storage.directories.mounted import MountedCopy, mounted_copies
 from swarmcache.storage.directory_catalog import Selected, select
 
 

@@ -7,6 +7,7 @@ import stat
 import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import cache
 
 from blake3 import blake3
 
@@ -64,7 +65,8 @@ class CopyCheck:
     def is_intact(self, index: int, entry: Entry, status: os.stat_result | None) -> bool:
         """Whether an entry of a segment is in place; ``status`` is that of its path.
 
-        The replicas of large files are checked by ``missing_large_files``.
+        The replicas of large files are checked by ``missing_large_files``. A small file that an
+        earlier job has kept gets the mode for this one.
         """
         record, files = self._record, self._files
         if status is None or entry.kind is Kind.DIRECTORY:
@@ -82,6 +84,7 @@ class CopyCheck:
             return is_writable(status)
         if not files.is_copy(status, entry) or self._disk.remover.replica_at(path, status):
             return False
+        files.correct_mode(path, status, entry)
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
         return status.st_ctime_ns <= written_ns or self._is_unchanged(index)
 
@@ -92,7 +95,7 @@ class CopyCheck:
         """
         record, uid = self._record, os.geteuid()
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
-        modes = [stat.S_IFREG | mode for mode in self._files.modes]
+        mode_of = cache(self._files.modes.of)
         untouched: list[Entry] = []
         rest: list[Examined] = []
         for entry, status in zip(entries, self._files.statuses(record.root, entries), strict=True):
@@ -101,7 +104,7 @@ class CopyCheck:
                 and status.st_ctime_ns <= written_ns
                 and status.st_mtime_ns == entry.mtime_ns
                 and status.st_size == entry.size_bytes
-                and status.st_mode == modes[entry.executable]
+                and status.st_mode == stat.S_IFREG | mode_of(entry.executable, entry.mode)
                 and status.st_uid == uid
                 and status.st_nlink == 1
                 and entry.packed

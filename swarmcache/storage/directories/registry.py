@@ -162,7 +162,7 @@ class Registry:
 
     def files(self, user: User, *, chmod: bool = True) -> UserFiles:
         root, tree, objects = self.replicas.root, self.replicas.tree, self.replicas.objects
-        return UserFiles(root, tree, user, chmod=chmod, editable=objects.editable)
+        return UserFiles(root, tree, user, chmod=chmod, modes=objects.modes)
 
     def copy_path(self, record: Record) -> bytes:
         return self.replicas.tree.path(record.user, record.root)

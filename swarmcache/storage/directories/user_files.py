@@ -16,11 +16,12 @@ import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Self
 
 from swarmcache.base import procfs
 from swarmcache.base.copies import was_written
+from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.fs.disk_calls import (
@@ -33,7 +34,6 @@ from swarmcache.storage.fs.disk_calls import (
 )
 from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.layout.cache_root import CacheRoot
-from swarmcache.storage.layout.object_files import mode_for
 
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
@@ -58,6 +58,7 @@ _NOT_REMOVED = (
 )
 # Some file systems clamp timestamps outside this range.
 _PORTABLE_TIMES_NS = range(2**31 * 10**9)
+_SHARED_MODES = CopyModes()
 
 
 class UserFiles:
@@ -71,12 +72,10 @@ class UserFiles:
         user: User,
         *,
         chmod: bool = True,
-        editable: bool = False,
+        modes: CopyModes = _SHARED_MODES,
     ) -> None:
-        """``chmod``: if false, ``make_removable`` does nothing. ``editable``: see ``copies``."""
-        self.editable = editable
-        # The modes of new copies, by whether they are executable.
-        self.modes = [mode_for(each, editable=editable) for each in (False, True)]
+        """``chmod``: if false, ``make_removable`` does nothing."""
+        self.modes = modes
         self._root = root
         self._chmod = chmod
         self._tree = tree
@@ -192,7 +191,7 @@ class UserFiles:
 
     def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
         """Whether this is a file of the daemon's with the entry's mode, size and mtime."""
-        modes = (self.modes[entry.executable], mode_for(entry.executable))
+        modes = self.modes.of_earlier_copies(entry.executable, entry.mode)
         if status is None or status.st_mode ^ stat.S_IFREG not in modes:
             return False
         same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
@@ -202,7 +201,7 @@ class UserFiles:
         """Whether this file may have content that a job has written."""
         if status is None or not is_writable(status):
             return False
-        return not self.editable or was_written(status)
+        return not self.modes.editable or was_written(status)
 
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
@@ -244,14 +243,15 @@ class UserFiles:
         cannot do this. Most of the time of a new copy is spent here, hence the few calls.
         """
         created: set[bytes] = set()
-        modes, now_ns = self.modes, time.time_ns()
+        mode_of = cache(self.modes.of)
+        now_ns = time.time_ns()
         opened, parent_fd = None, -1
         for entry, data in files:
             parent, _, name = entry.name.rpartition(b"/")
             if parent != opened:
                 parent_fd = self.directory(top + b"/" + parent if parent else top, make=True)
                 opened = parent
-            mode = modes[entry.executable]
+            mode = mode_of(entry.executable, entry.mode)
             try:
                 fd = os.open(b".", _NAMELESS, mode, dir_fd=parent_fd)
             except OSError as error:
@@ -271,6 +271,12 @@ class UserFiles:
             finally:
                 os.close(fd)
         return created
+
+    def correct_mode(self, path: bytes, status: os.stat_result, entry: Entry) -> None:
+        """Give a file for which ``is_copy`` holds the mode that a new copy would get."""
+        if not self.modes.is_right(status.st_mode, entry.executable, entry.mode):
+            with self.opened(path) as fd:
+                os.fchmod(fd, self.modes.of(entry.executable, entry.mode))
 
     def _set_mode(self, fd: int, mode: int) -> None:
         if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
@@ -293,7 +299,7 @@ class UserFiles:
             yield scratch
 
     def _finish(self, fd: int, entry: Entry, writable: bool) -> None:
-        mode = self.modes[entry.executable]
+        mode = self.modes.of(entry.executable, entry.mode)
         can_give = self._daemon_uid in (0, self._user.uid)
         if writable:
             mode |= 0o200 if can_give else 0o222  # the directory's ACL keeps other users out

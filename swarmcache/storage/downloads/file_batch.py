@@ -24,7 +24,7 @@ from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.layout.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
-from swarmcache.storage.layout.object_files import ObjectFiles, mode_for, object_name
+from swarmcache.storage.layout.object_files import ObjectFiles, object_name
 from swarmcache.storage.space import Reservation
 
 log = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ class FileBatch:
         """Stage a file; returns its row."""
         version, layout = self._wanted[file.version_id]
         name = file.version_id.hex()
-        mode = mode_for(version.executable, editable=self._objects.editable)
+        mode = self._objects.modes.of(version.executable, version.mode)
         fd = os.open(name, _NEW, mode, dir_fd=self._partial_fd)
         try:
             write_all(fd, file.data, 0)

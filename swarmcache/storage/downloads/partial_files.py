@@ -133,7 +133,7 @@ class PartialFiles:
     def make_writable(self, name: str) -> bool:
         """Make a former replica writable again; False if it is being executed."""
         # Users may have links to it, so it stays readable and executable.
-        os.chmod(name, 0o644 | self._stat(name).st_mode & 0o111, dir_fd=self.fd)
+        os.chmod(name, 0o600 | self._stat(name).st_mode & 0o777, dir_fd=self.fd)
         try:
             os.close(os.open(name, OPEN_CREATE, 0o600, dir_fd=self.fd))
         except OSError as error:

@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Iterable
 
-from swarmcache.storage.directories.lifetime.mounted import MountedCopy
+from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.directories.records.record import CachedDirectory, PostponedRemoval
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.evictor import Evictor

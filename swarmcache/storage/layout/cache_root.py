@@ -36,7 +36,6 @@ from swarmcache.storage.fs.disk_calls import (
     status_within,
 )
 from swarmcache.storage.fs.own_directory import check_ours, checked_path
-from swarmcache.storage.layout.object_files import has_mode
 
 log = logging.getLogger(__name__)
 
@@ -180,22 +179,26 @@ class CacheRoot:
         with disk_errors(f"use {os.fsdecode(self.path)}"):
             os.fsync(self._lock_fd)
 
-    def leads_to(self, path: bytes, stamp: Stamp, executable: bool | None = None) -> bool:
-        """Whether ``path`` is a file on this disk with this stamp and the right execute bits.
+    def leads_to(self, path: bytes, stamp: Stamp) -> bool:
+        """Whether ``path`` is a file on this disk with this stamp."""
+        return self.status_with(path, stamp) is not None
+
+    def status_with(self, path: bytes, stamp: Stamp) -> os.stat_result | None:
+        """The status of ``path``, if that is a file on this disk with this stamp.
 
         A plain ``lstat`` would be faster, but the user may have mounted a file system on the way,
         which could hang forever.
         """
         try:
             if not self._is_it(os.lstat(self.path)):
-                return False
+                return None
             # An ext4 that was shut down still answers ``stat`` from memory, but opens no file.
             os.close(os.open("lock", OPEN_READ, dir_fd=self._own_fd))
             status = status_within(path[len(self.path) + 1 :], self.fd)
         except OSError:
-            return False  # the slow path finds the cause
+            return None  # the slow path finds the cause
         unchanged = status.st_dev == self._device and Stamp.of(status) == stamp
-        return unchanged and has_mode(status, executable)
+        return status if unchanged else None
 
     def _is_it(self, there: os.stat_result) -> bool:
         return (there.st_dev, there.st_ino) == (self._device, self._inode)

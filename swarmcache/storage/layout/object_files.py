@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
+from swarmcache.core.copy_modes import CopyModes, source_mode
 from swarmcache.errors import LocalError
 from swarmcache.storage.fs.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
 from swarmcache.storage.fs.process_scan import FileId
@@ -24,10 +25,6 @@ from swarmcache.storage.fs.quiet_read import digest_quietly, open_quietly
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.manifest_files import SUFFIX, decode_manifest, manifest_in
 
-READ_ONLY = 0o444
-# All users share one file that belongs to the daemon, so any execute bit of the source becomes all
-# three. Their directories keep other users out.
-EXECUTABLE = 0o555
 VERSION_ID_NAME = re.compile("[0-9a-f]{64}")
 _KEEP = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -50,10 +47,7 @@ class ObjectFiles:
         # Set for the cache of one job, whose copies are writable: when that job began.
         self.editable_since_ns: int | None = None
         self.keeps_replaced = False  # the files of jobs, which ``run`` saves
-
-    @property
-    def editable(self) -> bool:
-        return self.editable_since_ns is not None
+        self.modes = CopyModes()
 
     # --- metadata ---------------------------------------------------------------------------------
 
@@ -103,13 +97,33 @@ class ObjectFiles:
             with disk_errors("change the times of a replica"):
                 os.utime(object_name(version_id), ns=times_ns, dir_fd=self.fd)
 
-    def set_executable(self, version_id: bytes, executable: bool | None) -> None:
+    def has_mode(self, status: os.stat_result, version: FileVersion) -> bool:
+        """Whether an object has the mode for its source, as far as that is known."""
+        return self.modes.is_right(status.st_mode, version.executable, version.mode)
+
+    def correct_mode(self, version: FileVersion) -> None:
         """Give an object the mode for its source. Changes its ctime if the mode differs."""
-        status = self.status(version_id)
-        if status is not None and not has_mode(status, executable):
+        status = self.status(version.version_id)
+        if status is not None and not self.has_mode(status, version):
             with disk_errors("change the mode of a replica"):
-                mode = mode_for(executable, editable=self.editable)
-                os.chmod(object_name(version_id), mode, dir_fd=self.fd)
+                mode = self.modes.of(version.executable, version.mode)
+                os.chmod(object_name(version.version_id), mode, dir_fd=self.fd)
+
+    def finish(self, fd: int, mtime_ns: int, version: FileVersion | None = None) -> None:
+        """Give a complete file the mtime of its source and the mode of a copy. Raises OSError.
+
+        If the source was not examined, the file's present mode stands for that of the source.
+        """
+        status = os.fstat(fd)
+        if status.st_mtime_ns != mtime_ns:
+            os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
+
+        if version is None or version.executable is None:
+            mode = self.modes.of(bool(status.st_mode & stat.S_IXUSR), source_mode(status.st_mode))
+        else:
+            mode = self.modes.of(version.executable, version.mode)
+        if stat.S_IMODE(status.st_mode) != mode:
+            os.fchmod(fd, mode)
 
     def manifest(self, version_id: bytes) -> tuple[FileVersion, Manifest] | None:
         """The decoded manifest; None if it is missing, corrupt or another file's."""
@@ -230,29 +244,6 @@ class ObjectFiles:
         name = object_name(version_id) + SUFFIX
         with disk_errors(f"remove {name}"):
             unlink_if_there(name, self.fd)
-
-
-def mode_for(executable: bool | None, *, editable: bool = False) -> int:
-    """The mode of a copy; never setuid or setgid."""
-    return (EXECUTABLE if executable else READ_ONLY) | (stat.S_IWUSR if editable else 0)
-
-
-def has_mode(status: os.stat_result, executable: bool | None) -> bool:
-    """Whether a copy is executable exactly if its source is; True where that is not known."""
-    return executable is None or executable == bool(status.st_mode & stat.S_IXUSR)
-
-
-def finish(fd: int, mtime_ns: int, executable: bool | None = None, *, editable: bool) -> None:
-    """Give a complete file the mtime of its source and the mode of a copy.
-
-    With ``executable`` None it stays as executable as it is. Raises OSError.
-    """
-    status = os.fstat(fd)
-    if status.st_mtime_ns != mtime_ns:
-        os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
-    mode = mode_for(has_mode(status, True) if executable is None else executable, editable=editable)
-    if stat.S_IMODE(status.st_mode) != mode:
-        os.fchmod(fd, mode)
 
 
 def read_if_sound(fd: int, size_bytes: int) -> bytes:

@@ -20,7 +20,7 @@ from typing import TypeVar
 from swarmcache.errors import LocalError
 from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, sync_file_system
 from swarmcache.storage.index.rows import Trust
-from swarmcache.storage.layout.object_files import finish, object_name
+from swarmcache.storage.layout.object_files import object_name
 from swarmcache.storage.replicas.index_rebuild import SLICE_FILES
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
@@ -198,7 +198,7 @@ class ReplicaChecks:
                     self._store.quarantine(replica)
                     return False
                 # A power cut may have lost the mtime or the mode.
-                finish(fd, replica.stamp.mtime_ns, editable=self._objects.editable)
+                self._objects.finish(fd, replica.stamp.mtime_ns)
                 stamp = Stamp.of(os.fstat(fd))
                 self._index.settle(version_id, stamp, Trust.WRITTEN, verified_s=time.time())
                 return True

@@ -48,12 +48,11 @@ class UserLinks:
         self,
         replica: Replica,
         users: Sequence[User],
-        executable: bool | None = None,
         seen: Seen | None = None,
     ) -> tuple[dict[int, str], dict[int, LocalError]]:
         """Link an object for these users; returns the paths and the errors, each by uid.
 
-        Also corrects the object's mode if ``executable`` is known. Afterwards the index has the new
+        With ``seen``, it also corrects the object's mode. Afterwards the index has the new
         ctime and a DOUBTFUL replica is WRITTEN. If the index fails midway, the replica stays
         DOUBTFUL and the LocalError is raised. With ``seen``, a user whose copy of a directory has
         a later state of the path gets SourceChanged.
@@ -64,8 +63,8 @@ class UserLinks:
         displaced = self._doubt_displaced(replica, users)
         former_users = [self._index.links(other.version_id) for other in displaced]
         self._index.doubt(version_id, users)
-        if executable is not None:
-            self._objects.set_executable(version_id, executable)
+        if seen is not None:
+            self._objects.correct_mode(seen[0])
         for user in users:
             try:
                 paths[user.uid] = self._link_one(replica, user, seen)

@@ -26,6 +26,7 @@ from swarmcache.commands.run.workspace.directories import Directories
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
 from swarmcache.core import sharing
+from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.run.networks import Interface
 from swarmcache.daemon.job_options import JobOptions
 from swarmcache.errors import LocalError
@@ -169,7 +170,8 @@ async def _start(
     given: set[str],
     place: MeetingPlace | None,
 ) -> Daemon:
-    job = JobOptions("cache.min_age" not in given, plan.editable, place)
+    modes = CopyModes(like_source=True, editable=plan.editable)
+    job = JobOptions("cache.min_age" not in given, modes, place)
     if directories.shared is not None:
         job = job._replace(start_s=min(directories.shared.starts_s(), default=0.0))
     daemon = Daemon(config, lifecycle.cluster_keyring(config), job=job)

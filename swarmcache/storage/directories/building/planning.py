@@ -20,14 +20,16 @@ from swarmcache.core.directories.snapshot import (
     Kind,
     Snapshot,
     packed_among,
+    state_of,
 )
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
-from swarmcache.storage.directories.lifetime.mounted import CacheMounts
+from swarmcache.storage.directories.mounted import CacheMounts
 from swarmcache.storage.directories.records.charges import entry_bytes
 from swarmcache.storage.directories.records.owners import ScanView, outdated
 from swarmcache.storage.directories.records.record import (
     CachedDirectory,
+    LargeFile,
     Listing,
     Record,
     Scope,
@@ -165,8 +167,8 @@ class Plan:
             return route
         if route is Route.REPLICA:
             self.links.setdefault(index, []).append(entry.name)
-            large = self._old.large_files.get(entry.name) if self._is_unchanged(entry) else None
-            if not (large is None or large in self._lost or record.is_writable(entry.name)):
+            large = self._reusable_large_file(entry)
+            if large is not None:
                 record.large_files[entry.name] = large
                 if found is not Found.DIRECTORY:
                     return route
@@ -214,7 +216,17 @@ class Plan:
             raise outdated(path)
 
     def _is_unchanged(self, entry: Entry) -> bool:
-        return self._old.key == self._record.key and self._cached.listing.get(entry.name) == entry
+        former = self._cached.listing.get(entry.name) if self._old.key == self._record.key else None
+        return former is not None and state_of(former) == state_of(entry)
+
+    def _reusable_large_file(self, entry: Entry) -> LargeFile | None:
+        """The replica that the copy has for an entry, unless it has to be requested again."""
+        large = self._old.large_files.get(entry.name)
+        if large is None or large in self._lost or self._record.is_writable(entry.name):
+            return None
+        if self._files.modes.like_source and self._cached.listing.get(entry.name) != entry:
+            return None  # the request corrects its mode
+        return large if self._is_unchanged(entry) else None
 
     def _is_kept(self, entry: Entry, status: os.stat_result | None) -> bool:
         """Whether it is a writable file whose source has not changed."""

@@ -165,8 +165,11 @@ class Writer:
         if writable and is_writable(status):
             return False
         alike = not writable and files.is_copy(status, entry)
-        if alike and files.read(path, len(data)) == bytes(data):
-            return self._disk.remover.replica_at(path, status) is not None
+        if status is not None and alike and files.read(path, len(data)) == bytes(data):
+            if self._disk.remover.replica_at(path, status) is not None:
+                return True
+            files.correct_mode(path, status, entry)
+            return False
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
         return False
 
