@@ -18,6 +18,7 @@ from swarmcache.base.procfs import processes_of
 from swarmcache.commands.run import system_calls
 from swarmcache.core.directories.recency import with_ancestors
 
+FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much
 _EVENT = struct.Struct("iIII")  # struct inotify_event, without its name
 
 

@@ -1,110 +1,115 @@
-"""Sends the fetcher's requests to the daemon, and reports their progress."""
+"""Requests the job's inputs from the daemon."""
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable
-from functools import partial
-from itertools import count
+from dataclasses import dataclass, field, replace
 
 from swarmcache.api import Client
-from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.answers import Answer
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
+from swarmcache.commands.run.fetcher.progress import NodeProgress
 from swarmcache.commands.run.reports import send
-from swarmcache.commands.terminal.tally import Figures, GetTally
+from swarmcache.commands.run.writes import Writes
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Fetch, Input, Kind
+from swarmcache.protocol.run import Fetch, Kind
 
-_WAIT_COLUMNS_MAX = 100
+
+@dataclass(frozen=True)
+class Query:
+    """Paths of one kind to cache. An environment or an archive comes alone."""
+
+    kind: Kind
+    paths: list[bytes]
+    unneeded: list[bytes] = field(default_factory=list)  # see ``protocol.directories.Open``
+    exact: bool = False  # only a scan that begins after the request will do
 
 
 class Requests:
-    """Any scan of a directory will do that started after ``began_s``, the start of the agent.
+    """Sends queries to the daemon, from any thread.
 
-    So the nodes share one, where exact requests would cost a second one after it.
+    A query accepts any scan since the agent started, so that all nodes can share one.
     """
 
-    def __init__(self, order: Fetch, began_s: float) -> None:
-        self._order, self._began_s, self._numbers = order, began_s, count()
-        self._figures: dict[tuple[int, bool], Figures] = {}  # by request, and whether it unpacks
-        self._waits: dict[int, str] = {}  # by request
-        self._advanced = False
+    def __init__(self, order: Fetch, agent_began_s: float) -> None:
+        self.progress = NodeProgress()
+        self._order = order
+        self._agent_began_s = agent_began_s
         self._cached: set[str] = set()  # the paths as they were requested
 
-    def get(
-        self, first: Input, paths: list[bytes], unneeded: list[bytes], *, exact: bool = False
-    ) -> list[Answer]:
-        """Cache paths of the kind of ``first``. Raises SwarmcacheError.
+    def get(self, query: Query, writes: Writes | None) -> list[Answer]:
+        """Cache the paths, and return an answer for each. Raises SwarmcacheError, OSError.
 
-        Repeats a request that has failed while another job replaced the daemon.
+        Afterwards ``writes`` knows where the running job has written to their originals.
         """
-        number = next(self._numbers)
+        answers = self._get_from_any_daemon(query)
+        if writes is None:
+            return answers
+
+        for path, answer in zip(query.paths, answers, strict=True):
+            writes.watch(answer.copy_path, path)
+
+        if any(os.path.isdir(answer.copy_path) for answer in answers):
+            answers = self._get_from_any_daemon(replace(query, exact=True))
+
+        for path, answer in zip(query.paths, answers, strict=True):
+            writes.examine(answer.copy_path, path)
+        writes.examine_processes(query.paths)
+        return answers
+
+    def _get_from_any_daemon(self, query: Query) -> list[Answer]:
+        """Send a query, and repeat it if it fails while another job replaces the daemon."""
+        progress = self.progress.add_request()
         while True:
-            with Client() as client:
-                is_replaced = partial(client.connections.has_new_daemon, time.time())
-                request = Request(client.connections, paths)
-                request.on_progress = partial(self._note, number, GetTally())
+            with Client() as client, self.progress.attempt(progress) as on_progress:
+                sent_s = time.time()
+                request = Request(client.connections, query.paths, on_progress=on_progress)
                 try:
-                    answers = list(self._answers(client, first, request, unneeded, exact))
-                    if all(each.cached for each in answers) or not is_replaced():
-                        self._report_repeated(answers)
-                        return answers
+                    answers = list(self._send(client, request, query))
                 except SwarmcacheError:
-                    if not is_replaced():
-                        raise
-                finally:
-                    self._waits[number] = ""
+                    if client.connections.has_new_daemon(sent_s):
+                        continue
+                    raise
 
-    def _report_repeated(self, answers: list[Answer]) -> None:
-        if again := [each for each in answers if each.hit and each.asked in self._cached]:
-            send(messages.Repeated(sum(each.size_bytes for each in again)))
-        self._cached.update(each.asked for each in answers if each.cached)
+                is_complete = all(answer.cached for answer in answers)
+                if is_complete or not client.connections.has_new_daemon(sent_s):
+                    self._report_repeated(answers)
+                    return answers
 
-    def _answers(
-        self, client: Client, first: Input, request: Request, unneeded: list[bytes], exact: bool
-    ) -> Iterable[Answer]:
+    def _send(self, client: Client, request: Request, query: Query) -> Iterable[Answer]:
         options = self._order.options
-        stale_s = None if exact else options.max_stale_s + time.monotonic() - self._began_s
-        if first.kind is Kind.MOUNT:
-            request.options = DirectoryOptions(stale_s)
-            request.options.unneeded = unneeded
-            return get_answers(request)
-        if first.kind is Kind.DATA:
-            request.options = DirectoryOptions(stale_s, options.writable)
-            return get_answers(request.replace(bundle=None))
-        if first.is_environment:
-            return [client.env(first.path, None, request.on_progress, max_stale_s=stale_s)]
+        agent_age_s = time.monotonic() - self._agent_began_s
+        stale_s = None if query.exact else options.max_stale_s + agent_age_s
+
+        match query.kind:
+            case Kind.MOUNT:
+                request.options = DirectoryOptions(stale_s)
+                request.options.unneeded = query.unneeded
+                return get_answers(request)
+            case Kind.DATA:
+                request.options = DirectoryOptions(stale_s, options.writable)
+                return get_answers(request.replace(bundle=None))
+            case Kind.ENVIRONMENT | Kind.PACKED_ENVIRONMENT:
+                return [client.env(query.paths[0], None, request.on_progress, max_stale_s=stale_s)]
+            case Kind.ARCHIVE:
+                return [self._extract(request)]
+
+    def _extract(self, request: Request) -> Answer:
         from swarmcache.client.archives.get import get_extracted
         from swarmcache.client.archives.variants import SHARED, Writable
 
+        options = self._order.options
         globs = [b"*"] if self._order.editable else options.writable
         variant = Writable(globs, shared=not options.writable) if globs else SHARED
-        request.paths = [first.path]
-        return [get_extracted(request, options.extract_limit_bytes, variant)]
+        return get_extracted(request, options.extract_limit_bytes, variant)
 
-    def _note(self, request: int, tally: GetTally, progress: Progress) -> None:
-        key, figures = (request, hasattr(progress, "unpacked_bytes")), tally.add(progress)
-        before = self._figures.get(key, Figures("", 0, None))
-        # A scan may take any time. The daemon gives up on one that hangs.
-        scanning = getattr(progress, "files", None) == 0
-        moved = figures.done_bytes != before.done_bytes
-        self._advanced |= progress.waiting_for_slot or scanning or moved
-        self._figures[key], self._waits[request] = figures, progress.waiting_for
-
-    def advance(self) -> None:
-        self._advanced = True
-
-    def send_progress(self) -> None:
-        figures, advanced, self._advanced = list(self._figures.values()), self._advanced, False
-        totals = [each.total_bytes for each in figures]
-        send(
-            messages.Fetching(
-                advanced,
-                sum(each.done_bytes for each in figures),
-                None if None in totals or not totals else sum(filter(None, totals)),
-                next(filter(None, list(self._waits.values())), "")[:_WAIT_COLUMNS_MAX],
-            )
-        )
+    def _report_repeated(self, answers: list[Answer]) -> None:
+        repeated = [answer for answer in answers if answer.hit and answer.asked in self._cached]
+        if repeated:
+            send(messages.Repeated(sum(answer.size_bytes for answer in repeated)))
+        self._cached.update(answer.asked for answer in answers if answer.cached)

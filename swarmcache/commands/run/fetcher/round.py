@@ -1,0 +1,185 @@
+"""Carries out one round of the fetcher: its requests, each in a thread, and its switches."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from swarmcache.client.answers import Answer
+from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
+from swarmcache.commands.run.fetcher.job_input import JobInput
+from swarmcache.commands.run.fetcher.linking import Linking, has_neighbours
+from swarmcache.commands.run.fetcher.reporter import Reporter
+from swarmcache.commands.run.fetcher.requests import Query, Requests
+from swarmcache.commands.run.workspace.added_files import mark_unpacked
+from swarmcache.commands.run.writes import FILE_CLOCK_LAG_S, Writes
+from swarmcache.core.run import retries, rounds
+from swarmcache.protocol.run import Fetch, Kind
+
+if TYPE_CHECKING:  # a job without mounts does not import it
+    from swarmcache.commands.run.fetcher.mounting import Mounting
+
+
+@dataclass(frozen=True)
+class Context:
+    """What the rounds of a fetcher share."""
+
+    order: Fetch
+    began_ns: int  # by the wall clock
+    namespace: bytes
+    requests: Requests
+    reporter: Reporter
+    linking: Linking
+    post: Callable[[rounds.Event[JobInput]], None]  # hands an event to the main thread
+
+
+class Round:
+    """A running round. Its public methods are for the main thread."""
+
+    def __init__(
+        self, context: Context, start: rounds.StartRound[JobInput], *, is_first: bool
+    ) -> None:
+        self._context = context
+        self._reporter = context.reporter
+        self._is_guarded = start.guarded
+        self._is_first = is_first
+        self._earlier_warnings = len(context.reporter.warnings)
+        self._resources = ExitStack()
+        self._mounting: Mounting | None = None
+
+        threading.Thread(target=self._fetch_all, args=(start.inputs,), daemon=True).start()
+
+    def switch(self, inputs: Sequence[JobInput]) -> None:
+        """Switch one linked input, or all mounted ones."""
+        with self._reporter.catching(inputs):
+            if inputs[0].is_mount:
+                assert self._mounting is not None
+                self._mounting.mount(self._context.namespace)
+                return
+
+            if self._is_guarded:  # what the job writes into the copy must be newer than the copy
+                time.sleep(FILE_CLOCK_LAG_S)
+            self._context.linking.switch(inputs[0])
+
+    def close(self) -> rounds.RoundClosed:
+        self._resources.close()
+        return rounds.RoundClosed(len(self._reporter.warnings) > self._earlier_warnings)
+
+    def _fetch_all(self, inputs: Sequence[JobInput]) -> None:
+        threads = []
+        for batch in _batches(inputs):
+            with self._reporter.catching(batch):
+                thread = threading.Thread(target=self._fetch_batch, args=(batch,))
+                thread.start()
+                threads.append(thread)
+
+        for thread in threads:
+            thread.join()
+        self._context.post(rounds.RequestsEnded())
+
+    def _fetch_batch(self, batch: Sequence[JobInput]) -> None:
+        with self._reporter.catching(batch):
+            writes = None
+            if self._is_guarded and any(job_input.is_exposed for job_input in batch):
+                writes = self._resources.enter_context(closing(Writes(self._context.began_ns)))
+
+            if batch[0].is_mount:
+                self._fetch_mounts(batch, writes)
+            else:
+                self._fetch_links(batch, writes)
+
+    def _fetch_mounts(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
+        from swarmcache.commands.run.fetcher.mounting import Mounting
+        from swarmcache.commands.run.mounts.table import Table
+
+        def get(paths: list[bytes], unneeded: list[bytes]) -> list[Answer]:
+            answers = self._context.requests.get(Query(Kind.MOUNT, paths, unneeded), writes)
+            self._note_answers(batch, answers)
+            return answers
+
+        table = Table(self._context.order.options, self._context.requests.progress.advance, writes)
+        self._mounting = Mounting(table, get, partial(self._reporter.warn, batch[0]))
+        self._mounting.fetch([job_input.given.path for job_input in batch])
+        # Mounting forks, which is safe only once the other threads are idle.
+        self._context.post(rounds.Arrived(batch, switch_last=True))
+
+    def _fetch_links(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
+        paths = [path for job_input in batch for path in job_input.paths]
+        answers = iter(self._context.requests.get(Query(batch[0].given.kind, paths), writes))
+
+        for job_input in batch:
+            job_input.writes = writes
+            own_answers = list(islice(answers, len(job_input.paths)))
+            with self._reporter.catching([job_input]):
+                self._accept(job_input, own_answers)
+
+    def _accept(self, job_input: JobInput, answers: Sequence[Answer]) -> None:
+        """Take the answer for an input that is not mounted. A prefix has one for each member."""
+        if self._is_first and not any(answer.usable for answer in answers):
+            self._reporter.refuse(job_input, "; ".join(answers[0].complaints()))
+            return
+
+        self._complain(job_input, answers)
+        self._note_answers([job_input], answers)
+
+        job_input.copy = next((answer for answer in answers if answer.cached), None)
+        if job_input.copy is not None and job_input.given.is_linked:
+            self._inspect_copy(job_input, os.fsencode(job_input.copy))
+            # Other inputs of this round may be among its neighbours.
+            self._context.post(rounds.Arrived([job_input], switch_last=has_neighbours(job_input)))
+
+    def _complain(self, job_input: JobInput, answers: Sequence[Answer]) -> None:
+        if job_input.writes is not None and job_input.writes.touched(job_input.given.path):
+            return  # the switch reports that the job has written there
+
+        for answer in answers:
+            for complaint in answer.complaints():
+                self._reporter.warn(job_input, complaint)
+
+    def _inspect_copy(self, job_input: JobInput, copy: bytes) -> None:
+        given = job_input.given
+        link_directories = self._context.order.directories
+        if given.is_environment:
+            warning = lack_of_bytecode(copy, given.path)
+            if warning:
+                self._reporter.warn(job_input, warning)
+        elif given.kind is Kind.ARCHIVE and link_directories:
+            with suppress(OSError):  # without the mark, a chmod counts as a change
+                mark_unpacked(link_directories[0], given, copy)
+
+    def _note_answers(self, inputs: Sequence[JobInput], answers: Sequence[Answer]) -> None:
+        """Announce the copies, and ask for a retry if that may bring more."""
+        for answer in answers:
+            if answer.cached:
+                self._reporter.announce_copy(inputs[0], answer)
+
+        if any(map(_is_transient_fallback, answers)):
+            self._context.post(rounds.FellBack(inputs))
+
+
+def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
+    """Divide inputs into those that share a request."""
+    batches: dict[str | JobInput, list[JobInput]] = defaultdict(list)
+    for job_input in inputs:
+        if job_input.is_mount:
+            batches["mounts"].append(job_input)
+        elif job_input.given.kind is not Kind.DATA:
+            batches[job_input].append(job_input)
+        elif job_input.is_directory():  # after files, their size would be reported too late
+            batches["directories"].append(job_input)
+        else:
+            batches["files"].append(job_input)
+    return list(batches.values())
+
+
+def _is_transient_fallback(answer: Answer) -> bool:
+    members = getattr(answer, "members", [answer])  # of a bundle
+    return any(member.reason_code in retries.TRANSIENT for member in members)
