@@ -37,17 +37,27 @@ CONDITIONS = {
     "slow_server": Condition(server_latency_ms=2.0),
     "slow_node": Condition(middle_node_speed=0.5),
 }
+# A case with 16 nodes takes over a minute, so --nodes or --cases must select the other two.
+DEFAULT_CLUSTERS = [(8, "plain"), (8, "slow_server"), (8, "slow_node"), (16, "plain")]
 
 
 def measure(options: Options) -> list[Figure]:
     """The time of the last node, for each number of nodes and each condition."""
-    cases = product(
-        options.nodes or ([2] if options.quick else NODE_COUNTS),
-        options.round_trips_ms or [ROUND_TRIP_MS],
-        options.file_sizes_bytes or [SMALL_FILE_BYTES],
-        options.choose_cases(CONDITIONS),
-    )
-    return [figure for case in cases for figure in _measure_case(options, *case)]
+    round_trips_ms = options.round_trips_ms or [ROUND_TRIP_MS]
+    file_sizes_bytes = options.file_sizes_bytes or [SMALL_FILE_BYTES]
+
+    figures = []
+    for nodes, condition_name in _clusters(options):
+        for round_trip_ms, file_bytes in product(round_trips_ms, file_sizes_bytes):
+            figures += _measure_case(options, nodes, round_trip_ms, file_bytes, condition_name)
+    return figures
+
+
+def _clusters(options: Options) -> list[tuple[int, str]]:
+    if not (options.nodes or options.cases or options.quick):
+        return DEFAULT_CLUSTERS
+    node_counts = options.nodes or ([2] if options.quick else NODE_COUNTS)
+    return list(product(node_counts, options.choose_cases(CONDITIONS)))
 
 
 def _measure_case(
