@@ -38,7 +38,7 @@ _DETACHED = ("/bin/sh", "-c", 'exec 3<&0; { "$@"; exit; } <&3 3<&- &', "sh")
 _OVERLAP_OPTION_SINCE, _OVERLAP_ONE_SIDED_SINCE = (20, 11), (22, 5)
 # Slingshot has resources for only a few steps on a node, and TCP needs none of them. An earlier
 # plugin rejects the word.
-_NO_VNI_SINCE = (23, 2)
+_NO_VNI_SINCE = (23, 2, 1)
 _VERSION_WAIT_MAX_S = 10.0
 
 
@@ -121,8 +121,8 @@ def _number(environ: Mapping[str, str], name: str) -> int:
     return int(text) if text.isdecimal() else 0
 
 
-def _version(environ: Mapping[str, str]) -> tuple[int, int]:
-    """The year and month of srun's release. An unknown one counts as recent."""
+def _version(environ: Mapping[str, str]) -> tuple[int, ...]:
+    """The year, month and patch level of srun's release. An unknown one counts as recent."""
     with suppress(OSError, subprocess.TimeoutExpired):
         done = subprocess.run(
             ["srun", "--version"],
@@ -132,6 +132,6 @@ def _version(environ: Mapping[str, str]) -> tuple[int, int]:
             timeout=_VERSION_WAIT_MAX_S,
             check=False,
         )
-        if found := re.search(rb"(\d+)\.(\d+)\.\d", done.stdout):
-            return int(found[1]), int(found[2])
+        if found := re.search(rb"(\d+)\.(\d+)\.(\d+)", done.stdout):
+            return tuple(map(int, found.groups()))
     return _OVERLAP_ONE_SIDED_SINCE

@@ -69,7 +69,10 @@ def test_only_hardware_has_a_speed(tmp_path):
     assert speeds == {"bond": 50_000, "virtio": None, "docker": 0}
 
 
-@pytest.mark.parametrize(("version", "no_vni"), [("22.05.8", False), ("26.05.3", True)])
+@pytest.mark.parametrize(
+    ("version", "no_vni"),
+    [("22.05.8", False), ("23.02.0", False), ("23.02.1", True), ("26.05.3", True)],
+)
 def test_the_swarms_step_takes_no_container_and_no_vni(version, no_vni, tmp_path):
     names = ["PYXIS_CONTAINER_IMAGE", "_SLURM_SPANK_OPTION_pyxis_container_name", "SLURM_CONTAINER"]
 
