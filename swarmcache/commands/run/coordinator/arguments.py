@@ -1,51 +1,134 @@
-"""Lets ``--prefetch`` and ``--mount`` take the several words that a shell makes of a pattern."""
+"""Lets the options of ``run`` that name paths take the words that a shell makes of a pattern.
+
+The ``--`` before COMMAND is optional, so one that is there may belong to the command. In
+``--mount A B -- C``, B is therefore a path only if it could not be run, or if A and B are exactly
+the matches of a pattern.
+"""
 
 from __future__ import annotations
 
 import os
 import shutil
 from contextlib import suppress
+from typing import NamedTuple
 
 from swarmcache.commands.fast_parser import RUN
 
+_INPUT_OPTIONS = ("--prefetch", "--mount")
+_PATH_OPTIONS = (*_INPUT_OPTIONS, "--exclude", "--writable")
+
+
+class _Option(NamedTuple):
+    """An option as it was given, and the ``further`` words before the next one."""
+
+    name: str
+    value: str
+    words: list[str]
+    further: list[str]
+
 
 def with_repeated_paths(words: list[str]) -> list[str]:
-    """Turn ``--prefetch A B -- COMMAND`` into ``--prefetch A --prefetch B -- COMMAND``.
+    """Turn ``--mount A B -- COMMAND`` into ``--mount A --mount B -- COMMAND``."""
+    if "--" not in words or not words[0].startswith("-"):
+        return words
+    end = words.index("--")
+    options = _split(words[:end])
 
-    The ``--`` is optional and may belong to the command. So B counts as a path only if it could
-    not be run, and exists or resembles A.
-    """
-    result: list[str] = []
-    index, end = 0, words.index("--") if "--" in words else 0
-    option = environment = ""
-    while index < end:
-        word, count = words[index], 1
-        if word.startswith("-"):
-            option, equals, value = word.partition("=")
-            if option in RUN and not (equals or isinstance(RUN[option][1], bool)):
-                value, count = words[index + 1], 2
-            environment = value if option == "--env" else environment
-        elif option in ("--prefetch", "--mount") and _is_data(word, result[-1], environment):
-            result.append(option)
+    programs = _possible_programs(options)
+    if programs and _are_all_matches(programs, options, command=words[end + 1 :]):
+        programs = []
+
+    result = []
+    in_command = False
+    for option in options:
+        result += option.words
+        for word in option.further:
+            if programs and programs[0] == (option, word):
+                in_command = True
+            result += [word] if in_command else [option.name, word]
+    return result + words[end:]
+
+
+def _split(words: list[str]) -> list[_Option]:
+    options: list[_Option] = []
+    remaining = iter(words)
+    for word in remaining:
+        if not word.startswith("-"):
+            options[-1].further.append(word)
+            continue
+        name, equals, value = word.partition("=")
+        next_word = next(remaining, None) if _takes_value(name) and not equals else None
+        if next_word is None:
+            options.append(_Option(name, value, [word], []))
         else:
-            break
-        result += words[index : index + count]
-        index += count
-    return result + words[index:]
+            options.append(_Option(name, next_word, [word, next_word], []))
+    return options
 
 
-def _is_data(word: str, previous: str, environment: str) -> bool:
+def _takes_value(name: str) -> bool:
+    return name in _PATH_OPTIONS or (name in RUN and not isinstance(RUN[name][1], bool))
+
+
+def _possible_programs(options: list[_Option]) -> list[tuple[_Option, str]]:
+    """The further words at which the command could begin, each with its option."""
+    programs = []
+    environment = ""
+    for option in options:
+        if option.name == "--env":
+            environment = option.value
+        previous = option.value
+        for word in option.further:
+            if not _is_plain_path(option.name, word, previous, environment):
+                programs.append((option, word))
+            previous = word
+    return programs
+
+
+def _is_plain_path(option: str, word: str, previous: str, environment: str) -> bool:
+    """Whether a word exists or resembles the previous one, and could not be run."""
+    if option not in _PATH_OPTIONS or "{" in word:
+        return False
+
     suffix = os.path.splitext(word)[1]
     is_like_previous = bool(suffix) and previous.endswith(suffix)
     is_beside_previous = "/" in word and os.path.dirname(previous).endswith(os.path.dirname(word))
-    if "{" in word or not (is_like_previous or is_beside_previous or os.path.lexists(word)):
+    if not (is_like_previous or is_beside_previous or os.path.lexists(word)):
         return False
-    # A packed environment cannot be searched for the program.
-    may_be_installed = not is_like_previous or os.path.lexists(f"{environment}/bin/{word}")
-    if environment and "/" not in word and may_be_installed:
-        return False
-    if (program := shutil.which(word)) is None:
+
+    if "/" not in word:
+        # A quoted pattern, such as '*.py', may well resemble the program.
+        if option not in _INPUT_OPTIONS and (environment or shutil.which(word, path=".")):
+            return False
+        # A packed environment cannot be searched for the program.
+        if environment and (not is_like_previous or os.path.lexists(f"{environment}/bin/{word}")):
+            return False
+
+    program = shutil.which(word)
+    if program is None:
         return True
     with suppress(OSError), open(program, "rb") as file:  # on some mounts all files are executable
         return is_like_previous and not file.read(4).startswith((b"#!", b"\x7fELF"))
     return False
+
+
+def _are_all_matches(
+    programs: list[tuple[_Option, str]], options: list[_Option], command: list[str]
+) -> bool:
+    """Whether patterns account for all the possible programs, so that ``command`` is meant."""
+    from swarmcache.commands.run.coordinator.expansions import expansions
+
+    names = {option.name for option in options}
+    if not command or command[0].startswith("-") or not names <= {*RUN, *_PATH_OPTIONS}:
+        return False
+    if not all(option.name in _PATH_OPTIONS and os.path.lexists(word) for option, word in programs):
+        return False
+
+    # Two words, such as a script and its data, can be all matches of a pattern by chance.
+    can_run = "--env" in names or "{" in command[0] or shutil.which(command[0])
+    matches_min = 2 if can_run else 3
+    matches = set()
+    for option in options:
+        for expansion in expansions([option.value, *option.further]):
+            if len(expansion) >= matches_min:
+                matches.update(expansion)
+    return all(word in matches for _, word in programs)

@@ -1,5 +1,7 @@
 """`run --prefetch` takes the words of a pattern, but never the command."""
 
+import glob
+
 import pytest
 
 from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
@@ -10,8 +12,10 @@ def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, mode in {"b.tar": 0o644, "c.tar": 0o755, "sh": 0o644, "train": 0o644}.items():
         (tmp_path / name).touch(mode)
-    (tmp_path / "job.sh").write_text("#!/bin/sh")
-    (tmp_path / "job.sh").chmod(0o755)
+    for name in ("job.sh", "d/a", "d/get.sh", "d/z", "e/data", "e/get.sh"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("#!/bin/sh")
+        (tmp_path / name).chmod(0o755 if name.endswith(".sh") else 0o644)
 
 
 def test_the_words_of_a_pattern_are_all_prefetched():
@@ -20,6 +24,23 @@ def test_the_words_of_a_pattern_are_all_prefetched():
     result = " ".join(with_repeated_paths(words.split()))
 
     assert result == words.replace("b.tar ./c.tar", "--prefetch b.tar --prefetch ./c.tar")
+
+
+@pytest.mark.parametrize("option", ["--mount", "--prefetch", "--exclude", "--writable"])
+@pytest.mark.parametrize("patterns", ["d/*", "e/*", "*", "*/*.sh", "b.tar d/* e/*", "*.tar"])
+def test_a_program_among_the_matches_of_a_pattern_is_a_path(option, patterns):
+    paths = [path for pattern in patterns.split() for path in sorted(glob.glob(pattern))]
+    rest = ["--no-wait", "--", "cat"]
+
+    words = with_repeated_paths([option, *paths, *rest])
+
+    assert words == [word for path in paths for word in (option, path)] + rest
+
+
+def test_a_misspelt_command_does_not_make_a_match_the_program():
+    words = with_repeated_paths(["--mount", "d/a", "d/get.sh", "d/z", "--", "pyhton"])
+
+    assert words.count("--mount") == 3
 
 
 def test_further_paths_may_be_missing():
@@ -40,6 +61,13 @@ def test_further_paths_may_be_missing():
         "sh --prefetch a.tar b.tar -- x",
         "--prefetch a.tar b.tar",
         "--prefetch --",
+        "--mount d/a d/get.sh -- cat",
+        "--mount d/a d/get.sh d/z --epochs 3 -- cat",
+        "--mount d/a d/get.sh d/z -- --verbose",
+        "--mount e/data e/get.sh -- no-program",
+        "--mount d env -- cat",
+        "--mount d --writable *.sh job.sh -- cat",
+        "--env v.tar --writable *.py train.py -- x",
     ],
 )
 def test_other_command_lines_keep_their_meaning(line):
