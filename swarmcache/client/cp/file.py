@@ -71,6 +71,7 @@ class FileCopy:
         follow: bool,
     ) -> None:
         self.outcome = CopyOutcome(source, target)
+        self.source_grew = False  # and that is why the copy failed
         self._run = run
         self._progress = CopyProgress(index, source, 0, 0)
         self._digest = blake3()
@@ -299,6 +300,7 @@ class FileCopy:
         self._show(offset)
         self._ends[offset - last_bytes] = bytes(buffer[:last_bytes])
         if offset != source.size_bytes or self._is_changed(slot, source):
+            self.source_grew = has_grown(self._found, os.fstat(source.fd))
             raise CopyFailed("the source was changed while it was copied")
 
     def _is_changed(self, slot: Slot, source: Source) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
@@ -18,6 +19,12 @@ PAUSE_MAX_S = 1.0  # between two writes of a save, as when it fetches the next t
 GROWN = "its source is still growing, and was copied as a log, up to the length that it had"
 # Binary formats that only grow: those of training metrics and of trajectories.
 _LOG_NAME = re.compile(rb"tfevents|\.(log|wandb|dcd|edr|trr|xtc)$")
+_CHECKPOINT_PATH = re.compile(
+    rb"checkpoint|ckpt|model|optim|weights|shard|(step|epoch|iter|rank)[-_=]?\d"
+    rb"|\.(pt|pth|safetensors|distcp|chk|cpt)\b",
+    re.IGNORECASE,
+)
+_MARKER_NAME = re.compile(rb"index|latest|manifest|meta", re.IGNORECASE)
 _BINARY = re.compile(rb"[\x00-\x06]")  # terminal output has later control characters
 _SAMPLE_BYTES = 8192  # binary formats have such bytes in their header, and raw numbers soon after
 
@@ -43,6 +50,18 @@ def is_log(path: bytes) -> bool:
             return not _BINARY.search(os.pread(source.fd, _SAMPLE_BYTES, 0))
     except (OSError, SourceUnreadable):
         return False
+
+
+def names_checkpoint(path: bytes) -> bool:
+    """Whether a relative path says that its file is part of a checkpoint."""
+    return _CHECKPOINT_PATH.search(path) is not None
+
+
+def may_be_marker(path: bytes, status: os.stat_result) -> bool:
+    """Whether a file or link could declare other files complete."""
+    if stat.S_ISLNK(status.st_mode) or status.st_size <= MARKER_MAX_BYTES:
+        return True
+    return _MARKER_NAME.search(os.path.basename(path)) is not None
 
 
 def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:

@@ -3,13 +3,15 @@
 A *unit* is what one rename publishes: a new directory with all below it, or a file or link in an
 existing directory. Any file or link could be a marker that points to what is missing. So after a
 failure, only those complete new directories are published whose files are all older than the
-source that failed.
+source that failed. A binary file that merely grows, and is not named like a checkpoint, withholds
+less: see ``core/finished_results.py``.
 
 As with ``cp -r``, links in the tree are copied as links, and existing directories are merged. A
 link named on the command line is followed, as source or destination. A link below it is not,
 because another user may have planted it.
 
-Invariant: no file or link is published before all data of the command is on the file server.
+Invariant: no file or link is published before all data of the command is on the file server,
+except for the finished results beside such a file.
 """
 
 from __future__ import annotations
@@ -43,13 +45,19 @@ from swarmcache.client.cp.source_changes import (
     has_grown,
     is_log,
     is_rewritten,
+    may_be_marker,
+    names_checkpoint,
     outdated,
     wait_for_writers,
 )
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import LATER_MTIME, TAKEN, real_place
+from swarmcache.client.cp.temp_files import remove_staging
 from swarmcache.client.files.source import is_directory, lexists, real_path_of
 from swarmcache.client.files.transient import is_transient
+from swarmcache.core import finished_results
+
+_GROWING = "it is still being written, and is not a log"
 
 
 @dataclass(slots=True)
@@ -94,6 +102,18 @@ class _Directory:
     closed: int
 
 
+@dataclass(slots=True)
+class _Leaf:
+    """A file or link of the destination. In a new directory, it is at ``path`` for now."""
+
+    source: bytes
+    target: bytes
+    status: os.stat_result
+    path: bytes
+    unit: _Unit
+    real_source: bytes
+
+
 class TreeCopy:
     """``pairs``: each source with its target. ``destination``: the path that the user named."""
 
@@ -104,7 +124,8 @@ class TreeCopy:
         self._staging = Staging()
         self._units: list[_Unit] = []
         self._directories: dict[bytes, _Directory] = {}  # by real path, parents first
-        self._sources: dict[bytes, bytes] = {}  # of the files and links; both are real paths
+        self._leaves: dict[bytes, _Leaf] = {}  # by real path
+        self._growing: set[bytes] = set()  # the sources that grow and are not logs
         self._done: set[tuple[bytes, bytes]] = set()  # sources with their targets
         self._deferred: dict[tuple[bytes, bytes], _Unit | None] = {}  # to the second listing
         self._listed: dict[bytes, os.stat_result] = {}  # the first status of each file and link
@@ -130,6 +151,7 @@ class TreeCopy:
             yield from self._stage()
             run.close()
             yield from self._check_sources()
+            yield from self._withhold_unfinished()
             failures = self._seal()
             self._publishing = True
             on_renamed = publishing.enter_context(deferred_signals())
@@ -199,8 +221,8 @@ class TreeCopy:
                 if is_log(source):
                     file.outcome.note(GROWN)
                 else:
-                    reason = "it is still being written, and is not a log"
-                    yield self._fail(source, file.outcome.destination, reason, unit)
+                    self._note_growth(source, file.outcome.destination, unit)
+                    yield CopyOutcome(source, file.outcome.destination, error=_GROWING)
         for file, unit in map(files.__getitem__, outdated(histories)):
             reason = "it was overwritten during the copy"
             yield self._fail(file.outcome.source, file.outcome.destination, reason, unit)
@@ -254,7 +276,7 @@ class TreeCopy:
         real_source, real = reals
         if real in self._directories:
             return self._directories[real]
-        if real in self._sources:
+        if real in self._leaves:
             raise OSError(errno.EEXIST, TAKEN)
         status = os.stat(source)
         mode, _ = self._run.modes.of(real_source, status)  # its files have the note
@@ -307,19 +329,20 @@ class TreeCopy:
         if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
             self._deferred[source, target] = unit
             return
+        earlier = self._leaves.get(real[1])
         if not is_file and not stat.S_ISLNK(status.st_mode):
             yield self._skip(source, target, "is neither a file nor a directory")
-        elif real[1] in self._directories or self._sources.get(real[1], real[0]) != real[0]:
+        elif real[1] in self._directories or (earlier and earlier.real_source != real[0]):
             yield self._skip(source, target, TAKEN)
-        elif real[1] not in self._sources:
+        elif earlier is None:
             self._done.add((source, target))
-            self._sources[real[1]] = real[0]
             path = target
             if parent is not None and unit is not None:
                 path = os.path.join(parent.path, os.path.basename(target))
             else:
                 unit = _Unit(source, target, status, is_named=parent is None)
                 self._units.append(unit)
+            self._leaves[real[1]] = _Leaf(source, target, status, path, unit, real[0])
             unit.newest_ns = max(unit.newest_ns, status.st_mtime_ns)
             if is_file:
                 yield from self._stage_file(source, target, path, unit, follow=parent is None)
@@ -338,7 +361,10 @@ class TreeCopy:
             path, (lambda _: path) if unit.is_directory else self._staging.path_for
         )
         if written is None:
-            self._fail(source, target, copy.outcome.error, unit)
+            if copy.source_grew and not is_log(source):
+                self._note_growth(source, target, unit)
+            else:
+                self._fail(source, target, copy.outcome.error, unit)
             yield copy.outcome
             return
         unit.files.append(written)
@@ -388,6 +414,77 @@ class TreeCopy:
         is_named_marker = unit.is_named and unit.status.st_size <= MARKER_MAX_BYTES
         return unit.lacks or self._failed or (self._missing if is_named_marker else b"")
 
+    # --- growing files --------------------------------------------------------------------------
+
+    def _note_growth(self, source: bytes, target: bytes, unit: _Unit) -> None:
+        """Record a growing file that is not a log. One of a checkpoint is a failure like any."""
+        named_source, named_target = next(
+            pair for pair in self._pairs if (source + b"/").startswith(os.path.join(pair[0], b""))
+        )
+        names = [os.path.basename(real_path_of(path)) for path in (named_source, named_target)]
+        if any(map(names_checkpoint, [*names, source.removeprefix(named_source)])):
+            self._fail(source, target, _GROWING, unit)
+        else:
+            self._growing.add(source)
+
+    def _withhold_unfinished(self) -> Iterator[CopyOutcome]:
+        """Take the growing files out of the publication, with all that may belong to them."""
+        if not self._growing:
+            return
+        growing = {
+            real: leaf for real, leaf in self._leaves.items() if leaf.source in self._growing
+        }
+        if self._failed:
+            for leaf in growing.values():
+                self._fail(leaf.source, leaf.target, _GROWING, leaf.unit)
+            return
+
+        entries = {real: _entry_of(leaf) for real, leaf in self._leaves.items()}
+        new_directories = {real for real, directory in self._directories.items() if directory.unit}
+        withheld = finished_results.withheld(entries, new_directories, growing.keys())
+
+        for real in sorted(withheld):
+            if withheld.isdisjoint(finished_results.parents(real)):
+                yield from self._withhold(self._leaves.get(real) or self._directories[real])
+        self._forget(withheld)
+
+    def _withhold(self, entry: _Leaf | _Directory) -> Iterator[CopyOutcome]:
+        """Withhold a unit, or remove a part of a new directory from its staged copy."""
+        unit = entry.unit
+        assert unit is not None
+        is_growing = entry.source in self._growing  # it has its outcome already
+        cause = entry.source if is_growing else min(self._growing)
+        if entry.target == unit.target:
+            if unit.staged or is_growing:  # otherwise the destination is identical
+                unit.lacks = cause
+            return
+
+        try:
+            if isinstance(entry, _Directory):
+                remove_staging(entry.path)
+            else:
+                with suppress(FileNotFoundError):  # a failed copy removes its file
+                    os.unlink(entry.path)
+        except OSError as error:
+            yield self._fail(entry.source, entry.target, reason_of(error), unit)
+            return
+        if not is_growing:
+            yield _withheld(entry.source, entry.target, cause)
+
+    def _forget(self, withheld: set[bytes]) -> None:
+        """Drop the records of what the new directories no longer contain."""
+
+        def is_kept(real: bytes) -> bool:
+            return withheld.isdisjoint([real, *finished_results.parents(real)])
+
+        self._directories = {
+            real: directory for real, directory in self._directories.items() if is_kept(real)
+        }
+        kept = {leaf.target for real, leaf in self._leaves.items() if is_kept(real)}
+        for unit in self._units:
+            if unit.is_directory:
+                unit.files = [file for file in unit.files if file.outcome.destination in kept]
+
     # --- publication ----------------------------------------------------------------------------
 
     def _seal(self) -> list[CopyOutcome]:
@@ -426,8 +523,7 @@ class TreeCopy:
                     reason = f"cannot rename the copy to the destination: {reason_of(error)}"
                     failures.append(self._fail(unit.source, unit.target, reason, unit))
             elif cause != unit.source:
-                reason = f"withheld, because {os.fsdecode(cause)!r} was not copied"
-                failures.append(CopyOutcome(unit.source, unit.target, error=reason))
+                failures.append(_withheld(unit.source, unit.target, cause))
         try:
             publication.sync()
         except OSError as error:
@@ -444,3 +540,16 @@ class TreeCopy:
                 except OSError as error:
                     failures.append(CopyOutcome(each.source, each.target, error=reason_of(error)))
         return failures
+
+
+def _entry_of(leaf: _Leaf) -> finished_results.Entry:
+    return finished_results.Entry(
+        mtime_ns=leaf.status.st_mtime_ns,
+        may_be_marker=may_be_marker(leaf.source, leaf.status),
+        replaces=not leaf.unit.is_directory and lexists(leaf.target),
+    )
+
+
+def _withheld(source: bytes, target: bytes, cause: bytes) -> CopyOutcome:
+    reason = f"withheld, because {os.fsdecode(cause)!r} was not copied"
+    return CopyOutcome(source, target, error=reason)

@@ -372,6 +372,65 @@ def test_a_growing_checkpoint_is_withheld_with_its_markers(local, remote, trigge
     assert_resumable(remote)
 
 
+def put_results(top, *names):
+    for name in names:
+        (top / name).parent.mkdir(exist_ok=True)
+        (top / name).write_bytes(bytes(SHARD_BYTES))
+        os.utime(top / name, (1000, 1000))
+
+
+def growing_at(trigger, file):
+    """Create a binary file, and return the callback that makes it grow."""
+    file.parent.mkdir(exist_ok=True)
+    file.write_bytes(bytes(SHARD_BYTES))
+    os.utime(file, (2000, 2000))
+    return once_at(trigger, lambda: append(file, b"\0"))
+
+
+@pytest.mark.parametrize("trigger", [b"md.traj", b"3/shards/1"])
+@pytest.mark.parametrize("name", ["md.traj", "frames/md.traj"])
+@pytest.mark.parametrize("exists", [False, True])
+def test_finished_results_arrive_beside_a_growing_file(local, tmp_path, trigger, name, exists):
+    put_results(local, "energies.h5")
+    finished = visible(local)
+    del finished["latest"], finished["best"]
+    target = tmp_path / "results"
+    if exists:
+        target.mkdir()
+
+    outcomes = cp(f"{local}/.", target, on_progress=growing_at(trigger, local / name))
+
+    assert (visible(target), hidden(tmp_path)) == (finished, [])
+    assert set(errors(outcomes)) == {"latest", "best", *name.split("/")}
+    assert errors(outcomes)["latest"] == f"withheld, because '{local}/./{name}' was not copied"
+    copied = [Path(os.fsdecode(outcome.destination)) for outcome in outcomes if not outcome.error]
+    assert sorted(copied) == sorted(path for path in target.rglob("*") if path.is_file())
+
+
+def test_what_may_belong_to_a_growing_file_is_withheld(local, remote):
+    put_results(local, "part1.dat", "parts.index", "state.h5", "later/a", "17/a.dat")
+    os.utime(local / "later/a", (3000, 3000))
+    (remote / "state.h5").write_text("of the former save")
+    before = visible(remote)
+    callbacks = [growing_at(b"3/shards/1", local / name) for name in ("part2.dat", "17/b.dat")]
+
+    cp(local, remote.parent, on_progress=lambda progress: [grow(progress) for grow in callbacks])
+
+    shutil.rmtree(remote / "step2")
+    shutil.rmtree(remote / "step3")
+    assert visible(remote) == before
+
+
+@pytest.mark.parametrize(("source", "target"), [("step3/.", "out"), (".", "checkpoint-9")])
+def test_a_directory_that_is_named_as_a_checkpoint_is_never_divided(local, remote, source, target):
+    grow = growing_at(b"shards/1", local / source / "state.bin")
+
+    outcomes = cp(f"{local}/{source}", remote / target, on_progress=grow)
+
+    assert "still being written" in errors(outcomes)["state.bin"]
+    assert not (remote / target).exists()
+
+
 def test_a_large_marker_comes_with_what_it_points_to(local, remote):
     (local / "z").mkdir()
     replace(local / "z" / "index", b"old".ljust(SHARD_BYTES))
