@@ -10,8 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from swarmcache.commands import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, report
 from swarmcache.commands.run.processes import JOB_SIGNALS, die_with
+from swarmcache.commands.run.task.program import report_failure, start_first
+from swarmcache.core.run.programs import shell_candidates
 
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
 _SI_KERNEL = 0x80
@@ -43,7 +44,8 @@ def run_job(
     The forwarded signals stay blocked afterwards, so that they cannot interrupt the cleanup.
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the status
-    mask, parent = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED), os.getpid()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    parent = os.getpid()
 
     def prepare() -> None:
         die_with(parent)
@@ -53,18 +55,20 @@ def run_job(
             os.umask(context.umask)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    try:
-        child = subprocess.Popen(
-            command,
+    def start(path: str, words: Sequence[str]) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            words,
+            executable=path,
             env=context.environ,
             close_fds=False,
             preexec_fn=prepare,  # noqa: PLW1509 (no threads)
         )
+
+    candidates = shell_candidates(command[0], context.environ.get("PATH"))
+    try:
+        child = start_first(command, candidates, start)
     except OSError as error:
-        report(f"cannot run {command[0]}: {error.strerror}")
-        return Ending(
-            EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_EXECUTE
-        )
+        return Ending(report_failure(command[0], error))
     with meanwhile():
         return _wait_for(child)
 

@@ -35,6 +35,9 @@ class NodeInputs:
 # What is being done, the bytes so far, their total if it is known, and details.
 Progress = tuple[str, int, int | None, str]
 Nodes = Sequence[tuple[str, NodeInputs]]
+Bind = tuple[bytes, bytes]  # a source, and its destination in a container
+
+_BOUND_BY_APPTAINER = (b"/tmp/", b"/var/tmp/")
 
 
 def is_hopeless(inputs: Sequence[Input], nodes: Nodes) -> bool:
@@ -85,7 +88,7 @@ def common_directories(nodes: Nodes) -> list[str]:
     return [each for each, count in _directory_counts(nodes).items() if count == len(nodes)]
 
 
-def binds(nodes: Nodes, directory: bytes, cache_link: bytes) -> list[tuple[bytes, bytes]]:
+def binds(nodes: Nodes, directory: bytes, cache_link: bytes) -> list[Bind]:
     """The sources and destinations that give a container the links in ``directory``.
 
     A source must exist on every node. For a cache that does not, it is each node's ``cache_link``.
@@ -93,6 +96,19 @@ def binds(nodes: Nodes, directory: bytes, cache_link: bytes) -> list[tuple[bytes
     counts = Counter(each for _, node in nodes for each in node.caches)
     caches = [(it if counts[it] == len(nodes) else cache_link, it) for it in sorted(counts)]
     return [(directory, directory), *caches]
+
+
+def caches_to_bind(nodes: Nodes) -> list[bytes]:
+    """The directories that give a container the paths that ``get`` prints, in a job without links.
+
+    A source must exist on every node. So for caches whose names differ, it is their directory.
+    """
+    caches = [set(node.caches) for _, node in nodes]
+    if not caches:
+        return []
+    parents = [{cache.rpartition(b"/")[0] for cache in of_node} for of_node in caches]
+    common = set.intersection(*caches) or set.intersection(*parents)
+    return sorted(path for path in common if not (path + b"/").startswith(_BOUND_BY_APPTAINER))
 
 
 def without_links(nodes: Nodes) -> list[str]:

@@ -2,74 +2,170 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-# Options that never take the next word. Some take a value after "=", or after their letter.
-_FLAGS = """bcast compress consolidate-segments contiguous disable-status exact exclusive
-    external-launcher help hold immediate interactive kill-on-bad-exit label multi-prog nice
-    no-allocate no-kill oom-kill-step overcommit overlap oversubscribe preserve-env propagate pty
-    quiet quit-on-interrupt reboot resv-ports send-libs spread-job spread-segments stepmgr test-only
-    unbuffered usage use-min-nodes verbose version wait-for-children x11
-    container-entrypoint container-entrypoint-log container-mount-home container-readonly
-    container-remap-root container-writable no-container-entrypoint no-container-mount-home
-    no-container-remap-root"""
-_WITH_VALUE = """account acctg-freq bb bbf bcast-exclude begin chdir cluster-constraint clusters
-    comment constraint container container-id core-spec cores-per-socket cpu-bind cpu_bind cpu-freq
-    cpus-per-gpu cpus-per-task deadline delay-boot dependency distribution epilog error exclude
-    export extra extra-node-info gid gpu-bind gpu-freq gpus gpus-per-node gpus-per-socket
-    gpus-per-task gres gres-flags het-group hint input job-name jobid licenses mail-type mail-user
-    mcs-label mem mem-bind mem_bind mem-per-cpu mem-per-gpu mincpus mpi msg-timeout network nodefile
-    nodelist nodes ntasks ntasks-per-core ntasks-per-gpu ntasks-per-node ntasks-per-socket open-mode
-    output partition power prefer priority profile prolog qos relative reservation segment signal
-    slurmd-debug sockets-per-node switches task-epilog task-prolog tasks-per-node thread-spec
-    threads threads-per-core time time-min tmp tres-bind tres-per-task uid wait wckey
-    container-env container-image container-mounts container-name container-save
-    container-workdir"""
+SEPARATOR = ":"  # between the components of a heterogeneous step
+
+# The long options of Slurm and pyxis. A flag never takes the next word as its value.
+_FLAGS = """async bcast compress consolidate-segments container-entrypoint container-entrypoint-log
+    container-mount-home container-readonly container-remap-root container-writable contiguous
+    debugger-test disable-status exact exclusive external-launcher help hold immediate interactive
+    kill-on-bad-exit label multi-prog nice no-allocate no-container-entrypoint
+    no-container-mount-home no-container-remap-root no-kill oom-kill-step overcommit overlap
+    oversubscribe parsable preserve-env propagate pty quiet quit-on-interrupt reboot resv-ports
+    send-libs spread-job spread-segments stepmgr test-only unbuffered usage use-min-nodes verbose
+    version wait-for-children whole x11"""
+_WITH_VALUE = """accel-bind account acctg-freq bb bbf bcast-exclude begin chdir cluster
+    cluster-constraint clusters comment constraint container container-env container-id
+    container-image container-mounts container-name container-save container-workdir context
+    core-spec cores-per-socket cpu-bind cpu-freq cpu_bind cpus-per-gpu cpus-per-task deadline
+    delay-boot dependency distribution epilog error exclude export extra extra-node-info gid
+    gpu-bind gpu-freq gpus gpus-per-node gpus-per-socket gpus-per-task gres gres-flags het-group
+    hint ignore-signals input job-name jobid licenses mail-type mail-user mcs-label mem mem-bind
+    mem-per-cpu mem-per-gpu mem-update mem_bind mincpus mpi msg-timeout network nodefile nodelist
+    nodes ntasks ntasks-per-core ntasks-per-gpu ntasks-per-node ntasks-per-socket ntasks-per-tres
+    open-mode output pack-group partition power prefer priority profile prolog qos relative
+    reservation resources runtime segment signal slurmd-debug sockets-per-node switches task-epilog
+    task-prolog tasks-per-node thread-spec threads threads-per-core time time-min tmp treewidth
+    tres-bind tres-per-task uid wait wckey"""
 _TAKES_VALUE = dict.fromkeys(_FLAGS.split(), False) | dict.fromkeys(_WITH_VALUE.split(), True)
-_LETTERS, _LETTERS_WITH_OPTIONAL, _LETTERS_WITH_VALUE = (
-    "EhHlOQsuvVXZ",
-    "IkK",
-    "AbBcCdDeFGiJLmMnNopqrStTwWx",
-)
+# A Slurm that lacks these accepts abbreviations that they make ambiguous, such as --par.
+_RECENT = {"async", "ignore-signals", "mem-update", "parsable", "resources", "runtime", "treewidth"}
+
+_FLAG_LETTERS = "EhHlOQsuvVXZ"
+_LETTERS_WITH_OPTIONAL_VALUE = "IkK"
+_LETTERS_WITH_VALUE = "AbBcCdDeFGiJLmMnNopqrStTwWx"
+
+# With these options or variables, srun does not simply run its program on the node's file system.
+_PYXIS_SETTINGS = {
+    *("--container-image", "--container-name"),
+    *("$PYXIS_CONTAINER_IMAGE", "$PYXIS_CONTAINER_NAME"),
+}
+_INDIRECT_SETTINGS = {
+    *_PYXIS_SETTINGS,
+    *("--multi-prog", "--bcast", "--jobid", "--container", "--environment", "--image", "--uenv"),
+    *("$SLURM_BCAST", "$SLURM_SRUN_MULTI", "$SLURM_CONTAINER", "$SRUN_CONTAINER"),
+}
 
 
 class UnknownOption(ValueError):
     """It is unclear whether this option takes the next word."""
 
 
-# The index of its program, if it has one; for each long option, that of the word that ends it.
-Component = tuple[int | None, dict[str, int]]
+class Option(NamedTuple):
+    """An option of srun: its full name with the dashes, and its words as they were given."""
+
+    name: str
+    words: list[str]
+
+    @property
+    def value(self) -> str:
+        """The value of a long option."""
+        return self.words[1] if len(self.words) > 1 else self.words[0].partition("=")[2]
 
 
-def components(words: Sequence[str]) -> list[Component]:
-    """The parts of srun's arguments, which ":" separates. Raises UnknownOption."""
-    ends = [*(index for index, word in enumerate(words) if word == ":"), len(words)]
-    return [_component(words, last + 1, end) for last, end in zip([-1, *ends], ends, strict=False)]
+class Component(NamedTuple):
+    """The arguments of srun up to a SEPARATOR. A ``--`` counts as the last option."""
+
+    options: list[Option]
+    command: list[str]
+
+    def last_option(self, name: str) -> Option | None:
+        """The occurrence of an option that takes effect."""
+        return next((option for option in reversed(self.options) if option.name == name), None)
+
+    def obstacle(self, environ: Mapping[str, str], job_ids: Sequence[str]) -> str | None:
+        """The option or variable because of which no other program can precede the command.
+
+        ``job_ids`` are the values of ``--jobid`` that mean the caller's own job.
+        """
+        obstacles = self._settings(environ) & _INDIRECT_SETTINGS
+        job_id = self.last_option("--jobid")
+        if job_id and job_id.value in job_ids:
+            obstacles.remove(job_id.name)
+        return min(obstacles, default=None)
+
+    def with_container_mounts(self, mounts: str, environ: Mapping[str, str]) -> Component:
+        """This component with further mounts for its container of pyxis, if it has one."""
+        if not self._settings(environ) & _PYXIS_SETTINGS:
+            return self
+
+        name = "--container-mounts"
+        given = self.last_option(name)
+        if given:
+            extended = Option(name, [*given.words[:-1], f"{given.words[-1]},{mounts}"])
+            options = [extended if option is given else option for option in self.options]
+            return Component(options, self.command)
+
+        from_variable = environ.get("PYXIS_CONTAINER_MOUNTS")  # the option would override it
+        if from_variable:
+            mounts = f"{from_variable},{mounts}"
+        options = list(self.options)
+        position = -1 if self.last_option("--") else len(options)
+        options.insert(position, Option(name, [f"{name}={mounts}"]))
+        return Component(options, self.command)
+
+    def _settings(self, environ: Mapping[str, str]) -> set[str]:
+        variables = {f"${name}" for name, value in environ.items() if value}
+        return variables | {option.name for option in self.options}
 
 
-def _component(words: Sequence[str], index: int, end: int) -> Component:
-    options = {}
-    while index < end and (word := words[index]).startswith("-"):
-        index += 1
-        if word == "--":
-            break
-        if not word.startswith("--"):
-            index += _takes_next(word)
-            continue
-        name, equals, _ = word[2:].partition("=")
-        meant = [name] if name in _TAKES_VALUE else [n for n in _TAKES_VALUE if n.startswith(name)]
-        if len(meant) == 1:
-            name = meant[0]
-            index += _TAKES_VALUE[name] and not equals
-        elif not equals:
-            raise UnknownOption(word)
-        if index <= end:
-            options[name] = index - 1
-    return index if index < end else None, options
+def parse(arguments: Sequence[str]) -> list[Component]:
+    """Split srun's arguments. Raises UnknownOption."""
+    groups: list[list[str]] = [[]]
+    for word in arguments:
+        if word == SEPARATOR:
+            groups.append([])
+        else:
+            groups[-1].append(word)
+    return [_parse_component(words) for words in groups]
 
 
-def _takes_next(word: str) -> bool:
-    rest = word[1:].lstrip(_LETTERS)
-    if rest and rest[0] not in _LETTERS_WITH_OPTIONAL + _LETTERS_WITH_VALUE:
-        raise UnknownOption(word)
-    return len(rest) == 1 and rest in _LETTERS_WITH_VALUE
+def unparse(components: Sequence[Component]) -> list[str]:
+    """The inverse of ``parse``."""
+    words = []
+    for component in components:
+        for option in component.options:
+            words += option.words
+        words += [*component.command, SEPARATOR]
+    return words[:-1]
+
+
+def _parse_component(words: list[str]) -> Component:
+    options: list[Option] = []
+    while words and words[0].startswith("-"):
+        if words[0] == "--":
+            return Component([*options, Option("--", ["--"])], words[1:])
+        option = _long_option(words) if words[0].startswith("--") else _short_options(words)
+        options.append(option)
+        words = words[len(option.words) :]
+    return Component(options, words)
+
+
+def _long_option(words: list[str]) -> Option:
+    typed, equals, _ = words[0].removeprefix("--").partition("=")
+    name = _full_name(typed)
+    if equals:
+        return Option(f"--{name or typed}", words[:1])
+    if name is None:
+        raise UnknownOption(words[0])
+    return Option(f"--{name}", words[:2] if _TAKES_VALUE[name] else words[:1])
+
+
+def _full_name(typed: str) -> str | None:
+    if typed in _TAKES_VALUE:
+        return typed
+    matches = {name for name in _TAKES_VALUE if name.startswith(typed)}
+    if len(matches) > 1:
+        matches -= _RECENT
+    return matches.pop() if len(matches) == 1 else None
+
+
+def _short_options(words: list[str]) -> Option:
+    """A group such as ``-lc 4``, in which only the last letter can have a value."""
+    after_flags = words[0][1:].lstrip(_FLAG_LETTERS)
+    if after_flags and after_flags[0] not in _LETTERS_WITH_OPTIONAL_VALUE + _LETTERS_WITH_VALUE:
+        raise UnknownOption(words[0])
+    takes_next = len(after_flags) == 1 and after_flags in _LETTERS_WITH_VALUE
+    return Option(words[0], words[:2] if takes_next else words[:1])

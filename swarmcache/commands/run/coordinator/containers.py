@@ -1,26 +1,53 @@
-"""Makes the job's links and copies exist in the containers of Apptainer and pyxis."""
+"""Makes the job's links and copies exist in the containers of Apptainer, Singularity and pyxis.
+
+Apptainer ignores a ``SINGULARITY_*`` variable if its ``APPTAINER_*`` twin is set, and job scripts
+set ``*_BIND`` and ``*_BINDPATH`` under either name. So it gets the binds in ``APPTAINER_MOUNT``,
+which adds to those. Singularity gets them in ``SINGULARITY_BIND``, which all its versions read.
+"""
 
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Mapping, Sequence
 
-from swarmcache.commands.run.task.srun import BINDS_VARIABLE
+from swarmcache.commands.run.task.wrappers import BINDS_VARIABLE
+from swarmcache.core.run.handover import Bind
 
-# Apptainer prefers the first, and warns unless both are the same. SingularityCE reads the second.
-_VARIABLES = ("APPTAINER_BIND", "SINGULARITY_BIND")
+_SEPARATORS = frozenset(b':," \t\n')  # the variables cannot hold a path with one of these
 
 
-def bind_variables(
-    binds: Sequence[tuple[bytes, bytes]], environ: Mapping[str, str]
-) -> dict[str, str]:
-    """The variables that add these sources and destinations to the user's own mounts."""
-    valid = (b":".join(bind) for bind in binds if {*b":, "}.isdisjoint(b"".join(bind)))
-    if not (ours := os.fsdecode(b",".join(valid))):
+def bind_variables(binds: Sequence[Bind], environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables that add these binds to the user's own, and to those of an outer ``run``."""
+    paths = [
+        (os.fsdecode(source), os.fsdecode(destination))
+        for source, destination in binds
+        if _SEPARATORS.isdisjoint(source + destination)
+    ]
+    if not paths:
         return {}
-    theirs = next(filter(None, map(environ.get, _VARIABLES)), "")
-    outer = environ.get(BINDS_VARIABLE)  # of a ``run`` around this one
-    return {
-        **dict.fromkeys(_VARIABLES, f"{theirs},{ours}" if theirs else ours),
-        BINDS_VARIABLE: f"{outer},{ours}" if outer else ours,
+
+    pairs = [f"{source}:{destination}" for source, destination in paths]
+    mounts = [f"type=bind,src={source},dst={destination}" for source, destination in paths]
+    former_mounts = environ.get("APPTAINER_MOUNT", environ.get("SINGULARITY_MOUNT"))
+    variables = {
+        BINDS_VARIABLE: _extended(environ.get(BINDS_VARIABLE), pairs, ","),
+        "APPTAINER_MOUNT": _extended(former_mounts, mounts, "\n"),
     }
+    if not _has_only_apptainer(environ):  # it would warn of the duplicates
+        former_binds = environ.get("SINGULARITY_BIND", environ.get("APPTAINER_BIND"))
+        variables["SINGULARITY_BIND"] = _extended(former_binds, pairs, ",")
+    return variables
+
+
+def _extended(former: str | None, items: list[str], separator: str) -> str:
+    return separator.join([former, *items] if former else items)
+
+
+def _has_only_apptainer(environ: Mapping[str, str]) -> bool:
+    """Whether ``PATH`` has Apptainer, and ``singularity`` is at most its other name."""
+    apptainer = shutil.which("apptainer", path=environ.get("PATH"))
+    if apptainer is None:
+        return False
+    singularity = shutil.which("singularity", path=environ.get("PATH"))
+    return singularity is None or os.path.samefile(apptainer, singularity)

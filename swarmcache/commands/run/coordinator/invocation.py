@@ -16,7 +16,8 @@ from swarmcache.commands.run.coordinator.exports import with_exports
 from swarmcache.commands.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.commands.run.job import Context
 from swarmcache.commands.run.task import srun
-from swarmcache.commands.run.task.enter import entering
+from swarmcache.commands.run.task.interpreter import main_command
+from swarmcache.commands.run.task.wrappers import BINDS_VARIABLE, wrapper_variables
 from swarmcache.commands.run.workspace import links
 from swarmcache.protocol.run import Input
 
@@ -52,8 +53,10 @@ def invocation(
 
         result |= variables(command, inputs, directory, result)
     result |= {**own, **_own_command(result)}
-    if directory:  # a node without links may lack the program that enters the namespace
-        result |= srun.wrapper_variables(result["PATH"])
+    # A node with neither links nor a cache may lack the programs that the wrappers start.
+    has_wrappers = bool(directory) or BINDS_VARIABLE in own
+    if has_wrappers:
+        result |= wrapper_variables(result)
     for typed, name in misspelt(command, paths):
         report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")
     changed = {name for name, value in result.items() if environ.get(name) != value}
@@ -61,11 +64,11 @@ def invocation(
     words, result = with_exports(
         substituted(command, paths), result, {"PATH", *own, *paths, *changed}
     )
-    if directory and words[0].endswith("/srun"):  # it bypasses the wrapper
+    if has_wrappers and words[0].endswith("/srun"):  # it bypasses the wrapper
         words[1:] = srun.rewritten(words[1:], result)
     # A launcher stays outside the namespace, where its setuid helpers work.
     if MOUNTS_VARIABLE in own and os.path.basename(words[0]) not in ("srun", "ssh"):
-        words = [*entering(own[MOUNTS_VARIABLE]), *words]
+        words = main_command("command", own[MOUNTS_VARIABLE], *words)
     return words, context._replace(environ=result)
 
 

@@ -226,9 +226,16 @@ def _hand_over(
         directory = make_links_for_command(plan, common, stack)
         packed = [each for each in inputs if each.original is None]
         nodes.append(("this host", handover.NodeInputs()))
-    if (top := os.fsencode(directory)) and any(each.name or each.pinned for each in inputs):
+
+    top = os.fsencode(directory)
+    binds = []
+    if top and any(each.name or each.pinned for each in inputs):
         binds = handover.binds(nodes, top, os.path.join(top, CACHE_LINK))
-        own = own | bind_variables(binds, context.environ)
+    elif plan.daemons:
+        # This host may be no node, and run containers too.
+        caches = filter(os.path.isdir, handover.caches_to_bind(swarm.state.inputs))
+        binds = [(cache, cache) for cache in caches]
+    own = own | bind_variables(binds, context.environ)
 
     def activate(prefix: str, before: job.Context) -> job.Context:
         if any(each.is_environment for each in packed):

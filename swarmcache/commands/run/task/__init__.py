@@ -1,4 +1,9 @@
-"""The start of a job's tasks: the wrapper of srun, and ``exec``, which enters the job's namespace.
+"""The start of a job's command and tasks, which enter the job's mount namespace.
+
+    bin/srun            first in the job's PATH; has ``srun.py`` rewrite its arguments
+    swarmcache-task     what Slurm then starts on each node; starts Python with ``__main__.py``
+    enter.py            enters the namespace
+    program.py          becomes the user's program
 
 Each task waits for these modules, so they import little, and nothing but the standard library.
 """

@@ -1,104 +1,97 @@
-"""``swarmcache exec``: enters the job's namespace on this node, and becomes a command.
+"""Enters the job's namespace on this node, and becomes a command.
 
-If that is impossible the command still runs, on the originals.
+If entering is impossible the command still runs, on the originals. The three ways to get here
+differ in where they look for the program. Each returns only the exit code of a failure.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 
-from swarmcache.base.job_mounts import LINKS_SUFFIX, find_record, namespace_of
-from swarmcache.base.locations import (
-    MOUNTS_VARIABLE,
-    SWARMS_DIRS,
-    is_of_another_job,
-    jobs_of,
-    swarm_prefix,
-)
-from swarmcache.commands import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, report
+from swarmcache.base.job_mounts import find_record, namespace_of
+from swarmcache.base.locations import MOUNTS_VARIABLE
+from swarmcache.commands import report
 from swarmcache.commands.run import system_calls
+from swarmcache.commands.run.task.interpreter import job_variables
+from swarmcache.commands.run.task.program import become
+from swarmcache.commands.run.task.swarms import only_swarm_on_node, swarm_named_in
+from swarmcache.core.run.programs import shell_candidates, task_candidates
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
-
-def entering(swarm: str) -> list[str]:
-    """The words in front of a command that is to run in the namespace of this swarm."""
-    return [sys.executable, "-IS", f"{os.path.dirname(__file__)}/__main__.py", "enter", swarm]
+# In a user namespace, a setuid Apptainer loses its helper, and makes a namespace only on request.
+_USERNS_VARIABLES = ("APPTAINER_USERNS", "SINGULARITY_USERNS")
+# Lists the variables that the wrappers of srun and sbatch unset, since Slurm starts tasks outside.
+_INSIDE_ONLY_VARIABLE = "_SWARMCACHE_INSIDE_ONLY"
 
 
 def prepare_exec(command: list[str]) -> Callable[[], int]:
-    return lambda: run_inside(swarm_named_in(os.environ) or _only_swarm(), command)
+    return lambda: _run_exec(command)
 
 
-def swarm_named_in(environ: Mapping[str, str]) -> str:
-    """The swarm of ``run --mount``, unless the variable is inherited from a submitting job."""
-    swarm = environ.get(MOUNTS_VARIABLE, "")
-    return "" if is_of_another_job(swarm, environ, os.geteuid()) else swarm
+def _run_exec(command: list[str]) -> int:
+    """Become the command of ``swarmcache exec``."""
+    swarm = swarm_named_in(os.environ) or only_swarm_on_node(os.environ)
+    environ = _enter(swarm, command[0])
+    return become(command, shell_candidates(command[0], environ.get("PATH")), environ)
 
 
-def _only_swarm() -> str:
-    """For a task whose launcher has passed no variables on. Empty outside a job."""
-    if not (jobs_of(os.environ) or "SSH_CONNECTION" in os.environ):
-        return ""
-    uid, swarms = os.geteuid(), set()
-    for parent in SWARMS_DIRS:
-        for name in os.listdir(parent) if os.access(parent, os.R_OK) else ():
-            swarm = name.removesuffix(LINKS_SUFFIX)
-            if name.startswith(swarm_prefix(uid)) and not is_of_another_job(swarm, os.environ, uid):
-                record = find_record(swarm)
-                if record and record[2] in (namespace_of(record[1]), namespace_of("self")):
-                    swarms.add(swarm)
-    if len(swarms) > 1:
+def run_command(swarm: str, command: list[str]) -> int:
+    """Become the command of ``run --mount``, which may also be in the working directory."""
+    environ = _enter(swarm, command[0])
+    candidates = shell_candidates(command[0], environ.get("PATH", os.defpath) + ":.")
+    return become(command, candidates, environ)
+
+
+def run_task(swarm: str, callers_program: str, command: list[str]) -> int:
+    """Become a task of srun."""
+    environ = _enter(swarm, command[0])
+    candidates = task_candidates(command[0], environ.get("PATH"), callers_program)
+    return become(command, candidates, environ, named_by_path=True)
+
+
+def _enter(swarm: str, program: str) -> dict[str, str]:
+    """Enter the swarm's namespace, if it has one here. Returns the variables for the program."""
+    environ = job_variables()
+    if not swarm:
+        return environ
+    environ[MOUNTS_VARIABLE] = swarm
+
+    record = find_record(swarm)
+    if record is None:
+        return environ
+    _, holder, namespace = record
+
+    try:
+        _join(holder, namespace)
+    except OSError as error:
         report(
-            "exec: several of your jobs have mounts on this node, so the command reads the"
-            f" originals: have the launcher pass on the variable {MOUNTS_VARIABLE}"
+            f"--mount: {program} reads the originals on {os.uname().nodename}: cannot enter"
+            f" the job's namespace: {error.strerror}"
         )
-    return swarms.pop() if len(swarms) == 1 else ""
+        return environ
+    return environ | _container_variables(environ)
 
 
-def run_inside(swarm: str, command: list[str], *, or_here: bool = False) -> int:
-    """``or_here``: also look for the program in the working directory, as srun does."""
-    record = find_record(swarm) if swarm else None
-    if record is not None and record[2] != namespace_of("self"):
-        try:
-            _enter(*record[1:])
-        except OSError as error:
-            report(
-                f"--mount: {command[0]} reads the originals on {os.uname().nodename}: cannot enter"
-                f" the job's namespace: {error.strerror}"
-            )
-    return execute(command, swarm, or_here=or_here)
+def _join(holder: int, namespace: str) -> None:
+    """Move into the namespace of a process, and keep the working directory. Raises OSError."""
+    if namespace == namespace_of("self"):
+        return
 
-
-def _enter(holder: int, namespace: str) -> None:
-    directory, former = os.getcwdb(), os.open(".", os.O_PATH)
+    directory = os.getcwdb()
+    directory_fd = os.open(".", os.O_PATH)
     system_calls.join(holder, namespace)
     try:
         os.chdir(directory)  # by name, since it may be mounted over
     except OSError:
-        os.fchdir(former)
+        os.fchdir(directory_fd)
 
 
-def execute(command: list[str], swarm: str = "", *, or_here: bool = False) -> int:
-    """Become the command, without what Python has changed. Returns the exit code of a failure."""
-    system_calls.restore_signals()
-    with open("/proc/self/environ", "rb") as file:  # Python may have set LC_CTYPE
-        pairs = [each.partition(b"=") for each in file.read().split(b"\0")]
-    environ = {name: value for name, _, value in pairs if name}
-    if swarm:
-        environ[MOUNTS_VARIABLE.encode()] = os.fsencode(swarm)
-    failure: OSError = FileNotFoundError(0, "command not found")
-    places = [*os.environ.get("PATH", os.defpath).split(":"), *(["."] if or_here else [])]
-    for place in [""] if "/" in command[0] else places:
-        try:
-            os.execve(os.path.join(place, command[0]), command, environ)  # noqa: S606
-        except ValueError:  # an empty name
-            break
-        except OSError as error:
-            if os.path.exists(os.path.join(place, command[0])):
-                failure = error
-    report(f"cannot run {command[0]}: {failure.strerror}")
-    return EXIT_NOT_FOUND if isinstance(failure, FileNotFoundError) else EXIT_CANNOT_EXECUTE
+def _container_variables(environ: dict[str, str]) -> dict[str, str]:
+    """The variables with which Apptainer starts in the namespace. Root needs none."""
+    if os.geteuid() == 0 or any(name in environ for name in _USERNS_VARIABLES):
+        return {}
+    variables = dict.fromkeys(_USERNS_VARIABLES, "1")
+    return {**variables, _INSIDE_ONLY_VARIABLE: " ".join(variables)}

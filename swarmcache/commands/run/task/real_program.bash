@@ -1,4 +1,4 @@
-# Sourced by the wrappers in bin/, which run puts first in a job's PATH. Sets swarmcache_real to the
+# Sourced by the wrappers, which run puts first in a job's PATH. Sets swarmcache_real to the
 # program of the same name that follows.
 swarmcache_path=:$PATH:
 swarmcache_path=${swarmcache_path##*:"${0%/*}":}

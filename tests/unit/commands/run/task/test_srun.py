@@ -1,10 +1,11 @@
 """Where the wrapper of srun puts the step that enters the namespace. "@" marks the place."""
 
 import os
+import re
 
 import pytest
 
-from swarmcache.commands.run.task.enter import entering
+from swarmcache.commands.run.task.interpreter import main_command
 from swarmcache.commands.run.task.srun import rewritten
 
 SWARM = f"swarmcache-{os.geteuid()}-job-7-abcd"
@@ -21,6 +22,9 @@ JOB = {"SLURM_JOB_ID": "7", "_SWARMCACHE_MOUNTS": SWARM, "PATH": "/nowhere"}
         "--unbuf --job-n train --of-a-plugin=1 -- @ train",
         "-n1 @ serve : -n 4 @ train",
         "-n1 : -n4 @ train",
+        "--whole --accel-bind g --cluster c --ntasks-per-tres 1 @ train",
+        "--async --parsable --ignore-signals TERM --treewidth 2 @ train",
+        "--par debug @ train",
         "--jobid 7 @ train",
         "swarmcache exec -- train",
         "--version",
@@ -30,7 +34,8 @@ JOB = {"SLURM_JOB_ID": "7", "_SWARMCACHE_MOUNTS": SWARM, "PATH": "/nowhere"}
 def test_each_program_enters(line, capsys):
     words = rewritten(line.replace("@ ", "").split(), JOB)
 
-    assert " ".join(words) == line.replace("@", " ".join(entering(SWARM)))
+    entering = " ".join(main_command("task", SWARM))
+    assert " ".join(words) == re.sub(r"@ (\w+)", rf"{entering} \1 \1", line)
     assert rewritten(words, JOB) == words and not capsys.readouterr().err
 
 
@@ -40,6 +45,11 @@ def test_each_program_enters(line, capsys):
 def test_arguments_that_it_cannot_change_are_passed_on_with_a_message(option, capsys):
     assert rewritten([option, "a", "b"], JOB) == [option, "a", "b"]
     assert f"with {option.partition('=')[0]}, the tasks" in capsys.readouterr().err
+
+
+def test_the_variable_for_multi_prog_counts_like_the_option(capsys):
+    assert rewritten(["tasks.conf"], JOB | {"SLURM_SRUN_MULTI": "1"}) == ["tasks.conf"]
+    assert "with $SLURM_SRUN_MULTI, the tasks" in capsys.readouterr().err
 
 
 def test_a_job_that_was_submitted_from_inside_is_left_alone():
