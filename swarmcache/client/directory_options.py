@@ -34,6 +34,8 @@ class DirectoryOptions:
         self.max_stale_s = max_stale_s
         self.writable = [os.fsencode(pattern) for pattern in writable]
         self.unneeded: list[bytes] = []  # see ``Open``
+        self.excluded: dict[bytes, list[bytes]] = {}  # likewise, for each requested path
+        self.with_snapshot = False  # the answer for a directory has its snapshot
         self.began_s = now_s()
         # A daemon that has failed is not tried again during the call.
         self.daemon_fault: SwarmcacheError | None = None

@@ -45,6 +45,7 @@ class Open(Message):
 
     ``selection``: see ``DirectorySource``. ``writable``: globs of files that get a private copy.
     ``unneeded``: subdirectories that may be links to the original, unless they are cached already.
+    ``excluded``: globs of further such entries, which daemons up to 0.5.0 copy nevertheless.
     """
 
     clock_s: float
@@ -56,6 +57,7 @@ class Open(Message):
     listing: bool = False  # ``Done`` carries the snapshot
     copy: bool = True  # if false, the snapshot is all that is wanted
     unneeded: Annotated[list[bytes], Meta(max_length=UNNEEDED_MAX)] = []
+    excluded: list[bytes] = []
 
 
 class Alive(Message):

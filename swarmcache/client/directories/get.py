@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import accumulate
 
 from swarmcache.client.answers import Answer
 from swarmcache.client.connection.local_socket import Connections
@@ -21,18 +22,20 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.protocol.directories import Done, Fallback
+from swarmcache.protocol.directories import FROM_CLIENT_MAX_BYTES, Done, Fallback
 
 NAMED_MAX = 20  # entries that a warning names one by one
+_GLOB_HEADER_BYTES = 3  # in msgpack
 
 
 class DirectoryAnswer(Answer):
     """The answer for a directory. ``originals``: the entries that link to the source, and why."""
 
-    __slots__ = ("file_count", "originals")
+    __slots__ = ("file_count", "originals", "snapshot")
 
     file_count: int
     originals: list[tuple[bytes, str]]
+    snapshot: bytes  # empty unless it was requested
 
     def complaints(self) -> list[str]:
         lines = [
@@ -65,7 +68,9 @@ def get_tree(request: Request) -> Answer | None:
             if fault := options.daemon_fault:
                 return fall_back(root.path, fault, fault.reason_code)
             opening = options.request(request.left_s())
-            result, _ = Session(connections, root, ()).run(opening, progress)
+            opening.excluded = _as_many_as_fit(options.excluded.get(asked, []))
+            opening.listing = options.with_snapshot
+            result, snapshot = Session(connections, root, ()).run(opening, progress)
         except SourceUnreadable as error:
             if is_denied(error) and not options.daemon_fault:
                 options.daemon_fault = give_up_copies(connections, [asked], request.left_s())
@@ -83,7 +88,7 @@ def get_tree(request: Request) -> Answer | None:
                 return None
             return original(root.path, result.reason, result.reason_code)
         elif os.access(result.path, os.R_OK | os.X_OK):
-            return _answer(asked, result)
+            return _answer(asked, result, snapshot)
         else:  # as in a container without the cache
             reason = f"cannot access its copy {os.fsdecode(result.path)!r}"
             return fall_back(root.path, reason, ReasonCode.COPY_UNUSABLE)
@@ -102,7 +107,13 @@ def snapshot_of(connections: Connections, root: Root, *, copy: bool) -> Snapshot
     return None if isinstance(result, Fallback) else Snapshot(data)
 
 
-def _answer(asked: bytes, done: Done) -> Answer:
+def _as_many_as_fit(globs: list[bytes]) -> list[bytes]:
+    """The first globs, up to half of a message. The matches of the others are copied."""
+    totals = accumulate(len(glob) + _GLOB_HEADER_BYTES for glob in globs)
+    return globs[: sum(total <= FROM_CLIENT_MAX_BYTES // 2 for total in totals)]
+
+
+def _answer(asked: bytes, done: Done, snapshot: bytes) -> Answer:
     answer = DirectoryAnswer(
         asked,
         done.path,
@@ -114,4 +125,5 @@ def _answer(asked: bytes, done: Done) -> Answer:
     )
     assert isinstance(answer, DirectoryAnswer)
     answer.file_count, answer.originals = done.files, done.originals
+    answer.snapshot = snapshot
     return answer

@@ -20,6 +20,7 @@ import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
+from swarmcache.base.globs import Globs
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import Names, nfs_options
@@ -39,6 +40,7 @@ from swarmcache.core.directories.snapshot import (
 from swarmcache.errors import SourceChanged
 from swarmcache.protocol.directories import Scan
 from swarmcache.runtime.server_stat import refresh_attributes
+from swarmcache.runtime.unneeded import is_unneeded
 
 SCANS_MAX = 3
 NAMES_PER_TASK = 16
@@ -115,6 +117,7 @@ class _Scanner:
     def __init__(self, root: Root, task: Scan, workers: Workers, gate: Callable[[], None]) -> None:
         self._root = root
         self._task = task
+        self._unneeded = Globs(task.unneeded)
         self._workers = workers
         self._gate = gate
         self._group = TaskGroup(workers)
@@ -260,7 +263,7 @@ class _Scanner:
             # An automount point has the device and inode of the listing, but is not refreshed.
             if status is None or stat.S_ISDIR(status.st_mode):
                 stale.append(name)
-            elif self._needs_no_call(status):
+            elif self._needs_no_call(status) and not self._is_unneeded(name):
                 self._add_file(name, region.source_of(name), status)
             else:
                 current.append(name)
@@ -277,6 +280,9 @@ class _Scanner:
                 names += [prefix + name for name in encoded if not is_transient(name)]
         return names
 
+    def _is_unneeded(self, name: bytes) -> bool:
+        return bool(self._task.unneeded) and is_unneeded(self._unneeded, self._root.path, name)
+
     def _needs_no_call(self, status: os.stat_result) -> bool:
         """Whether ``_add_file`` neither waits nor fails."""
         plain = stat.S_ISREG(status.st_mode) and abs(status.st_mtime_ns) < 2**63
@@ -286,6 +292,9 @@ class _Scanner:
         if len(self._records) + len(names) > self._records_max:
             raise _TooLarge
         for name in names:
+            if self._is_unneeded(name):
+                self._add_original(name, "no request has needed it")
+                continue
             source = region.source_of(name)
             try:
                 status = self._status(source or name, refreshed)
@@ -293,8 +302,6 @@ class _Scanner:
                     self._add_original(name, "a file system of this node is mounted there")
                 elif stat.S_ISREG(status.st_mode):
                     self._add_file(name, source, status)
-                elif stat.S_ISDIR(status.st_mode) and name in self._task.unneeded:
-                    self._add_original(name, "no request has needed it")
                 elif stat.S_ISDIR(status.st_mode):
                     self._group.submit(self._list, region, name, status)
                 elif stat.S_ISLNK(status.st_mode):

@@ -212,7 +212,7 @@ class DirectorySource:
     directory from others that had this path. ``selection`` is empty for the whole directory; for a
     list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
     other nodes may know the same directory by another ``identity``. ``mtime_ns`` is 0 if unknown.
-    ``unneeded``: subdirectories that its scans skip, and that its copy links to. It is the same
+    ``unneeded``: globs of entries that its scans skip, and that its copy links to. It is the same
     copy as that of the whole directory.
     """
 

@@ -9,8 +9,6 @@ from dataclasses import replace
 from swarmcache.base.clock import now_s
 from swarmcache.core.directories.request import Goal, Phase, ScanHangs, TimedOut
 from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOTE
-from swarmcache.core.directories.snapshot import is_safe_name
-from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
 from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_response
@@ -18,18 +16,6 @@ from swarmcache.daemon.sources.examiner import SourceDirectory
 from swarmcache.disk import User
 from swarmcache.protocol.control import SLOW_READ_S
 from swarmcache.protocol.directories import Done, Open, Tick
-
-
-async def without_unneeded(
-    context: Context, request: Open, user: User, directory: SourceDirectory
-) -> SourceDirectory:
-    """Skip the subdirectories that a request does not need, unless a job may use their copy."""
-    source, names = directory.source, sorted(set(filter(is_safe_name, request.unneeded)))
-    paths = [os.path.join(source.root, name) for name in names]
-    has_any = context.cache.trees.has_directory
-    if not names or await context.on_directory(user.uid, source.root, has_any, paths, user):
-        return directory
-    return replace(directory, source=replace(source, unneeded=tuple(names)))
 
 
 class DirectoryGet:

@@ -14,7 +14,8 @@ from contextlib import suppress
 from swarmcache.base.clock import now_s
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories
-from swarmcache.daemon.directories.get import DirectoryGet, without_unneeded
+from swarmcache.daemon.directories.get import DirectoryGet
+from swarmcache.daemon.directories.unneeded import Unneeded
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit
 from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
@@ -31,6 +32,7 @@ class DirectoryHandler:
     def __init__(self, shared: Directories) -> None:
         self._context = shared.context
         self._shared = shared
+        self._unneeded = Unneeded(shared.context)
 
     def handle(self, connection: LocalConnection, _: GetTree, fds: list[int]) -> None:
         """Begin a session; owns ``fds``."""
@@ -101,8 +103,8 @@ class DirectoryHandler:
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
-            directory = await without_unneeded(self._context, opened, user, directory)
-            return await DirectoryGet(self._shared, channel, opened, user, directory).run()
+            async with self._unneeded.left_out(opened, user, directory) as needed:
+                return await DirectoryGet(self._shared, channel, opened, user, needed).run()
         except SwarmcacheError as error:
             return Fallback(str(error), reason_code=error.reason_code), b""
         except Exception as error:

@@ -30,7 +30,7 @@ from swarmcache.storage.directories.records.record import (
 )
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
-from swarmcache.storage.directories.user_files import is_directory
+from swarmcache.storage.directories.unneeded import globs_with_copy
 from swarmcache.storage.fs.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
@@ -153,13 +153,13 @@ class DirectoryStore:
         found = self.find(directory_id(user, source.root))
         return [] if found is None else found[1].record.writable
 
-    def has_directory(self, paths: Sequence[bytes], user: User) -> bool:
-        """Whether any of these source paths is a real directory among the user's copies."""
+    def globs_without_copy(self, root: bytes, globs: Sequence[bytes], user: User) -> list[bytes]:
+        """The globs that match none of the user's copies below a source directory."""
+        cached: set[bytes] = set()
         for disk in self.disks():
             with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
-                if any(is_directory(files.status(path)) for path in paths):
-                    return True
-        return False
+                cached |= globs_with_copy(files, root, globs)
+        return [glob for glob in globs if glob not in cached]
 
     def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
         """The user's cached directory whose copy is at this path. Does not block."""

@@ -1,0 +1,19 @@
+"""The entries that a scan leaves out. The client's scanner and the daemon must agree on them."""
+
+from __future__ import annotations
+
+from swarmcache.base.globs import Globs
+from swarmcache.core.run.mount_policy import is_among_packages
+
+
+def is_unneeded(globs: Globs, root: bytes, name: bytes) -> bool:
+    """Whether an entry of a directory becomes a link to the original.
+
+    A package with such a link cannot be mounted, and many packages have a ``data`` or ``logs``. So
+    among packages, only an absolute glob counts.
+    """
+    if not globs.match(root, name):
+        return False
+
+    path = root + b"/" + name
+    return globs.match_path(path) or not is_among_packages(path)
