@@ -22,9 +22,13 @@ def was_written(status: os.stat_result) -> bool:
 
 
 def is_alike(copy: os.stat_result, source: os.stat_result) -> bool:
-    """Whether size and mtime agree. The cache disk may store whole seconds only."""
-    mtimes_ns = (source.st_mtime_ns, source.st_mtime_ns // 10**9 * 10**9)
-    return copy.st_size == source.st_size and copy.st_mtime_ns in mtimes_ns
+    """Whether size and mtime agree."""
+    return copy.st_size == source.st_size and has_mtime_of(copy, source)
+
+
+def has_mtime_of(copy: os.stat_result, source: os.stat_result) -> bool:
+    """Whether the mtimes agree. The cache disk may store whole seconds only."""
+    return copy.st_mtime_ns in (source.st_mtime_ns, source.st_mtime_ns // 10**9 * 10**9)
 
 
 def user_directory_of(directory: bytes) -> bytes:

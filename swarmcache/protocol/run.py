@@ -65,6 +65,28 @@ class Input(msgspec.Struct, frozen=True):
         return f"--{'data' if self.kind is Kind.DATA else 'extract'} {self.name}"
 
 
+class Mount(msgspec.Struct, tag=True):
+    """A copy that is mounted over its original, or is to be."""
+
+    point: bytes  # a real path, once it is mounted
+    source: bytes  # the path under which the original was cached
+    copy: bytes
+    disk: bytes  # the user's directory in the cache that has the copy
+    size_bytes: int = 0
+    mtime_ns: int = 0  # of the original, like the mode
+    mode: int = 0
+    is_whole: bool = False  # it is a directory
+    originals: list[bytes] = []  # the names in that directory whose originals are mounted back
+
+
+class Link(msgspec.Struct, tag=True):
+    """The link of the input with this index, which leads to a copy on a ``Mount.disk``."""
+
+    index: int
+    copy: bytes
+    disk: bytes
+
+
 class Message(msgspec.Struct, tag_field="swarmcache", tag=True):
     """Base class."""
 
@@ -83,6 +105,15 @@ class Options(msgspec.Struct):
     extract_limit_bytes: int | None = None
     logs: list[bytes] = []
     no_wait: bool = False
+    exclude: list[bytes] = []
+    working_directory: bytes = b""  # to which the globs may be relative
+    recent_work: list[bytes] = []  # the entries of projects that the coordinator has found to be so
+
+    def is_project(self, directory: bytes) -> bool:
+        """Whether recent work stays the original in the mounted directory with this real path."""
+        if self.exclude or self.writable:  # the user has said what the job writes
+            return False
+        return (self.working_directory + b"/").startswith(directory + b"/")
 
     def awaits(self, each: Input) -> bool:
         """Whether the command starts only once this input is cached."""
@@ -183,7 +214,12 @@ class Heartbeat(Message):
 
 
 class Stop(Message):
-    """Clean up now. If stdin ends without this, an agent waits for the job's processes."""
+    """Clean up now. If stdin ends without this, an agent waits for the job's processes.
+
+    ``comparer``: the one host that first looks for changes to the originals of its mounts.
+    """
+
+    comparer: str = ""
 
 
 class Hello(Message):
@@ -257,6 +293,10 @@ class Repeated(Message):
     """A fetcher has asked for its copies again. The daemon counts hits, but the job had none."""
 
     size_bytes: int
+
+
+class Mounted(Message):
+    """The job sees read-only copies on this node."""
 
 
 class Unusable(Message):
@@ -337,7 +377,7 @@ class Exited(Message):
 
 Order = Join | Activate | Started | Heartbeat | Stop
 _StartReport = Hello | Probed | Chosen | Serving
-_InputReport = Linked | Storing | Fetching | Cached | Repeated | Unusable | Unfit
+_InputReport = Linked | Storing | Fetching | Cached | Repeated | Mounted | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
 Report = _StartReport | _InputReport | Ready | Reply | Alive | Problem | _EndReport
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import select
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -62,6 +62,17 @@ def send_reply(reply: bytes) -> None:
 
 def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
     send(Problem(text, fatal, kind))
+
+
+def listed(paths: Sequence[bytes], named_max: int = 4) -> str:
+    """The first paths and the number of the others, for a problem's text."""
+    named = list(paths[:named_max])
+    while len(named) > 1 and sum(map(len, named)) > _TEXT_MAX_BYTES // 2:  # room for the cause
+        named.pop()
+
+    text = ", ".join(map(os.fsdecode, named))
+    others = len(paths) - len(named)
+    return f"{text} and {others:,} more" if others else text
 
 
 def _shorten(report: Problem | Unusable | Unfit | Unsaved) -> None:

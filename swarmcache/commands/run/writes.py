@@ -54,7 +54,7 @@ class Writes:
     def examine_processes(self, sources: Iterable[bytes]) -> None:
         """A working directory, or a file that is open for writing, stays the original."""
         by_real_path = {os.path.realpath(each): each for each in sources}
-        for path in set(_paths_to_be_written()):
+        for path in {*_working_directories(), *paths_open_for_writing()}:
             for top in with_ancestors(path):
                 if top in by_real_path:
                     self._add(by_real_path[top] + path[len(top) :])
@@ -94,12 +94,17 @@ class Writes:
             path = path.rpartition(b"/")[0]
 
 
-def _paths_to_be_written() -> Iterator[bytes]:
-    """The link of a descriptor in /proc has the access mode as its permissions."""
+def _working_directories() -> Iterator[bytes]:
     for process in processes_of(os.geteuid()):
         with suppress(OSError):
             yield os.readlink(b"/proc/%d/cwd" % process.pid)
+
+
+def paths_open_for_writing() -> Iterator[bytes]:
+    """The files that this user's processes have opened for writing."""
+    for process in processes_of(os.geteuid()):
+        with suppress(OSError):
             for fd in list(os.scandir(b"/proc/%d/fd" % process.pid)):
-                with suppress(OSError):
+                with suppress(OSError):  # the link's permissions are the descriptor's access mode
                     if fd.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
                         yield os.readlink(fd)

@@ -67,6 +67,7 @@ class _Node:
     silent_beats: int = 0
     launched: bool = False
     fetches: bool = False
+    has_mounts: bool = False
     ready: bool = False
     exited: bool = False
     output: str = ""
@@ -133,7 +134,7 @@ class Coordinator:
             case events.StopWanted():
                 self.phase, self._at_once, self._tell_s = Phase.CLEANING, event.at_once, math.inf
                 self._clean_up_ends_s, self._trial = now_s + STOP_MAX_S, None
-                orders = self._to_all(messages.Stop()) if event.at_once else []
+                orders = self._to_all(messages.Stop(self._comparer())) if event.at_once else []
                 return [*orders, *self._to_all(None), *([] if event.wait else self._end(now_s))]
 
     def wake_at_s(self) -> float | None:
@@ -164,6 +165,14 @@ class Coordinator:
     @property
     def has_daemons(self) -> bool:
         return any(node.ready and not node.failure for node in self._nodes)
+
+    @property
+    def has_mounts(self) -> bool:
+        return any(node.has_mounts for node in self._nodes)
+
+    def _comparer(self) -> str:
+        """The node that compares the mounted files with their originals, on behalf of all."""
+        return next((node.name for node in self._nodes if node.has_mounts and node.is_running), "")
 
     def activation(self) -> bytes | None:
         """The reply to ``ActivationWanted``; None until it is whole. Raises LocalError."""
@@ -357,6 +366,8 @@ class Coordinator:
                 node.inputs.waiting_for = message.waiting_for
                 node.advanced_s = now_s if message.advanced else node.advanced_s
                 node.fetches = self._fetching = True
+            case messages.Mounted():
+                node.has_mounts = True
             case messages.Unfit():
                 node.inputs.unfit = message.text
             case messages.Unusable():

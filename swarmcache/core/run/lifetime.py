@@ -29,6 +29,7 @@ class Lifetime:
     terminated: bool = False
     stdin_ended: bool = False
     stopped: bool = False
+    is_comparer: bool = False  # see ``Stop``
 
     def is_over(self, now_s: float, job_has_process: Callable[[], bool]) -> bool:
         silent = self.terminated and now_s > self.heard_s + SILENCE_MAX_S

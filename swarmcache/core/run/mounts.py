@@ -17,24 +17,30 @@ MOUNTS_MAX = 20_000  # for a job; a container's binds multiply them, and Linux a
 
 @dataclass(slots=True)
 class Directory:
-    """``files``: those directly in it. ``links``: the symbolic links at any depth.
-
-    ``blocked``: neither it nor its parents can be mounted whole.
-    """
+    """A directory of a copy. ``choose`` passes ``blocked`` and ``has_links`` on to its parents."""
 
     path: bytes
-    files: int = 0
-    links: int = 0
-    blocked: bool = False
+    files: int = 0  # those directly in it that may be mounted
     children: list[Directory] = field(default_factory=list)
+    blocked: bool = False  # it cannot be mounted whole
+    has_links: bool = False
+    one_mount: bool = False  # it is mounted whole or not at all
+    is_named: bool = False  # it has its own ``--mount``, and so its own budget
+
     whole: bool = False
     mounts: int = 0
 
+    @property
+    def has_singles(self) -> bool:
+        """Whether it has files that are mounted singly, provided that it is visible."""
+        return self.files > 0 and not (self.whole or self.one_mount)
+
     def visible(self) -> Iterator[Directory]:
-        """This directory and those below, except for the ones inside a whole one."""
+        """This directory and those below, except for the ones inside a single mount."""
         yield self
-        for child in () if self.whole else self.children:
-            yield from child.visible()
+        if not (self.whole or self.one_mount):
+            for child in self.children:
+                yield from child.visible()
 
 
 def choose(directory: Directory, budget: int = BUDGET, *, is_top: bool = True) -> None:
@@ -44,19 +50,29 @@ def choose(directory: Directory, budget: int = BUDGET, *, is_top: bool = True) -
     their results, gives up small ones too.
     """
     for child in directory.children:
-        choose(child, budget, is_top=False)
-    directory.blocked |= any(child.blocked for child in directory.children)
+        choose(child, budget, is_top=child.is_named)
+        directory.blocked |= child.blocked
+        directory.has_links |= child.has_links
+
+    if directory.one_mount:
+        directory.whole = not directory.blocked
+        directory.mounts = int(directory.whole)
+        return
+
     least = 1 if is_top or directory.blocked else budget // 3
-    directory.mounts = directory.files + fit(directory.children, budget - directory.files, least)
+    unnamed = [child for child in directory.children if not child.is_named]
+    directory.mounts = directory.files + fit(unnamed, budget - directory.files, least)
     if directory.mounts > budget and not directory.blocked:
-        directory.whole, directory.mounts = True, 1
+        directory.whole = True
+        directory.mounts = 1
 
 
 def fit(directories: Sequence[Directory], budget: int, least: int = 1) -> int:
     """Make whole the largest with more than ``least`` mounts, until all fit. Returns the mounts."""
-    mounts = sum(each.mounts for each in directories)
-    for each in sorted(directories, key=lambda each: (-each.mounts, each.path)):
-        if mounts > budget and each.mounts > least and not each.blocked:
-            mounts -= each.mounts - 1
-            each.whole, each.mounts = True, 1
+    mounts = sum(directory.mounts for directory in directories)
+    for directory in sorted(directories, key=lambda directory: (-directory.mounts, directory.path)):
+        if mounts > budget and directory.mounts > least and not directory.blocked:
+            mounts -= directory.mounts - 1
+            directory.whole = True
+            directory.mounts = 1
     return mounts

@@ -30,7 +30,8 @@ int main(int count, char **words) {
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with site_with(2, tmp_path_factory.mktemp("site")) as site:
+    # A requeued job waits until its credential has expired.
+    with site_with(2, tmp_path_factory.mktemp("site"), AuthInfo="cred_expire=20") as site:
         yield site
 
 
@@ -89,3 +90,50 @@ def test_cp_gives_no_other_group_the_access_of_one_that_it_cannot_keep(site, fil
     done = site.shell(f"swarmcache run --mount {file} swarmcache cp {file} {result}")
 
     assert "the group could not be kept" in done.stderr and result.stat().st_mode & 0o777 == 0o600
+
+
+# Each attempt trains for three steps. The first rank saves, and keeps the last two checkpoints.
+TRAIN = """
+import os, pathlib, shutil, toy
+checkpoints = pathlib.Path("ckpt")
+first = 3 * int(os.environ.get("SLURM_RESTART_COUNT", 0))
+copies = [bool(os.statvfs(path).f_flag & os.ST_RDONLY) for path in (toy.__file__, "data/shard")]
+print("from", first, "on", os.uname().nodename, len(open("data/shard", "rb").read()), copies)
+for step in range(first, first + 3) if os.environ["SLURM_PROCID"] == "0" else ():
+    assert step == 0 or (checkpoints / "last").read_text() == str(step - 1)
+    (checkpoints / f"step{step}").mkdir(parents=True)
+    for name in (f"step{step}/weights", "new"):
+        (checkpoints / name).write_text(str(step))
+    (checkpoints / "new").replace(checkpoints / "last")
+    for old in sorted(checkpoints.glob("step*"))[:-2]:
+        shutil.rmtree(old)
+    with open("metrics", "a") as file:
+        file.write(str(step))
+"""
+
+
+def test_a_requeued_job_resumes_in_its_mounted_project(site):
+    project = site.shared / "project"
+    setup = site.shell(
+        f"""set -e; mkdir -p {project}/data; cd {project}; head -c 2000000 /dev/urandom >data/shard
+        python -m venv --without-pip .venv; cd .venv/lib/*/site-packages
+        mkdir toy; echo pass >toy/__init__.py; python -m compileall -q ."""
+    )
+    assert setup.returncode == 0, setup.stderr
+    (project / "train.py").write_text(TRAIN)
+    attempt = (
+        'srun .venv/bin/python train.py; echo trained; [ "$SLURM_RESTART_COUNT" ] || exec sleep 600'
+    )
+    script = f"swarmcache run --mount . --mount data -- bash -c '{attempt}'; echo done $?"
+    job, output = site.submit(script, f"--chdir={project}", "--requeue", "--open-mode=append")
+    wait_for_text(output, "trained")
+
+    assert site.shell(f"scontrol requeue {job}").returncode == 0
+
+    text = wait_for_text(output, "done 0")
+    site.wait_until_clean()
+    assert sorted(re.findall("^from .*", text, re.MULTILINE)) == [
+        f"from {step} on node{node} 2000000 [True, True]" for step in (0, 3) for node in (1, 2)
+    ]
+    assert sorted(os.listdir(project / "ckpt")) == ["last", "step4", "step5"]
+    assert (project / "metrics").read_text() == "012345"

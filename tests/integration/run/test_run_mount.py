@@ -43,6 +43,13 @@ def crowd(directory):
     put(directory, *(f"{number}.jpg" for number in range(BUDGET + 1)))
 
 
+def age(*tops):
+    """Make these entries and all below them too old to count as recent work."""
+    for top in tops:
+        for path in (top, *top.rglob("*")):
+            os.utime(path, (10**9, 10**9), follow_symlinks=False)
+
+
 def originals_under(directory, *options, **keywords):
     """Check that a job sees all files below `nfs` as they are. Returns the unmounted ones."""
     command = [sys.executable, "-IS", "-c", LIST]
@@ -120,6 +127,7 @@ def test_what_a_job_must_write_or_cannot_copy_stays_the_original(tmp_path):
 def test_new_files_reach_the_source_and_other_writes_fail(tmp_path):
     crowd(tmp_path / "nfs/many")
     put(tmp_path / "nfs", "few/a")
+    age(tmp_path / "nfs")
     before = (tmp_path / "nfs/few/a").read_bytes()
     script = """echo 1 >../new; echo 2 >../few/new
     for each in 'echo >new' 'echo >>0.jpg' 'echo >../few/a' 'mv ../new ../few/a' 'rm ../few/a'
@@ -198,13 +206,23 @@ with swarmcache.hold("nfs/a").check() as path:
     assert (nfs / "b").read_bytes() == (nfs / "a").read_bytes()
 
 
-def test_cp_keeps_the_mode_of_a_private_original_and_run_warns_of_other_tools(tmp_path):
+def test_cp_keeps_the_mode_of_a_private_original_and_run_warns_of_other_tools(tmp_path, node):  # noqa: F811
+    """Only a permanent daemon's copies lack their originals' modes."""
     crowd(tmp_path / "nfs/many")
     put(tmp_path, "nfs/records", size=LARGE)
     (tmp_path / "nfs").chmod(0o755)
     (tmp_path / "nfs/records").chmod(0o640)
 
-    done = run(tmp_path, "--mount=nfs", "swarmcache", "cp", "nfs/records", "nfs/many/0.jpg", ".")
+    done = run(
+        tmp_path,
+        "--mount=nfs",
+        "swarmcache",
+        "cp",
+        "nfs/records",
+        "nfs/many/0.jpg",
+        ".",
+        socket=node.socket,
+    )
 
     assert [(tmp_path / it).stat().st_mode & 0o777 for it in ("records", "0.jpg")] == [0o640, 0o600]
     assert "nfs/records as readable by all" in done.stderr

@@ -12,7 +12,7 @@ from tests.support.tutorial import ON_ONE_MACHINE, follow
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("user_namespaces")
-def test_the_tutorial_gives_its_output_on_one_machine(tmp_path):
+def test_the_tutorial_gives_its_output_on_one_machine_also_when_repeated(tmp_path):
     env = {
         "PATH": f"{Path(SWARMCACHE).parent}:{os.defpath}",
         "SWARMCACHE_SOCKET": str(tmp_path / "no-daemon"),
@@ -22,4 +22,5 @@ def test_the_tutorial_gives_its_output_on_one_machine(tmp_path):
         words = ["bash", "-c", script]
         return subprocess.run(words, env=env, capture_output=True, text=True, check=False)
 
-    follow(ON_ONE_MACHINE, tmp_path, shell)
+    for _ in range(2):
+        follow(ON_ONE_MACHINE, tmp_path, shell)

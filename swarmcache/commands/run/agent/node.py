@@ -12,6 +12,7 @@ from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DI
 from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
 from swarmcache.commands.run.agent.saving import save_added_files
 from swarmcache.commands.run.agent.server_process import ServerProcess
+from swarmcache.commands.run.agent.watcher_process import WatcherProcess
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.running_daemon import (
     UNCOVERED,
@@ -47,6 +48,7 @@ class Node:
         self._links = make_links(plan, parents, stack)
         send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: ServerProcess | None = None
+        self._watcher: WatcherProcess | None = None
         self._shared: NodeCache | None = None
         self._is_guest = False  # it has begun with another job's daemon
         self._caches: list[bytes] = []
@@ -102,7 +104,10 @@ class Node:
             plan = self._plan
             order = messages.Fetch(plan.options, self._links, plan.editable, self.has_daemon)
             self.fetcher.start(order)
+            self._watcher = WatcherProcess(order)
         self.fetcher.advance()
+        if self._watcher is not None:
+            self._watcher.advance()
         if self._shared is not None and self.fetcher.done and not had_fetched:
             self._shared.settle()
 
@@ -143,9 +148,11 @@ class Node:
             self._caches.append(cache)
             send(messages.Storing(cache))
 
-    def stop(self, wait_max_s: float) -> None:
+    def stop(self, wait_max_s: float, *, compare_originals: bool) -> None:
         """The daemon serves until the added files are saved."""
         self.fetcher.close()
+        if self._watcher is not None:
+            self._watcher.close(compare_originals=compare_originals)
         search = Search(self.fetcher.copies, self._links, self._editable, self._began_ns)
         save_added_files(self._plan, search, self._environ, self._on_saved, self._watch_daemon)
         if self._is_guest:

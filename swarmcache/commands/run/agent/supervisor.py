@@ -64,7 +64,8 @@ def main() -> None:
         if plan.daemons and not node.has_daemon and not plan.options.hands_over:
             return
         lifetime = _supervise(plan, node, unread)
-        node.stop(_SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S)
+        wait_max_s = _SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S
+        node.stop(wait_max_s, compare_originals=lifetime.is_comparer and not lifetime.terminated)
     if node.server is not None:
         node.server.wait_for_tracker()
 
@@ -96,7 +97,9 @@ def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
                 from swarmcache.commands.run.node_activation import start_activation
 
                 start_activation(order.request, plan.working_directory)
-            lifetime.stopped |= isinstance(order, messages.Stop)
+            elif isinstance(order, messages.Stop):
+                lifetime.stopped = True
+                lifetime.is_comparer = order.comparer == socket.gethostname()
         if not lifetime.terminated and signal.SIGTERM in signal.sigpending():
             lifetime.terminated = True
             send(messages.Terminated())

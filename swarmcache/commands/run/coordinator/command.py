@@ -9,7 +9,6 @@ import typer
 from swarmcache.commands.options import (
     ExtractLimitOption,
     MaxStaleOption,
-    WritableOption,
     execute,
     timeout_option,
 )
@@ -80,7 +79,28 @@ MountOption = Annotated[
         metavar="PATH",
         show_default=False,
         help="Cache this file, directory, Python environment, prefix, pattern, bundle or hf://"
-        " name, and mount the copy read-only at the original path. May be repeated.",
+        " name, and mount the copy read-only at the original path. In a directory that contains the"
+        " current one, your recent work stays the original unless you give --exclude or --writable."
+        " May be repeated.",
+    ),
+]
+ExcludeOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="GLOB",
+        show_default=False,
+        help="Leave this path, or the matching files and directories, out of --mount. They are not"
+        " copied, and the job reads and writes the originals. May be repeated.",
+    ),
+]
+WritableOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="GLOB",
+        show_default=False,
+        help="Let the job write this path or the matching files. With --mount this is --exclude:"
+        " writes change the originals. With --data and --extract they change private copies. May be"
+        " repeated.",
     ),
 ]
 NoWaitOption = Annotated[
@@ -122,6 +142,7 @@ ExtractOption = Annotated[
 def run(
     command: CommandArgument,
     mount: MountOption = None,
+    exclude: ExcludeOption = None,
     env: EnvOption = None,
     data: DataOption = None,
     extract: ExtractOption = None,

@@ -27,7 +27,7 @@ from swarmcache.commands.run.coordinator.containers import bind_variables
 from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
 from swarmcache.commands.run.coordinator.launcher import Launcher
-from swarmcache.commands.run.coordinator.resolving import resolved
+from swarmcache.commands.run.coordinator.resolving import recent_work, resolved
 from swarmcache.commands.run.coordinator.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.coordinator.swarm import Swarm
 from swarmcache.commands.run.inputs import absolute, bypassed, parse_inputs
@@ -50,12 +50,17 @@ from swarmcache.core.run.coordinator import Coordinator
 from swarmcache.protocol.run import Input, Kind, Options, Plan
 
 START_TIMEOUT_S = 60.0
+_READ_ONLY_HINT = (
+    "mounted files are read-only: if the command failed with 'Read-only file system' or 'Device or"
+    " resource busy', name all that it writes with --writable PATH"
+)
 
 
 def prepare_run(
     command: list[str],
     *,
     mount: list[str] | None = None,
+    exclude: list[str] | None = None,
     env: list[str] | None = None,
     data: list[str] | None = None,
     extract: list[str] | None = None,
@@ -76,6 +81,12 @@ def prepare_run(
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
     options.no_wait = no_wait
+    if exclude and not mount:
+        raise BadOption("--exclude", "needs --mount")
+    if "" in (exclude or ()):
+        raise BadOption("--exclude", "is empty")
+    options.exclude = list(map(os.fsencode, exclude or ()))
+    options.working_directory = _working_directory()
     for fd in (1, 2) if mount else ():
         with suppress(OSError):
             options.logs.append(os.readlink(b"/proc/self/fd/%d" % fd))
@@ -143,6 +154,8 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
                 own = _own_variables(plan, launchers, began_s)
                 words, context = _hand_over(command, plan, swarm, context, own, stack)
                 ending = job.run_job(words, context, swarm.served_in_thread)
+                if ending.status > 0 and not ending.terminated and swarm.state.has_mounts:
+                    report(_READ_ONLY_HINT)
         finally:
             # The scheduler ends what the command has left behind only once this process has exited.
             left_behind = (
@@ -310,7 +323,9 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
         name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
         job=job_of(os.environ),
         secret=os.urandom(32).hex().encode(),
-        options=msgspec.structs.replace(options, inputs=resolved(options.inputs)),
+        options=msgspec.structs.replace(
+            options, inputs=resolved(options.inputs), recent_work=recent_work(options)
+        ),
         alone=sum(len(launcher.nodes) for launcher in launchers) == 1,
         environ=[
             (variable, value)

@@ -11,10 +11,14 @@ _COMPILED_SHARE_MIN = 0.1
 
 def lack_of_bytecode(copy: bytes, source: bytes) -> str:
     """A warning for the environment with this copy, or ""."""
-    packages = glob.glob(glob.escape(copy) + b"/lib/python*/site-packages/*/__init__.py")
-    compiled = sum(os.path.isdir(os.path.dirname(each) + b"/__pycache__") for each in packages)
-    if compiled >= _COMPILED_SHARE_MIN * len(packages) or os.environ.get("PYTHONPYCACHEPREFIX"):
+    if os.environ.get("PYTHONPYCACHEPREFIX"):
         return ""
+
+    packages = glob.glob(glob.escape(copy) + b"/lib/python*/site-packages/*/__init__.py")
+    compiled = sum(os.path.isdir(os.path.dirname(init) + b"/__pycache__") for init in packages)
+    if compiled >= _COMPILED_SHARE_MIN * len(packages):
+        return ""
+
     return (
         f"{os.fsdecode(source)!r} has no bytecode, so jobs compile its modules again and again:"
         " run 'uv sync --compile-bytecode' or 'python -m compileall' on it once"

@@ -21,6 +21,7 @@ class JobInput:
     is_awaited: bool
     members: list[bytes] = field(default_factory=list)  # the files of a prefix
     copy: Answer | None = None  # of a prefix, that of its first cached member
+    is_searched: bool = False  # for matches of ``--exclude`` and ``--writable``
     writes: Writes | None = None  # those of the running job, during a guarded round
 
     @property

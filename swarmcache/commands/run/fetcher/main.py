@@ -15,12 +15,13 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.base.job_mounts import RECORD
+from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.linking import Linking
 from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.requests import Requests
 from swarmcache.commands.run.fetcher.round import Context, Round
+from swarmcache.commands.run.mounts import namespace
 from swarmcache.commands.run.processes import become_idle, die_with
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.writes import FILE_CLOCK_LAG_S
@@ -37,12 +38,13 @@ class _Fetcher:
     def __init__(self, order: Fetch, agent_began_s: float) -> None:
         self._events: queue.SimpleQueue[rounds.Event[JobInput]] = queue.SimpleQueue()
         reporter = Reporter(has_daemon=order.has_daemon)
-        records = (it for it in order.directories if os.path.islink(it + b"/" + RECORD.encode()))
+        exclusions = Exclusions(order.options)
         self._context = Context(
             order=order,
             began_ns=time.time_ns(),
-            namespace=next(records, b""),
-            requests=Requests(order, agent_began_s),
+            namespace=namespace.find(order.directories),
+            exclusions=exclusions,
+            requests=Requests(order, exclusions, agent_began_s),
             reporter=reporter,
             linking=Linking(order, reporter),
             post=self._events.put,
@@ -69,7 +71,7 @@ class _Fetcher:
 
     def _is_usable(self, job_input: JobInput) -> bool:
         if job_input.is_mount:  # the agent has reported a lack of the namespace
-            return bool(self._context.namespace)
+            return self._context.namespace is not None
 
         problem = job_input.examine()
         if problem:
@@ -98,11 +100,17 @@ class _Fetcher:
                 if effect.last:
                     self._events.put(rounds.Switched())
             case rounds.CloseRound():
+                self._report_unmatched_globs()
                 self._events.put(self._round.close())
             case rounds.ReportReady():
                 self._report_ready(effect)
             case rounds.ReportRecovery():
                 send_problem("the missing copies have arrived, and the job uses them from now on")
+
+    def _report_unmatched_globs(self) -> None:
+        if self._inputs and all(job_input.is_searched for job_input in self._inputs):
+            for warning in self._context.exclusions.unmatched():
+                send_problem(warning)
 
     def _report_ready(self, effect: rounds.ReportReady) -> None:
         if effect.more_to_come:

@@ -2,91 +2,262 @@
 
 from __future__ import annotations
 
+import errno
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 
-from swarmcache.base.job_mounts import read_points
+from swarmcache.base.globs import literal_start
+from swarmcache.base.job_mounts import add_points, read_points
 from swarmcache.base.procfs import read_mountinfo
-from swarmcache.client.answers import Answer
+from swarmcache.client.answers import Answer, MountedAnswer
+from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
-from swarmcache.commands.run.mounts import namespace
-from swarmcache.commands.run.mounts.mounter import Mounter
-from swarmcache.commands.run.mounts.sources import Sources, matches_of
+from swarmcache.commands.run.fetcher.requests import Query
+from swarmcache.commands.run.mounts.mounter import Mounter, Outcome
+from swarmcache.commands.run.mounts.namespace import Namespace
+from swarmcache.commands.run.mounts.projects import Projects
+from swarmcache.commands.run.mounts.sources import Sources, matches_of, outermost
 from swarmcache.commands.run.mounts.table import Table
-from swarmcache.core.run.mounts import MOUNTS_MAX
+from swarmcache.commands.run.mounts.tree import Job, Tree
+from swarmcache.commands.run.reports import listed, send, send_problem
+from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.snapshot import Snapshot
+from swarmcache.core.run import retries
+from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
+from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
+from swarmcache.protocol.run import Kind, Mount, Mounted, Options
 
-# Caches paths, except for these subdirectories.
-Get = Callable[[list[bytes], list[bytes]], Iterable[Answer]]
+_RECENT_NAMED_MAX = 12
 
 
 class Mounting:
-    """Call ``fetch``, and then ``mount`` once the other threads are idle, since it forks."""
+    """The mounts of one round. Call ``fetch``, and ``mount`` once the other threads are idle."""
 
-    def __init__(self, table: Table, get: Get, warn: Callable[[str], None]) -> None:
-        self._table, self._get, self._warn = table, get, warn
+    def __init__(
+        self,
+        options: Options,
+        job: Job,
+        get: Callable[[Query], list[Answer]],
+        warn: Callable[[str], None],
+    ) -> None:
+        self.is_complete = True  # all paths are cached
+        self._working_directory = options.working_directory
+        self._job = job
+        self._get = get
+        self._warn = warn
+        self._table = Table()
         self._sources = Sources()
 
+        all_paths = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
+        self._projects = Projects(options, lambda: self._expand(all_paths))
+
+    # --- caching ---------------------------------------------------------------------------------
+
     def fetch(self, paths: Sequence[bytes]) -> None:
-        """Raises OSError, SwarmcacheError."""
-        sources = self._sources
+        """Cache the paths, and plan their mounts. Raises OSError, SwarmcacheError."""
+        sources = self._sources = self._expand(paths)
+        exclusions = self._job.exclusions
+        self._fetch_outermost(
+            [path for path in sources.files if not exclusions.excludes_file(path)],
+            [path for path in sources.directories if not exclusions.excludes_path(path)],
+        )
+
+        for library in outermost(sources.libraries, self._table.roots):
+            if library not in self._table.roots and not exclusions.excludes_path(library):
+                self._fetch(Query(Kind.MOUNT, [library], unneeded=sources.libraries[library]))
+
+        further = self._table.settle()
+        while further:
+            self._fetch_outermost([], further)
+            further = self._table.settle()
+
+    def _expand(self, paths: Sequence[bytes]) -> Sources:
+        sources = Sources()
         for path in paths:
-            found = [] if os.path.lexists(path) else neighbours.members_of(path) or matches_of(path)
+            matches = []
+            if not os.path.lexists(path):
+                matches = neighbours.members_of(path) or matches_of(path)
+
             try:
-                sources.add(found or [path])
+                sources.add(matches or [path])
             except SourceUnreadable as error:
                 self._warn(f"{os.fsdecode(path)!r}: {error}")
-        sources.drop_nested()
-        if len(sources.files) > MOUNTS_MAX:
+        return sources
+
+    def _fetch_outermost(self, files: list[bytes], directories: list[bytes]) -> None:
+        """Cache the paths that are in no other. If one fails, those in it may still fit."""
+        outer_files = outermost(files, directories)
+        outer_directories = outermost(directories, directories)
+        if len(outer_files) > MOUNTS_MAX:
             self._warn(f"only the first {MOUNTS_MAX:,} files are mounted: name their directory")
-        self._fetch([*sources.files[:MOUNTS_MAX], *sources.directories], [])
-        for library, unneeded in sources.libraries.items():
-            self._fetch([library], unneeded)
-        while further := self._table.settle():
-            self._fetch(further, [])
-        if self._table.noexec:
+
+        paths = [*outer_files[:MOUNTS_MAX], *outer_directories]
+        excluded = {root: self._not_to_copy(root) for root in outer_directories}
+        refused = self._fetch(Query(Kind.MOUNT, paths, excluded=excluded))
+
+        for root in refused.intersection(outer_directories):
+            inner_files = [path for path in files if is_within(path, root)]
+            inner_directories = [path for path in directories if path.startswith(root + b"/")]
+            self._fetch_outermost(inner_files, inner_directories)
+
+    def _not_to_copy(self, root: bytes) -> list[bytes]:
+        """Globs of what stays the original. Without any, the scan is that of a plain ``get``."""
+        globs = [*self._job.exclusions.globs, *self._projects.unneeded(root)]
+        if os.path.lexists(os.path.join(root, GIT)):
+            globs.insert(0, GIT)
+        return [glob for glob in globs if _may_match_in(root, glob)]
+
+    def _fetch(self, query: Query) -> set[bytes]:
+        """Add the copies to the table, and return the paths that a retry would not bring."""
+        refused = set()
+        answers = self._get(query) if query.paths else []
+        for path, answer in zip(query.paths, answers, strict=True):
+            # Not those of a directory: an entry that is not cached simply stays the original.
+            for complaint in Answer.complaints(answer):
+                self._warn(complaint)
+
+            if answer.cached:
+                self._add(path, answer)
+            else:
+                self.is_complete = False
+                if answer.reason_code not in retries.TRANSIENT:
+                    refused.add(path)
+        return refused
+
+    def _add(self, path: bytes, answer: Answer) -> None:
+        copy = os.path.realpath(answer.copy_path)
+        if isinstance(answer, MountedAnswer):  # by a ``run`` around this one
+            return
+
+        if isinstance(answer, DirectoryAnswer):
+            self._add_directory(path, answer)
+        elif os.path.isdir(copy):
+            self._warn(f"{answer.asked!r} is cached only file by file; using the original path")
+        elif not (_is_database(copy) and neighbours.journal_of(path)):
+            self._table.add_file(path, copy)
+
+    def _add_directory(self, root: bytes, answer: DirectoryAnswer) -> None:
+        is_library = root in self._sources.libraries and root not in self._sources.directories
+        budget = 0 if is_library else BUDGET  # no job writes into a library
+        tree = self._plan(root, answer, budget)
+
+        # A directory can be mounted whole only if its copy has a mount point for each original.
+        if tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET:
+            excluded = {root: self._projects.unneeded(root)}
+            (complete,) = self._get(Query(Kind.MOUNT, [root], excluded=excluded))
+            if isinstance(complete, DirectoryAnswer):
+                tree = self._plan(root, complete, budget)
+
+        self._table.add_tree(tree, is_library=is_library)
+        for prefix in self._sources.environments:
+            warning = is_within(prefix, root) and lack_of_bytecode(tree.copy_of(prefix), prefix)
+            if warning:
+                self._warn(warning)
+
+    def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
+        tree = Tree(root, os.path.realpath(answer.copy_path), Snapshot(answer.snapshot), self._job)
+        tree.judge(self._projects.project_of(tree))
+        choose(tree.top, budget)
+        return tree
+
+    # --- mounting --------------------------------------------------------------------------------
+
+    def mount(self, namespace: Namespace) -> list[Mount]:
+        """Make the planned mounts, and return those that have succeeded. Raises OSError."""
+        earlier_points = read_points(namespace.directory)
+        planned = [mount for mount in self._table.mounts() if mount.point not in earlier_points]
+        room = max(0, MOUNTS_MAX - len(earlier_points))
+        try:
+            outcome = Mounter(namespace, earlier_points, self._job.is_written).mount(planned[:room])
+        except OSError as error:
+            self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
+            return []
+
+        points = {mount.point: mount.mode for mount in outcome.mounted}
+        points |= {root + b"/": 0 for root in self._table.roots}
+        add_points(namespace.directory, points)
+        _keep_automounts(points)
+
+        self._report_originals(outcome, beyond_limit=planned[room:])
+        self._report_recent_work()
+        self._report_mounts(outcome)
+        return outcome.mounted
+
+    def _report_originals(self, outcome: Outcome, beyond_limit: list[Mount]) -> None:
+        by_cause: dict[str, list[bytes]] = defaultdict(list)
+        by_cause["changed since it was copied"] = outcome.changed
+        by_cause["its copy cannot be mounted as a whole"] = self._table.unmountable
+        by_cause[f"a job has at most {MOUNTS_MAX:,} mounts"] = [
+            mount.point for mount in beyond_limit
+        ]
+        for path, number in outcome.failed:
+            if number != errno.ENOENT:  # the original is gone
+                by_cause[os.strerror(number)].append(path)
+
+        for cause, paths in by_cause.items():
+            if paths:
+                text = f"--mount: using the original of {listed(sorted(paths))}: {cause}"
+                send_problem(text, kind=cause)
+
+        if self._table.has_noexec_programs:
             self._warn(
                 "programs and libraries stay the originals, because the cache's disk is mounted"
                 " noexec: name another with --cache-dir"
             )
 
-    def _fetch(self, paths: list[bytes], unneeded: list[bytes]) -> None:
-        for path, answer in zip(paths, self._get(paths, unneeded), strict=True):
-            # An entry that is not cached simply stays the original.
-            for complaint in Answer.complaints(answer):
-                self._warn(complaint)
-            if not answer.cached:
-                continue
-            if os.path.isdir(copy := os.path.realpath(answer.copy_path)):
-                self._table.add_directory(copy, path, is_library=path in self._sources.libraries)
-                for prefix in self._sources.environments:
-                    is_inside = (prefix + b"/").startswith(path + b"/")
-                    if is_inside and (text := lack_of_bytecode(copy + prefix[len(path) :], prefix)):
-                        self._warn(text)
-            elif not (_is_database(copy) and neighbours.journal_of(path)):
-                self._table.add_file(copy, path)
+    def _report_recent_work(self) -> None:
+        paths = [
+            os.path.relpath(path, self._working_directory) for path in self._projects.left_out()
+        ]
+        if paths:
+            send_problem(
+                f"--mount: your work of the last {RECENT_DAYS} days stays writable and is not"
+                f" cached: {listed(paths, _RECENT_NAMED_MAX)}; to cache an entry, give it its own"
+                " --mount",
+                kind="recent work",
+            )
 
-    def mount(self, directory: bytes) -> None:
-        """``directory``: the one with the namespace's record."""
-        name = os.fsdecode(directory)
-        try:
-            namespace.call_inside(name, Mounter(self._table, name).run)
-        except OSError as error:
-            self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
-        _keep_automounts(read_points(name))
+    def _report_mounts(self, outcome: Outcome) -> None:
+        if outcome.mounted:
+            send(Mounted())
+
+        if outcome.exposed:
+            send_problem(
+                f"--mount: the job sees {listed(sorted(outcome.exposed))} as readable by all, and"
+                " cp or tar would pass that on: use 'swarmcache cp', which keeps the real mode"
+            )
+
+        crowded = self._table.crowded.intersection(mount.point for mount in outcome.mounted)
+        if crowded:
+            send_problem(
+                "--mount: too many files to mount singly, so the job cannot create files in"
+                f" {listed(sorted(crowded))}"
+            )
+
+
+def _may_match_in(root: bytes, glob: bytes) -> bool:
+    start = literal_start(glob)
+    return not glob.startswith(b"/") or start.startswith(root + b"/") or root.startswith(start)
 
 
 def _keep_automounts(points: Iterable[bytes]) -> None:
-    """autofs unmounts a file system that no process outside uses, and the job's mounts with it."""
+    """Hold the file systems of these paths open, for as long as this process lives.
+
+    autofs unmounts one that no process outside the namespace uses, and the job's mounts with it.
+    """
+    if not any(mount.fs_type == b"autofs" for mount in read_mountinfo()):
+        return
+
     with closing(MountTable()) as table:
         mounts = table.current()
-    if any(each.fs_type == b"autofs" for each in read_mountinfo()):
-        for point in {find_mount(mounts, each.rstrip(b"/")).point for each in points}:
-            with suppress(OSError):
-                os.set_inheritable(os.open(point, os.O_PATH), True)
+    for file_system in {find_mount(mounts, point.rstrip(b"/")).point for point in points}:
+        with suppress(OSError):
+            os.set_inheritable(os.open(file_system, os.O_PATH), True)
 
 
 def _is_database(path: bytes) -> bool:

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field, replace
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
-from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.directory_options import WRITABLE_MAX, DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
+from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.progress import NodeProgress
 from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.writes import Writes
@@ -27,6 +28,7 @@ class Query:
     kind: Kind
     paths: list[bytes]
     unneeded: list[bytes] = field(default_factory=list)  # see ``protocol.directories.Open``
+    excluded: dict[bytes, list[bytes]] = field(default_factory=dict)  # likewise, by path
     exact: bool = False  # only a scan that begins after the request will do
 
 
@@ -36,9 +38,10 @@ class Requests:
     A query accepts any scan since the agent started, so that all nodes can share one.
     """
 
-    def __init__(self, order: Fetch, agent_began_s: float) -> None:
+    def __init__(self, order: Fetch, exclusions: Exclusions, agent_began_s: float) -> None:
         self.progress = NodeProgress()
         self._order = order
+        self._exclusions = exclusions
         self._agent_began_s = agent_began_s
         self._cached: set[str] = set()  # the paths as they were requested
 
@@ -90,9 +93,12 @@ class Requests:
             case Kind.MOUNT:
                 request.options = DirectoryOptions(stale_s)
                 request.options.unneeded = query.unneeded
+                request.options.excluded = query.excluded
+                request.options.with_snapshot = True
                 return get_answers(request)
             case Kind.DATA:
-                request.options = DirectoryOptions(stale_s, options.writable)
+                writable = self._exclusions.writable_in(query.paths)[:WRITABLE_MAX]
+                request.options = DirectoryOptions(stale_s, writable)
                 return get_answers(request.replace(bundle=None))
             case Kind.ENVIRONMENT | Kind.PACKED_ENVIRONMENT:
                 return [client.env(query.paths[0], None, request.on_progress, max_stale_s=stale_s)]

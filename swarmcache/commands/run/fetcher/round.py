@@ -13,16 +13,20 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from swarmcache.base.copies import user_directory_of
 from swarmcache.client.answers import Answer
+from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.linking import Linking, has_neighbours
 from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.requests import Query, Requests
+from swarmcache.commands.run.mounts.namespace import Namespace
+from swarmcache.commands.run.watch.journal import Journal
 from swarmcache.commands.run.workspace.added_files import mark_unpacked
 from swarmcache.commands.run.writes import FILE_CLOCK_LAG_S, Writes
 from swarmcache.core.run import retries, rounds
-from swarmcache.protocol.run import Fetch, Kind
+from swarmcache.protocol.run import Fetch, Kind, Link, Mount
 
 if TYPE_CHECKING:  # a job without mounts does not import it
     from swarmcache.commands.run.fetcher.mounting import Mounting
@@ -34,7 +38,8 @@ class Context:
 
     order: Fetch
     began_ns: int  # by the wall clock
-    namespace: bytes
+    namespace: Namespace | None
+    exclusions: Exclusions
     requests: Requests
     reporter: Reporter
     linking: Linking
@@ -60,14 +65,25 @@ class Round:
     def switch(self, inputs: Sequence[JobInput]) -> None:
         """Switch one linked input, or all mounted ones."""
         with self._reporter.catching(inputs):
-            if inputs[0].is_mount:
-                assert self._mounting is not None
-                self._mounting.mount(self._context.namespace)
-                return
+            switches = self._mount() if inputs[0].is_mount else self._link(inputs[0])
+            if self._context.order.directories:
+                Journal(self._context.order.directories).append(switches)
 
-            if self._is_guarded:  # what the job writes into the copy must be newer than the copy
-                time.sleep(FILE_CLOCK_LAG_S)
-            self._context.linking.switch(inputs[0])
+    def _mount(self) -> list[Mount]:
+        assert self._mounting is not None
+        assert self._context.namespace is not None
+        return self._mounting.mount(self._context.namespace)
+
+    def _link(self, job_input: JobInput) -> list[Link]:
+        """Turn a link, and return it if it can be turned back."""
+        assert job_input.copy is not None
+        if self._is_guarded:  # what the job writes into the copy must be newer than the copy
+            time.sleep(FILE_CLOCK_LAG_S)
+        self._context.linking.switch(job_input)
+
+        copy = os.fsencode(job_input.copy)
+        disk = user_directory_of(copy)
+        return [Link(job_input.index, copy, disk)] if disk and job_input.is_exposed else []
 
     def close(self) -> rounds.RoundClosed:
         self._resources.close()
@@ -98,16 +114,23 @@ class Round:
 
     def _fetch_mounts(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
         from swarmcache.commands.run.fetcher.mounting import Mounting
-        from swarmcache.commands.run.mounts.table import Table
+        from swarmcache.commands.run.mounts.tree import Job
 
-        def get(paths: list[bytes], unneeded: list[bytes]) -> list[Answer]:
-            answers = self._context.requests.get(Query(Kind.MOUNT, paths, unneeded), writes)
+        def get(query: Query) -> list[Answer]:
+            answers = self._context.requests.get(query, writes)
             self._note_answers(batch, answers)
             return answers
 
-        table = Table(self._context.order.options, self._context.requests.progress.advance, writes)
-        self._mounting = Mounting(table, get, partial(self._reporter.warn, batch[0]))
+        def is_written(path: bytes) -> bool:
+            return writes is not None and writes.touched(path)
+
+        job = Job(self._context.exclusions, is_written, self._context.requests.progress.advance)
+        warn = partial(self._reporter.warn, batch[0])
+        self._mounting = Mounting(self._context.order.options, job, get, warn)
         self._mounting.fetch([job_input.given.path for job_input in batch])
+        for job_input in batch:
+            job_input.is_searched = self._mounting.is_complete
+
         # Mounting forks, which is safe only once the other threads are idle.
         self._context.post(rounds.Arrived(batch, switch_last=True))
 
@@ -131,7 +154,13 @@ class Round:
         self._note_answers([job_input], answers)
 
         job_input.copy = next((answer for answer in answers if answer.cached), None)
-        if job_input.copy is not None and job_input.given.is_linked:
+        if job_input.copy is None:
+            return
+
+        self._context.exclusions.search_copy(os.fsencode(job_input.copy), job_input.given.path)
+        job_input.is_searched = True
+
+        if job_input.given.is_linked:
             self._inspect_copy(job_input, os.fsencode(job_input.copy))
             # Other inputs of this round may be among its neighbours.
             self._context.post(rounds.Arrived([job_input], switch_last=has_neighbours(job_input)))

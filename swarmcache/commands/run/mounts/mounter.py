@@ -1,154 +1,181 @@
-"""Makes the mounts of a ``Table``, from inside the job's namespace.
+"""Mounts copies over their originals, from inside the job's namespace.
 
 Invariant: no copy is ever writable at the path of its original.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from itertools import islice
+from contextlib import ExitStack, contextmanager, suppress
 
-from swarmcache.base.copies import is_alike, user_directory_of
-from swarmcache.base.job_mounts import add_points, read_points
-from swarmcache.commands.run.mounts.sources import parents_of
-from swarmcache.commands.run.mounts.table import Table
-from swarmcache.commands.run.reports import send, send_problem
+import msgspec
+from msgspec.structs import replace
+
+from swarmcache.base.copies import is_alike
+from swarmcache.commands.run.mounts.namespace import Namespace
+from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.system_calls import bind, make_read_only, unmount
-from swarmcache.core.run.mounts import MOUNTS_MAX
-from swarmcache.protocol.run import Serving
+from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.protocol.run import Mount, Serving
 
-_THREADS = 16  # each mount waits for a lookup at the file server
-_NAMED_MAX = 4
-_CHANGED = "changed since it was copied"
+LOOKUP_THREADS = 16  # each waits for the file server
+_MOUNTS_PER_REPORT = 256
 _SECRET_MAX_BYTES = 16 << 10
+_READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
+
+
+class Outcome(msgspec.Struct):
+    """What has become of the mounts. One that was not worth making is in no list."""
+
+    mounted: list[Mount] = []  # with their real paths and the status of their originals
+    changed: list[bytes] = []  # the original differs from the copy
+    failed: list[tuple[bytes, int]] = []  # with the errno
+    exposed: list[bytes] = []  # private files whose mounted copies have a public mode
 
 
 class Mounter:
-    """Create it outside, where root's files show their owner. ``directory``: that of the links."""
+    """Makes one set of mounts."""
 
-    def __init__(self, table: Table, directory: str) -> None:
-        self._table, self._directory = table, directory
-        self._read_only: dict[bytes, bytes] = {}  # a mount of each of the user's cache directories
-        for copy in [*table.files.values(), *(each.copy for each in table.wholes.values())]:
-            if not copy.startswith(tuple(self._read_only)):
-                self._read_only[user_directory_of(copy) + b"/"] = b""
-        self._earlier = read_points(directory)
-        self._claims: dict[bytes, bytes] = {}  # by real path: the first name that led there
-        self._points: dict[bytes, int] = {}  # with the modes of the originals
-        self._private: list[bytes] = []
-        self._failures: dict[str, list[bytes]] = {}  # by cause
+    def __init__(
+        self,
+        namespace: Namespace,
+        earlier_points: Collection[bytes],
+        is_written: Callable[[bytes], bool],
+    ) -> None:
+        """``is_written`` tells whether the running job may have written at or below a path."""
+        self._namespace = namespace
+        self._earlier_points = earlier_points
+        self._is_written = is_written
+        self._whole_points: set[bytes] = set()
+        self._read_only_views: dict[bytes, bytes] = {}  # by disk
+        self._first_names: dict[bytes, bytes] = {}  # by real path; links give a file several names
+        self._outcome = Outcome()
 
-    def run(self) -> None:
-        """Reports the paths that stay the originals. Raises OSError."""
-        table = self._table
-        wholes = [each for each in sorted(table.wholes) if not self._is_covered(each)]
-        files = iter(table.files)
+    def mount(self, mounts: Sequence[Mount]) -> Outcome:
+        """Make the mounts in a child process, so other threads must be idle. Raises OSError."""
+        reply = self._namespace.call_inside(lambda: msgspec.msgpack.encode(self._mount_all(mounts)))
+        if not reply:  # the child was killed
+            raise OSError(errno.EINTR, os.strerror(errno.EINTR))
+        return msgspec.msgpack.decode(reply, type=Outcome)
+
+    def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
+        files = [mount for mount in mounts if not mount.is_whole]
+        wholes = [mount for mount in mounts if mount.is_whole]
+        self._whole_points = {mount.point for mount in wholes}
+
         with ExitStack() as stack:
-            for top in self._read_only:
-                self._mount_read_only(top, stack)
+            for disk in {mount.disk for mount in mounts}:
+                self._read_only_views[disk] = stack.enter_context(self._read_only_view(disk))
+
             # The files come first, while their paths still lead through the original directories.
-            self._for_each(
-                self._mount_file,
-                islice(files, max(0, MOUNTS_MAX - len(wholes) - len(self._earlier))),
-            )
-            self._for_each(self._mount_whole, wholes)
-        if rest := list(files):
-            self._failures[f"a job has at most {MOUNTS_MAX:,} mounts"] = rest
-        add_points(self._directory, self._points | {each + b"/": 0 for each in table.tops})
-        if self._private:
-            send_problem(
-                f"--mount: the job sees {_listed(self._private)} as readable by all, and cp or tar"
-                " would pass that on: use 'swarmcache cp', which keeps the real mode"
-            )
-        for cause, paths in self._failures.items():
-            send_problem(f"--mount: using the original of {_listed(paths)}: {cause}", kind=cause)
-        if named := [e for e in {*wholes} & {*self._points} if not table.wholes[e].is_library]:
-            send_problem(
-                f"--mount: too many files to mount singly, so the job cannot create files in"
-                f" {_listed(named)}"
-            )
+            self._in_parallel(self._mount_file, files)
+            self._in_parallel(self._mount_whole, wholes)
+        return self._outcome
 
-    def _mount_read_only(self, top: bytes, stack: ExitStack) -> None:
-        point = os.fsencode(tempfile.mkdtemp(prefix=".swarmcache-", dir=self._directory))
-        bind(top, point)
-        stack.callback(unmount, point)
-        make_read_only(point)
-        self._read_only[top] = point
+    @contextmanager
+    def _read_only_view(self, disk: bytes) -> Iterator[bytes]:
+        """A read-only mount of a disk. What is mounted from there is read-only from the start."""
+        view = os.fsencode(tempfile.mkdtemp(prefix=".swarmcache-", dir=self._namespace.directory))
+        bind(disk, view)
+        try:
+            make_read_only(view)
+            yield view
+        finally:
+            unmount(view)
 
-    def _for_each(self, mount: Callable[[bytes], None], paths: Iterable[bytes]) -> None:
-        def attempt(path: bytes) -> None:
+    def _in_parallel(self, make: Callable[[Mount], None], mounts: Sequence[Mount]) -> None:
+        def attempt(mount: Mount) -> None:
             try:
-                mount(path)
-            except FileNotFoundError:  # the original is gone, or another job has added the copy
-                pass
+                make(mount)
             except OSError as error:
-                self._failures.setdefault(str(error.strerror), []).append(path)
+                self._outcome.failed.append((mount.point, error.errno or errno.EIO))
 
-        with ThreadPoolExecutor(_THREADS) as pool:
-            for done, _ in enumerate(pool.map(attempt, paths)):
-                if done % 256 == 0:
+        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
+            for count, _ in enumerate(pool.map(attempt, mounts)):
+                if count % _MOUNTS_PER_REPORT == 0:
                     send(Serving())
 
-    def _is_covered(self, real: bytes) -> bool:
-        above = (each in self._table.wholes or each in self._earlier for each in parents_of(real))
-        return real in self._earlier or any(above)
+    def _is_covered(self, point: bytes) -> bool:
+        """Whether the job sees a copy at this real path without a further mount."""
+        if point in self._earlier_points:
+            return True
+        parents = with_ancestors(os.path.dirname(point))
+        return any(path in self._whole_points or path in self._earlier_points for path in parents)
 
-    def _mount_file(self, path: bytes) -> None:
-        copy = self._table.files[path]
-        if self._table.is_written(path):
+    def _mount_file(self, mount: Mount) -> None:
+        if self._is_written(mount.source):
             return
-        with ExitStack() as stack:
-            original = _opened(path, stack)
-            real, status = os.readlink(original), os.stat(original)
-            is_first = self._claims.setdefault(real, path) == path
-            # An empty file has nothing to gain, and may be a lock.
-            if not (is_first and status.st_size) or self._is_covered(real):
+
+        with _opened(mount.point) as original:
+            point = os.readlink(original)
+            is_first_name = self._first_names.setdefault(point, mount.point) == mount.point
+            if not is_first_name or self._is_covered(point):
                 return
-            if not status.st_mode & stat.S_IROTH and _is_more_private_than_directory(real, status):
-                if status.st_size <= _SECRET_MAX_BYTES:  # such as a key, whose mode matters
-                    return
-                self._private.append(real)
-            if not is_alike(os.stat(copy), status):
-                raise OSError(0, _CHANGED)
-            self._bind(copy, original, real, path)
 
-    def _mount_whole(self, real: bytes) -> None:
-        whole = self._table.wholes[real]
-        with ExitStack() as stack:
-            original = _opened(real, stack)
-            self._bind(whole.copy, original, real, whole.source)
-            for name in whole.originals:
-                with suppress(FileNotFoundError):
-                    bind(original + b"/" + name, real + b"/" + name)
+            status = os.stat(original)
+            if not status.st_size:  # it has nothing to gain, and may be a lock
+                return
 
-    def _bind(self, copy: bytes, original: bytes, real: bytes, source: bytes) -> None:
-        if self._table.is_written(source):
-            raise OSError(0, _CHANGED)
-        top = next(each for each in self._read_only if copy.startswith(each))
-        bind(os.path.join(self._read_only[top], copy[len(top) :]), original)
-        if self._table.is_written(source):
-            unmount(real)
-            raise OSError(0, _CHANGED)
-        self._points[real] = stat.S_IMODE(os.stat(original).st_mode)
+            is_private = _is_more_private_than_directory(point, status)
+            if is_private and status.st_size <= _SECRET_MAX_BYTES:  # such as a key
+                return
+
+            copy_status = os.stat(mount.copy)
+            if not is_alike(copy_status, status):
+                self._outcome.changed.append(mount.point)
+                return
+
+            if is_private and copy_status.st_mode & ~status.st_mode & _READ_BY_OTHERS:
+                self._outcome.exposed.append(point)
+            self._cover(original, replace(mount, point=point), status)
+
+    def _mount_whole(self, mount: Mount) -> None:
+        if self._is_covered(mount.point):
+            return
+
+        with _opened(mount.point) as original:
+            if self._cover(original, mount, os.stat(original)):
+                for name in mount.originals:
+                    with suppress(FileNotFoundError):
+                        bind(original + b"/" + name, mount.point + b"/" + name)
+
+    def _cover(self, original: bytes, mount: Mount, status: os.stat_result) -> bool:
+        """Mount a copy, unless that would hide what the job has written. Returns whether it has."""
+        if self._is_written(mount.source):
+            self._outcome.changed.append(mount.point)
+            return False
+
+        bind(self._read_only_views[mount.disk] + mount.copy.removeprefix(mount.disk), original)
+
+        if self._is_written(mount.source):
+            unmount(mount.point)
+            self._outcome.changed.append(mount.point)
+            return False
+
+        mode = stat.S_IMODE(status.st_mode)
+        self._outcome.mounted.append(
+            replace(mount, mode=mode, size_bytes=status.st_size, mtime_ns=status.st_mtime_ns)
+        )
+        return True
 
 
-def _opened(path: bytes, stack: ExitStack) -> bytes:
+@contextmanager
+def _opened(path: bytes) -> Iterator[bytes]:
     """A name for an original that needs no further lookup, and that no mount hides."""
     fd = os.open(path, os.O_PATH)
-    stack.callback(os.close, fd)
-    return b"/proc/self/fd/%d" % fd
+    try:
+        yield b"/proc/self/fd/%d" % fd
+    finally:
+        os.close(fd)
 
 
 def _is_more_private_than_directory(path: bytes, status: os.stat_result) -> bool:
-    readers = os.stat(os.path.dirname(path)).st_mode & (stat.S_IRGRP | stat.S_IROTH)
-    return bool(readers & ~status.st_mode)
-
-
-def _listed(paths: list[bytes]) -> str:
-    more = f" and {len(paths) - _NAMED_MAX:,} more" if len(paths) > _NAMED_MAX else ""
-    return ", ".join(map(os.fsdecode, sorted(paths)[:_NAMED_MAX])) + more
+    if status.st_mode & stat.S_IROTH:
+        return False
+    directory_mode = os.stat(os.path.dirname(path)).st_mode
+    return bool(directory_mode & ~status.st_mode & _READ_BY_OTHERS)

@@ -1,4 +1,4 @@
-"""Creates and ends the one namespace that all of a job's processes on a node share.
+"""The one mount namespace that all of a job's processes on a node share.
 
 With a namespace for each task, MPI ranks could not read each other's memory.
 """
@@ -9,8 +9,10 @@ import errno
 import os
 import select
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from functools import partial
+from typing import NamedTuple, NoReturn
 
 from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
 from swarmcache.base.procfs import process_ids
@@ -19,6 +21,37 @@ from swarmcache.commands.run.mounts import ssh
 from swarmcache.commands.run.processes import become_idle, die_with
 
 _UNMOUNT_MAX_S = 10.0
+
+Work = Callable[[], bytes | None]  # runs in a child process
+
+
+class Namespace(NamedTuple):
+    """A job's namespace, as seen from outside."""
+
+    directory: str  # the directory of links that has its record
+    holder: int  # an idle process that keeps it alive
+    name: str
+
+    def call_inside(self, work: Work, timeout_s: float | None = None) -> bytes:
+        """Call ``work`` in a child that may mount here, and return its result. Raises OSError."""
+
+        def inside() -> bytes | None:
+            system_calls.join(self.holder, self.name)
+            return work()
+
+        with ExitStack() as stack:
+            _, result = _fork(inside, stack, timeout_s)
+        return result
+
+    def unmount(self, points: Iterable[bytes], timeout_s: float | None = None) -> None:
+        """Uncover the originals at those points that are still mounted. Raises OSError."""
+
+        def unmount_all() -> None:
+            for point in points:
+                with suppress(OSError):
+                    system_calls.unmount(point)
+
+        self.call_inside(unmount_all, timeout_s)
 
 
 def create(directory: str, stack: ExitStack) -> str:
@@ -30,15 +63,29 @@ def create(directory: str, stack: ExitStack) -> str:
         holder = _start_holder(stack)
     except OSError as error:
         return _cause(error)
+
+    namespace = Namespace(directory, holder, namespace_of(holder))
     try:
-        os.symlink(f"{holder} {namespace_of(holder)}", f"{directory}/{RECORD}")
+        os.symlink(f"{holder} {namespace.name}", f"{directory}/{RECORD}")
     except OSError as error:
         return f"cannot write to {directory}: {error.strerror}"
-    if settings := ssh.included_settings():
+
+    settings = ssh.included_settings()
+    if settings:
         with suppress(OSError):  # ssh then says what is wrong
-            call_inside(directory, lambda: ssh.mount_settings(settings, directory))
-    stack.callback(_unmount_if_used, directory, holder)
+            namespace.call_inside(partial(ssh.mount_settings, settings, directory))
+
+    stack.callback(_unmount_if_used, namespace)
     return ""
+
+
+def find(link_directories: Iterable[bytes]) -> Namespace | None:
+    """The namespace that the agent has created, if any."""
+    for directory in map(os.fsdecode, link_directories):
+        with suppress(OSError):
+            holder, _, name = os.readlink(f"{directory}/{RECORD}").partition(" ")
+            return Namespace(directory, int(holder), name)
+    return None
 
 
 def obstacle() -> str:
@@ -60,59 +107,68 @@ def _cause(error: OSError) -> str:
 
 
 def _start_holder(stack: ExitStack) -> int:
-    """Raises OSError."""
+    """Start an idle process in a new namespace, and return its id. Raises OSError."""
 
     def hold() -> None:
         system_calls.unshare()
         become_idle()
 
-    return _fork(hold, stack, None)
+    holder, _ = _fork(hold, stack, None)
+    return holder
 
 
-def call_inside(directory: str, work: Callable[[], None], timeout_s: float | None = None) -> None:
-    """Call ``work`` in a child process that may mount in the namespace. Raises OSError."""
-    holder, _, namespace = os.readlink(f"{directory}/{RECORD}").partition(" ")
+def _fork(work: Work, stack: ExitStack, timeout_s: float | None) -> tuple[int, bytes]:
+    """Wait until ``work`` returns or executes a program, in a child that ends with ``stack``.
 
-    def inside() -> None:
-        system_calls.join(int(holder), namespace)
-        work()
-
-    with ExitStack() as stack:
-        _fork(inside, stack, timeout_s)
-
-
-def _fork(work: Callable[[], None], stack: ExitStack, timeout_s: float | None) -> int:
-    """Wait until ``work`` ends or executes a program in a child, and raise its OSError."""
-    result, result_end = os.pipe()
-    parent, child = os.getpid(), os.fork()
+    Returns the child's id and the result. Raises the child's OSError.
+    """
+    read_fd, write_fd = os.pipe()
+    parent = os.getpid()
+    child = os.fork()
     if child == 0:
-        try:
-            die_with(parent)
-            work()
-        except Exception as error:
-            os.write(result_end, b"%d" % (getattr(error, "errno", 0) or errno.EIO))
-        finally:
-            os._exit(0)
-    os.close(result_end)
-    with open(result, "rb", 0) as pipe:
-        if ended := select.select([pipe], [], [], timeout_s)[0]:  # or else its mount hangs
-            stack.callback(os.waitpid, child, 0)
+        _reply_to(parent, work, write_fd)
+    os.close(write_fd)
+
+    with open(read_fd, "rb") as pipe:
+        has_ended, _, _ = select.select([pipe], [], [], timeout_s)
+        if not has_ended:
+            os.kill(child, signal.SIGKILL)  # without waiting for it, since its mount hangs
+            raise _os_error(errno.ETIMEDOUT)
+
+        stack.callback(os.waitpid, child, 0)
         stack.callback(os.kill, child, signal.SIGKILL)
-        if number := int(pipe.read(16) or 0) if ended else errno.ETIMEDOUT:
-            raise OSError(number, os.strerror(number))
-    return child
+        child_errno, _, result = pipe.read().partition(b":")
+
+    if child_errno:
+        raise _os_error(int(child_errno))
+    return child, result
 
 
-def _unmount_if_used(directory: str, holder: int) -> None:
-    """A process that outlives the job gets the originals back before the copies are removed."""
+def _reply_to(parent: int, work: Work, write_fd: int) -> NoReturn:
+    """In the child: do the work, and write ``:RESULT`` or ``ERRNO:``."""
+    try:
+        die_with(parent)
+        try:
+            reply = b":" + (work() or b"")
+        except Exception as error:
+            reply = b"%d:" % (getattr(error, "errno", 0) or errno.EIO)
 
-    def unmount() -> None:
-        for point in reversed(read_points(directory)):
-            with suppress(OSError):
-                if not point.endswith(b"/"):
-                    system_calls.unmount(point)
+        with open(write_fd, "wb") as pipe:
+            pipe.write(reply)
+    finally:
+        os._exit(0)
 
-    namespace = namespace_of(holder)
-    if any(pid != holder and namespace_of(pid) == namespace for pid in process_ids()):
-        with suppress(OSError):
-            call_inside(directory, unmount, _UNMOUNT_MAX_S)
+
+def _os_error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+def _unmount_if_used(namespace: Namespace) -> None:
+    """Give processes that outlive the job the originals back, before the copies are removed."""
+    others = (pid for pid in process_ids() if pid != namespace.holder)
+    if not any(namespace_of(pid) == namespace.name for pid in others):
+        return
+
+    points = [point for point in read_points(namespace.directory) if not point.endswith(b"/")]
+    with suppress(OSError):
+        namespace.unmount(reversed(points), _UNMOUNT_MAX_S)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import glob
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from swarmcache.client.bundles import read_if_bundle
@@ -12,55 +12,74 @@ from swarmcache.client.environments.venvs import base_python, is_environment
 
 
 class Sources:
-    """``directories``: real paths. ``libraries``: those of base Pythons, each with the
-    subdirectories that no venv needs."""
+    """The files and directories that some paths stand for. Directories have their real paths."""
 
     def __init__(self) -> None:
         self.files: list[bytes] = []
         self.directories: list[bytes] = []
-        self.libraries: dict[bytes, list[bytes]] = {}
+        self.aliases: set[bytes] = set()  # the links by which directories were named
         self.environments: list[bytes] = []
+        # The libraries of base Pythons, each with the subdirectories that no venv needs.
+        self.libraries: dict[bytes, list[bytes]] = {}
 
     def add(self, paths: Iterable[bytes]) -> None:
-        """Raises SourceUnreadable."""
+        """Add files, directories and bundles. Raises SourceUnreadable."""
         for path in paths:
             for member in read_if_bundle(path, None) or [path]:
                 if os.path.isdir(member):
-                    self._add_directory(os.path.realpath(member))
+                    self._add_directory(member.rstrip(b"/") or member)
                 else:
                     self.files.append(member)
 
-    def _add_directory(self, path: bytes) -> None:
+    def _add_directory(self, named: bytes) -> None:
+        if os.path.islink(named):
+            self.aliases.add(_in_real_parent(named))
+
+        path = os.path.realpath(named)
         self.directories.append(path)
         for prefix in filter(is_environment, (path, path + b"/.venv")):
             self.environments.append(prefix)
             with suppress(OSError, ValueError):  # a broken venv fails as it does without mounts
-                programs, libraries = base_python(prefix)
-                self.files += programs
-                for library, unneeded in libraries.items():
-                    self.libraries[library] = self.libraries.get(library, unneeded) and unneeded
+                self._add_base_python(prefix)
 
-    def drop_nested(self) -> None:
-        """Keep only the paths that are in no other."""
-        tops = set(self.directories)
+    def _add_base_python(self, venv: bytes) -> None:
+        programs, libraries = base_python(venv)
+        self.files += programs
+        for library, unneeded in libraries.items():
+            another_venv_needs_all = self.libraries.get(library) == []
+            if not another_venv_needs_all:
+                self.libraries[library] = unneeded
 
-        def outermost(paths: Iterable[bytes]) -> list[bytes]:
-            return [each for each in dict.fromkeys(paths) if tops.isdisjoint(parents_of(each))]
+    def real_paths(self) -> set[bytes]:
+        """All files and directories. A file that is a link has its own name and its target's."""
+        paths = {*self.directories, *self.libraries}
+        for file in self.files:
+            paths |= {_in_real_parent(file), os.path.realpath(file)}
+        return paths
 
-        self.files, self.directories = outermost(self.files), outermost(self.directories)
-        kept = outermost(each for each in self.libraries if each not in tops)
-        self.libraries = {each: self.libraries[each] for each in kept}
+
+def _in_real_parent(path: bytes) -> bytes:
+    parent, name = os.path.split(path)
+    return os.path.join(os.path.realpath(parent), name)
+
+
+def outermost(paths: Iterable[bytes], directories: Collection[bytes]) -> list[bytes]:
+    """Those of the paths that are below none of the directories, each once."""
+    tops = set(directories)
+    return [path for path in dict.fromkeys(paths) if tops.isdisjoint(parents_of(path))]
 
 
 def matches_of(pattern: bytes) -> list[bytes]:
-    """Its start may be the name of a directory that has special characters."""
-    top = next((each for each in parents_of(pattern) if os.path.isdir(each)), b"")
-    return sorted(glob.glob(glob.escape(top) + pattern[len(top) :], recursive=True))
+    """The paths that match a glob. An existing directory at its start is taken literally."""
+    top = next(filter(os.path.isdir, parents_of(pattern)), b"")
+    return sorted(glob.glob(glob.escape(top) + pattern.removeprefix(top), recursive=True))
 
 
 def parents_of(path: bytes) -> Iterator[bytes]:
-    """The nearest comes first. None is certain above "..", which may follow a link."""
-    while path := path.rpartition(b"/")[0]:
-        yield path
-        if path.endswith(b"/.."):
+    """The directories above a path, nearest first. They end at "..", which may follow a link."""
+    parent = path.rpartition(b"/")[0]
+    while parent:
+        yield parent
+        if parent.endswith(b"/.."):
             return
+        parent = parent.rpartition(b"/")[0]

@@ -48,3 +48,19 @@ def test_the_budget_holds_without_covering_a_blocked_directory(top):
     assert top.mounts == sum(1 if each.whole else each.files for each in top.visible())
     assert covered.isdisjoint(blocked) and (top.mounts <= 30 or blocked)
     assert not covered or sum(each.files for each in below(top)) > 30
+
+
+def test_a_package_is_mounted_whole_or_not_at_all():
+    intact, broken = tree("intact", 2), tree("broken", 2, tree("part", 5000))
+    intact.one_mount = broken.one_mount = broken.blocked = True
+    top = tree("top", 1, intact, broken)
+
+    assert wholes(top) == ["intact"]
+    assert [each.path for each in top.visible() if each.has_singles] == [b"top"]
+
+
+def test_a_named_part_of_a_project_has_its_own_budget():
+    data = tree("data", 2500)
+    data.is_named = True
+
+    assert wholes(tree("top", 1, data, tree("code", 2000))) == []

@@ -1,0 +1,127 @@
+"""The globs and paths of ``--exclude`` and ``--writable``, as a node applies them."""
+
+from __future__ import annotations
+
+import glob
+import os
+from dataclasses import dataclass
+
+from swarmcache.base.globs import Globs, has_wildcard, literal_start
+from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.protocol.run import Options
+
+
+@dataclass
+class _Argument:
+    """The argument of one option, with the globs that it may mean."""
+
+    option: str
+    text: bytes
+    spellings: Globs
+    has_matched: bool = False
+
+
+class Exclusions:
+    """Matches entries against the two options, and remembers which arguments have matched."""
+
+    def __init__(self, options: Options) -> None:
+        def arguments(option: str, texts: list[bytes]) -> list[_Argument]:
+            directory = options.working_directory
+            return [_Argument(option, text, Globs(_spellings(text, directory))) for text in texts]
+
+        self._writable = arguments("--writable", options.writable)
+        self._arguments = arguments("--exclude", options.exclude) + self._writable
+        self._all = Globs(text for argument in self._arguments for text in argument.spellings.globs)
+        self._logs = set(options.logs)
+
+    @property
+    def globs(self) -> list[bytes]:
+        return self._all.globs
+
+    def excludes(self, root: bytes, name: bytes, real_path: bytes = b"") -> bool:
+        """Whether an entry of a mounted directory stays the original.
+
+        ``real_path`` is given for an entry behind a link out of the directory.
+        """
+        if self._all.match(root, name):
+            for argument in self._arguments:
+                argument.has_matched |= argument.spellings.match(root, name)
+            return True
+
+        if real_path and self.excludes_path(real_path):
+            return True
+        return (real_path or root + b"/" + name) in self._logs
+
+    def excludes_path(self, path: bytes) -> bool:
+        """Whether an argument names this path, or a directory above it."""
+        is_excluded = False
+        for argument in self._arguments:
+            if any(map(argument.spellings.match_path, with_ancestors(path))):
+                argument.has_matched = is_excluded = True
+        return is_excluded
+
+    def excludes_file(self, path: bytes) -> bool:
+        """Whether a file that ``--mount`` names stays the original."""
+        path = os.path.normpath(path)
+        return self.excludes(b"", path.lstrip(b"/")) or self.excludes_path(path)
+
+    def writable_in(self, directories: list[bytes]) -> list[bytes]:
+        """The globs of ``--writable`` for the daemon, to which they are relative to a directory."""
+        if not self._writable:
+            return []
+
+        globs = [argument.text for argument in self._writable]
+        starts = [glob.escape(os.path.realpath(path)) + b"/" for path in directories]
+        for argument in self._writable:
+            for spelling in argument.spellings.globs:
+                names = [spelling.removeprefix(top) for top in starts if spelling.startswith(top)]
+                globs += [name for name in names if name not in globs]
+        return globs
+
+    def search_copy(self, copy: bytes, source: bytes) -> None:
+        """Look for matches of ``--writable`` in the copy of an input that is not mounted."""
+        for argument in self._writable:
+            if not argument.has_matched:
+                argument.has_matched = _has_match(
+                    argument.spellings, copy, os.path.realpath(source)
+                )
+
+    def unmatched(self) -> list[str]:
+        """A warning for each argument that has matched nothing."""
+        return [
+            f"{argument.option}: {os.fsdecode(argument.text)!r} matches nothing in the job's inputs"
+            for argument in self._arguments
+            if not argument.has_matched
+        ]
+
+
+def _spellings(text: bytes, working_directory: bytes) -> set[bytes]:
+    """An argument as a glob within any input, and as a path from the working directory."""
+    text = os.path.expanduser(text).rstrip(b"/")
+    if not text:
+        return set()
+
+    spellings = {text, glob.escape(text)}
+    if has_wildcard(text) and b"/" not in text:
+        return spellings
+
+    # Mounts are made at real paths, and the path may lead through links, or be one.
+    parent = os.path.dirname(literal_start(text))
+    rest = text.removeprefix(parent).lstrip(b"/")
+    parent = os.path.join(working_directory, parent)
+    for directory in (os.path.normpath(parent), os.path.realpath(parent)):
+        spellings.add(os.path.join(glob.escape(directory), rest))
+
+    spellings.add(glob.escape(os.path.realpath(os.path.join(working_directory, text))))
+    return spellings
+
+
+def _has_match(globs: Globs, copy: bytes, source: bytes) -> bool:
+    if globs.match(*os.path.split(source)):
+        return True
+
+    for directory, subdirectories, files in os.walk(copy):
+        parent = directory.removeprefix(copy).lstrip(b"/")
+        if any(globs.match(source, os.path.join(parent, name)) for name in subdirectories + files):
+            return True
+    return False

@@ -1,0 +1,190 @@
+"""The copy of one directory, with the policy's verdict on each entry of its snapshot."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from swarmcache.base.copies import user_directory_of
+from swarmcache.commands.run.exclusions import Exclusions
+from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, needs_exec
+from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
+from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, layout_of
+from swarmcache.core.run.mounts import Directory
+from swarmcache.protocol.run import Mount
+
+# uv installs a project again if the ctime of one of these has changed.
+_PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
+_FILE_KINDS = (Kind.FILE, Kind.HARD_LINK)
+
+
+@dataclass(frozen=True)
+class Job:
+    """What the planning of mounts needs from its job."""
+
+    exclusions: Exclusions
+    is_written: Callable[[bytes], bool]  # whether it may have written at or below a path
+    on_progress: Callable[[], None]
+
+
+class Tree:
+    """A cached directory. Call ``judge`` first. Paths are those of the originals."""
+
+    def __init__(self, root: bytes, copy: bytes, snapshot: Snapshot, job: Job) -> None:
+        self.root = root
+        self.top = Directory(root)
+        self.has_noexec_programs = False
+        self.left_out_count = 0  # of the entries that are not copied, since they stay originals
+        self._copy = copy
+        self._disk = user_directory_of(copy)
+        self._is_noexec = is_noexec(copy)
+        self._snapshot = snapshot
+        self._job = job
+
+        self._directories = {root: self.top}  # without those in ``_originals``
+        self._real_paths: dict[bytes, bytes] = {}  # of the directories behind links out of the tree
+        self._originals: set[bytes] = set()
+        self._linked_files: dict[bytes, bytes] = {}  # the cached file that each leads to
+
+        kinds = ((path, entry.kind is Kind.DIRECTORY) for path, entry in self.entries())
+        self.layout = layout_of(kinds)
+
+    def entries(self) -> Iterator[tuple[bytes, Entry]]:
+        for segment in self._snapshot.segments:
+            self._job.on_progress()
+            for entry in segment.entries():
+                yield self.root + b"/" + entry.name, entry
+
+    def copy_of(self, path: bytes) -> bytes:
+        return self._copy + path.removeprefix(self.root)
+
+    def real_path_of(self, directory: Directory) -> bytes:
+        return self._real_paths.get(directory.path, directory.path)
+
+    def judge(self, project: Project) -> None:
+        """Fill ``top`` with what may be mounted."""
+        self.top.one_mount = decide(Candidate(self.root), self.layout, project) is Verdict.ONE_MOUNT
+        names_hashes: Counter[bytes] = Counter()
+        expected_links: set[bytes] = set()
+
+        for path, entry in self.entries():
+            parent_path, _, name = path.rpartition(b"/")
+            parent = self._directories.get(parent_path)
+            if parent is None:  # it is in an original
+                continue
+
+            names_hashes[parent_path] += hash(name)
+            if entry.kind in (Kind.SYMLINK, Kind.ORIGINAL):
+                expected_links.add(self.copy_of(path))
+            self._add(parent, path, entry, project)
+
+        for directory in self._directories.values():
+            self._job.on_progress()
+            self._check_copy(directory, names_hashes[directory.path], expected_links)
+
+    def _add(self, parent: Directory, path: bytes, entry: Entry, project: Project) -> None:
+        verdict = self._verdict(path, entry, project)
+        if verdict is Verdict.RECENT_WORK:  # the job must be able to replace it
+            parent.blocked = True
+
+        # A container's root can have no mount inside, and its links must not resolve on the host.
+        if self.layout.container_roots and (verdict is Verdict.ORIGINAL or entry.source):
+            self._protect_container_root(parent, entry, verdict)
+
+        if entry.kind is Kind.ORIGINAL:  # under a mount, this link would lead to itself
+            parent.blocked = True
+            self.left_out_count += verdict is Verdict.ORIGINAL
+        elif entry.kind is Kind.SYMLINK:  # its target has a verdict of its own
+            parent.has_links = True
+        elif entry.kind is Kind.DIRECTORY and verdict is not Verdict.ORIGINAL:
+            directory = Directory(path, is_named=path in project.named)
+            directory.one_mount = verdict is Verdict.ONE_MOUNT
+            parent.children.append(directory)
+            self._directories[path] = directory
+            if entry.source:
+                self._real_paths[path] = entry.source
+        elif verdict is Verdict.COPY:
+            parent.files += 1
+        else:
+            self._originals.add(path)
+
+    def _verdict(self, path: bytes, entry: Entry, project: Project) -> Verdict:
+        is_file = entry.kind in _FILE_KINDS
+        is_excluded = self._job.exclusions.excludes(self.root, entry.name, entry.source)
+        candidate = Candidate(path, is_file and not entry.size_bytes, is_excluded)
+        verdict = decide(candidate, self.layout, project)
+
+        if self._is_noexec and verdict is Verdict.COPY and needs_exec(self.copy_of(path)):
+            self.has_noexec_programs = True
+            return Verdict.ORIGINAL
+        return verdict
+
+    def _protect_container_root(self, parent: Directory, entry: Entry, verdict: Verdict) -> None:
+        for root in self.layout.container_roots.intersection(with_ancestors(parent.path)):
+            real_root = self._real_paths.get(root, root)
+            if verdict is Verdict.ORIGINAL or not is_within(entry.source, real_root):
+                parent.blocked = True
+
+    def _check_copy(self, directory: Directory, names_hash: int, links: set[bytes]) -> None:
+        """Block a directory whose copy would not show its source."""
+        listing = list_copy(self.copy_of(directory.path), links)
+        if listing is None:
+            directory.blocked = True
+            directory.files = 0
+            return
+
+        if listing.names_hash != names_hash or self._job.is_written(directory.path):
+            directory.blocked = True
+
+        for name, target in listing.linked_files.items():
+            path = directory.path + b"/" + name
+            self._linked_files[path] = target
+            directory.has_links = True
+            # The link is relative. From the mount point it leads to the original of its target,
+            # unless that is on another disk.
+            if not is_within(target, self._disk):
+                directory.blocked = True
+
+    def single_mounts(self) -> Iterator[Mount]:
+        """The mounts of the files that are in no directory that is mounted whole."""
+        parents = {directory.path for directory in self.top.visible() if directory.has_singles}
+        if not parents:
+            return
+
+        for path, entry in self.entries():
+            parent, _, name = path.rpartition(b"/")
+            if parent not in parents or entry.kind not in _FILE_KINDS:
+                continue
+            if name in _PROJECT_FILES or path in self._originals:
+                continue
+
+            if path not in self._linked_files:
+                yield Mount(path, path, self.copy_of(path), self._disk, entry.size_bytes)
+            elif self._linked_files[path]:
+                yield file_mount(path, self._linked_files[path])
+
+    def whole_mounts(self, directories: list[Directory]) -> list[Mount]:
+        """The mounts of these directories, and of the outside files that they link to."""
+        wholes = {}
+        for directory in directories:
+            point, copy = self.real_path_of(directory), self.copy_of(directory.path)
+            wholes[directory.path] = Mount(point, directory.path, copy, self._disk, is_whole=True)
+
+        for path in self._originals:
+            for top in wholes.keys() & set(with_ancestors(path)):
+                wholes[top].originals.append(os.path.relpath(path, top))
+
+        mounts = list(wholes.values())
+        for path, target in self._linked_files.items():
+            is_in_whole = not wholes.keys().isdisjoint(with_ancestors(path))
+            if is_in_whole and path not in self._originals and not is_within(target, self._copy):
+                mounts.append(file_mount(target.removeprefix(self._disk), target))
+        return mounts
+
+
+def file_mount(path: bytes, copy: bytes) -> Mount:
+    """The mount of a cached file. Raises OSError."""
+    return Mount(path, path, copy, user_directory_of(copy), os.path.getsize(copy))

@@ -1,0 +1,159 @@
+"""The state machine that looks after a running job's mounts and links on one node.
+
+Linux removes all mounts below a directory whose lookup fails once, as in an outage of the file
+server. And a cache disk that fails hides healthy originals. An inspection finds both without a
+request to the file server. ``commands/run/watch/watcher.py`` is the driver.
+
+Invariant: only a mount that has vanished costs the file server anything, and no copy on a failed
+disk is mounted again.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from swarmcache.core.run.retries import pauses_s
+from swarmcache.protocol.run import Link, Mount
+
+INSPECTION_PERIOD_S = 2.0
+
+
+@dataclass(slots=True)
+class Added:
+    """The fetcher has made these mounts and links."""
+
+    switches: Sequence[Mount | Link]
+
+
+@dataclass(slots=True)
+class DiskFailed:
+    """A cache disk returns errors."""
+
+    disk: bytes
+
+
+@dataclass(slots=True)
+class MountsListed:
+    """The job's namespace has these mount points."""
+
+    points: Collection[bytes]
+
+
+@dataclass(slots=True)
+class Remounted:
+    """The result of ``Remount``. The points in neither list could not be reached."""
+
+    restored: Collection[bytes]
+    outdated: Collection[bytes]
+
+
+@dataclass(slots=True)
+class TimePassed:
+    """The time of ``wake_at_s`` may have come."""
+
+
+@dataclass(slots=True)
+class Inspect:
+    """Look for new switches, failed disks and changes in the mount table."""
+
+
+@dataclass(slots=True)
+class Remount:
+    """Make these mounts again, unless their originals have changed."""
+
+    mounts: list[Mount]
+
+
+@dataclass(slots=True)
+class Abandon:
+    """Give the job the originals in place of its copies on a disk."""
+
+    disk: bytes
+    mounts: list[Mount]
+    links: list[Link]
+
+
+Event = Added | DiskFailed | MountsListed | Remounted | TimePassed
+Effect = Inspect | Remount | Abandon
+
+
+class Watch:
+    """The mounts and links that a job should have."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self.mounts: dict[bytes, Mount] = {}  # by mount point
+        self.links: dict[int, Link] = {}  # by the index of their input
+        self.disks: set[bytes] = set()
+        self._rng = rng
+        self._vanished: set[bytes] = set()
+        self._pauses_s = pauses_s()
+        self._inspect_at_s = 0.0
+        self._remount_at_s = 0.0
+
+    def handle(self, event: Event, now_s: float) -> list[Effect]:
+        match event:
+            case Added():
+                self._add(event.switches)
+            case DiskFailed():
+                return [self._abandon(event.disk)]
+            case MountsListed():
+                self._note_vanished(event.points, now_s)
+            case Remounted():
+                self._vanished -= {*event.restored, *event.outdated}
+                for point in event.outdated:
+                    del self.mounts[point]
+                self._pause(now_s)
+            case TimePassed():
+                return self._due(now_s)
+        return []
+
+    def wake_at_s(self) -> float:
+        if self._vanished:
+            return min(self._inspect_at_s, self._remount_at_s)
+        return self._inspect_at_s
+
+    def check(self) -> None:
+        assert self._vanished <= self.mounts.keys()
+        assert all(mount.disk in self.disks for mount in self.mounts.values())
+
+    def _add(self, switches: Sequence[Mount | Link]) -> None:
+        for switch in switches:
+            self.disks.add(switch.disk)
+            if isinstance(switch, Mount):
+                self.mounts[switch.point] = switch
+            else:
+                self.links[switch.index] = switch
+
+    def _abandon(self, disk: bytes) -> Abandon:
+        mounts = [mount for mount in self.mounts.values() if mount.disk == disk]
+        links = [link for link in self.links.values() if link.disk == disk]
+        in_place = [mount for mount in mounts if mount.point not in self._vanished]
+
+        self.disks.discard(disk)
+        for mount in mounts:
+            del self.mounts[mount.point]
+            self._vanished.discard(mount.point)
+        for link in links:
+            del self.links[link.index]
+        return Abandon(disk, in_place, links)
+
+    def _note_vanished(self, points: Collection[bytes], now_s: float) -> None:
+        vanished = {point for point in self.mounts if point not in points}
+        if not vanished <= self._vanished:
+            self._pauses_s = pauses_s()
+            self._pause(now_s)
+        self._vanished = vanished
+
+    def _pause(self, now_s: float) -> None:
+        """Back off with jitter, since all nodes lose their mounts in the same outage."""
+        self._remount_at_s = now_s + next(self._pauses_s) * self._rng.uniform(0.5, 1.5)
+
+    def _due(self, now_s: float) -> list[Effect]:
+        if now_s >= self._inspect_at_s:
+            self._inspect_at_s = now_s + INSPECTION_PERIOD_S
+            return [Inspect()]
+        if self._vanished and now_s >= self._remount_at_s:
+            return [Remount([self.mounts[point] for point in sorted(self._vanished)])]
+        return []

@@ -1,0 +1,37 @@
+"""`run` with a daemon that has several disks, or one that fails."""
+
+import pytest
+
+from tests.cluster.disks.test_lost_disks import MIB, PATIENCE_S, setting
+from tests.integration.run.test_run_mount import crowd, originals_under, put
+from tests.integration.run.test_run_watch import started
+from tests.support.box import wait_until
+
+pytestmark = [pytest.mark.box, pytest.mark.slow]
+
+
+def test_mounts_and_links_return_to_the_originals_when_their_disk_fails(tmp_path):
+    put(tmp_path, "nfs/file", "nfs/site-packages/whole/file", "linked/file")
+    read = "cat nfs/file nfs/site-packages/whole/file $D/file | cksum"
+    with setting(tmp_path, ["ext4"]) as site:
+        node = site.node("a", site.roots)
+        with started(tmp_path, "--mount=nfs", "--data=D=linked", socket=node.socket) as job:
+            expected = job.ask(read)
+
+            site.disks[0].shut_down()
+
+            wait_until(lambda: job.ask("realpath $D") == f"{tmp_path}/linked", PATIENCE_S, "links")
+            assert job.ask(read) == expected
+            assert any("the job uses the originals" in line for line in job.process.stderr)
+
+
+def test_a_crowded_directory_shows_the_files_that_are_on_another_disk(tmp_path):
+    crowd(tmp_path / "nfs")
+    put(tmp_path / "nfs", *(f"large{number}" for number in range(8)), size=2 * MIB)
+    with setting(tmp_path, ["ext4", "ext4"]) as site:
+        node = site.node("a", site.roots, "SWARMCACHE_CACHE__MAX_USAGE=24MiB")
+
+        originals, said = originals_under(tmp_path, "--mount=nfs", socket=node.socket)
+
+        assert originals == set(), said
+        assert all(any(root.rglob("large?")) for root in site.roots)

@@ -1,0 +1,138 @@
+"""What `run --mount` leaves out, so that a job can run a second time."""
+
+import os
+import subprocess
+import sys
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from swarmcache import Client
+from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
+from tests.integration.run.test_run_inputs import node, run  # noqa: F401
+from tests.integration.run.test_run_mount import LARGE, age, crowd, originals_under, put
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
+
+
+@pytest.mark.smoke
+def test_recent_work_in_a_project_is_neither_mounted_nor_copied(tmp_path):
+    project = tmp_path / "project"
+    put(project, "old/a", "runs/old", *(f"runs/{number}/log" for number in range(210)))
+    put(project, "ckpt/best", ".git/index", size=LARGE)
+    age(project)
+    put(project, "runs/99/log")  # too deep for the search before the copy
+    put(project, "data/a", "ckpt/base", "envs/v/pyvenv.cfg", "../scratch/out", "../set/a")
+    put(project, "ckpt/last", "metrics.csv", size=LARGE)
+    (project / "out").symlink_to("../scratch")
+    (project / "set").symlink_to("../set")
+    mounted = "old/a data/a ckpt/base envs/v/pyvenv.cfg set/a"
+    written = "ckpt/last ckpt/best metrics.csv runs/old .git/index out/out"
+    script = f"""for file in {mounted}; do mountpoint $file; done
+    for file in {written}; do echo 2 >new; mv new $file; done"""
+    options = [f"--mount={path}" for path in (".", "data", "ckpt/base", "set")]
+
+    done = run(project, f"--cache-dir={tmp_path}/cache", *options, "sh", "-ec", script)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert {(project / name).read_text() for name in written.split()} == {"2\n"}
+    assert "not cached: ckpt, out, runs, metrics.csv; to cache" in done.stderr
+    assert "KiB from the file server" in done.stderr and "--writable" not in done.stderr
+
+
+def test_exclude_and_writable_take_globs_and_paths_and_copy_none_of_that(tmp_path):
+    nfs = tmp_path / "nfs"
+    left_out = {"a/f", "b/f", "c/f", "d/x.ckpt", "d/e/f", "g[1]/f", "h/1.tmp"}
+    put(nfs, *left_out, size=LARGE)
+    put(nfs, "d/kept", "site-packages/tool/__init__.py", "site-packages/tool/a/f")
+    (tmp_path / "link").symlink_to("nfs")
+    excluded = ["a/", "./nfs/b", "*.ckpt", "nfs/g[1]", "link/h/*.tmp", "typo"]
+    options = [*(f"--exclude={text}" for text in excluded), f"--writable={nfs}/c", "--writable=d/e"]
+
+    originals, said = originals_under(tmp_path, "--mount=link", *options)
+
+    assert originals == {*left_out, "site-packages/tool/a/f"}
+    assert "--exclude: 'typo' matches nothing" in said and said.count("matches nothing") == 1
+    assert "got 30 B from the file server" in said
+
+
+def test_writable_takes_the_path_of_a_file_in_a_data_input(tmp_path, node):  # noqa: F811
+    put(tmp_path, "set/a", "set/b")
+    options = ["--data=D=set", "--writable=./set/a", "--writable=*.typo"]
+
+    done = run(tmp_path, *options, "stat", "-c%a", "{D}/a", "{D}/b", socket=node.socket)
+
+    assert [mode[0] for mode in done.stdout.split()] == ["6", "4"]
+    assert "'*.typo' matches nothing" in done.stderr and done.stderr.count("matches nothing") == 1
+
+
+def test_no_request_excludes_what_another_has_cached(tmp_path, node):  # noqa: F811
+    put(tmp_path, *(f"set/fold{number}/f" for number in range(4)), "set/unused/f")
+    root = bytes(tmp_path / "set")
+
+    def get_without(number):
+        with Client(node.socket) as client:
+            request = Request(client.connections, [root])
+            request.options = DirectoryOptions()
+            request.options.excluded = {root: [b"fold%d" % number, root + b"/unused"]}
+            (answer,) = get_answers(request)
+        return Path(answer.check())
+
+    with ThreadPoolExecutor() as pool:
+        (copy,) = set(pool.map(get_without, range(4)))
+
+    assert [path.name for path in copy.iterdir() if path.is_symlink()] == ["unused"]
+
+
+def test_a_mount_does_not_show_what_another_job_left_in_the_copy(tmp_path, node):  # noqa: F811
+    crowd(tmp_path / "nfs")
+    (copy,) = node.get(tmp_path / "nfs")
+    Path(os.fsdecode(copy), "all.jpg").write_text("left")
+
+    originals, _ = originals_under(tmp_path, "--mount=nfs", socket=node.socket)
+
+    assert originals == set()
+
+
+def wheel(directory, name, version):
+    info = f"{name}-{version}.dist-info"
+    files = {
+        f"{name}/__init__.py": f"print({version})",
+        f"{name}_util.py": "pass",
+        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
+        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    }
+    files[f"{info}/RECORD"] = "".join(f"{file},,\n" for file in [*files, f"{info}/RECORD"])
+    with zipfile.ZipFile(directory / f"{name}-{version}-py3-none-any.whl", "w") as archive:
+        for file, text in files.items():
+            archive.writestr(file, text)
+    return archive.filename
+
+
+def test_pip_can_add_a_package_and_fails_to_replace_one_without_damage(tmp_path):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "v"], check=True)
+    (packages,) = tmp_path.glob("v/lib/*/site-packages")
+    with zipfile.ZipFile(wheel(tmp_path, "tool", 1)) as archive:
+        archive.extractall(packages)
+    pip = f"{sys.executable} -m pip --python v -q install --no-index"
+    script = f"{pip} {wheel(tmp_path, 'other', 3)}; {pip} {wheel(tmp_path, 'tool', 2)}"
+
+    done = run(tmp_path, "--mount=v", "sh", "-c", script)
+
+    assert done.returncode == 1 and done.stderr.count("--writable PATH") == 1
+    imports = [tmp_path / "v/bin/python", "-c", "import tool, tool_util, other"]
+    assert subprocess.check_output(imports).split() == [b"1", b"3"]
+
+
+def test_a_container_can_bind_its_mounted_root_directory(tmp_path):
+    put(tmp_path / "image", ".singularity.d/runscript", "etc/motd")
+    put(tmp_path, "image/etc/.pwd.lock", "root/x", size=0)
+    script = "mountpoint image; mount --bind image root; test -s root/etc/motd"
+
+    done = run(tmp_path, "--mount=image", "unshare", "-rm", "sh", "-ec", script)
+
+    assert done.returncode == 0, done.stdout + done.stderr

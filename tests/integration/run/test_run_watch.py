@@ -1,0 +1,51 @@
+"""What happens to the mounts of a running job."""
+
+import os
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+
+from swarmcache.base.job_mounts import find_record
+from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.integration.run.test_run_mount import put
+from tests.integration.run.test_run_node_cache import Job
+from tests.support.box import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
+
+
+@contextmanager
+def started(directory, *options, socket="/no/daemon"):
+    environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(socket)}
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    words = [SWARMCACHE, "run", "--cache-dir=cache", *options, "sh"]
+    with subprocess.Popen(words, env=environ, cwd=directory, text=True, **pipes) as process:
+        yield Job(process)
+
+
+def unmount(job, paths):
+    """As the kernel does when a lookup above them fails."""
+    record = find_record(job.ask("echo $_SWARMCACHE_MOUNTS"))
+    program = "from swarmcache.commands.run.mounts.namespace import Namespace;"
+    program += f"Namespace(*{record}).unmount({list(map(bytes, paths))})"
+    subprocess.run([SWARMCACHE.with_name("python"), "-c", program], check=True)
+
+
+def test_vanished_mounts_return_unless_their_originals_have_changed_which_is_reported(tmp_path):
+    nfs = tmp_path / "nfs"
+    put(nfs, "same", "edited", "hidden", "site-packages/same/a", "site-packages/grown/part/a")
+    put(nfs, "site-packages/grown/a")
+    names = ["same", "edited", "site-packages/same", "site-packages/grown"]
+    mounted = f"cd nfs; for p in {' '.join(names)}; do mountpoint -q $p && printf '%s ' $p; done"
+
+    with started(tmp_path, "--mount=nfs") as job:
+        assert job.ask(mounted).split() == names
+        put(nfs, "edited", "hidden", "site-packages/grown/part/result")
+
+        unmount(job, [nfs / name for name in names])
+
+        wait_until(lambda: job.ask(mounted) == "same site-packages/same", 100, "the mounts")
+        said = job.end()
+
+    assert f"{nfs}/edited, {nfs}/hidden changed on the file server while the job ran" in said

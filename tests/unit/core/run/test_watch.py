@@ -1,0 +1,55 @@
+"""When a node repairs the mounts and links of a running job."""
+
+import random
+
+import pytest
+
+from swarmcache.core.run import watch
+from swarmcache.protocol.run import Link, Mount
+
+A, B = Mount(b"/a", b"/a", b"/1/a", b"/1"), Mount(b"/b", b"/b", b"/2/b", b"/2")
+LINK = Link(0, b"/1/c", b"/1")
+
+
+@pytest.fixture
+def machine():
+    machine = watch.Watch(random.Random(1))
+    machine.handle(watch.Added([A, B, LINK]), 0)
+    return machine
+
+
+def remounts_in_an_hour(machine, points, *, outage_s=0, outdated=()):
+    """The time and the points of each attempt."""
+    attempts = []
+    while (now_s := machine.wake_at_s()) < 3600:
+        match machine.handle(watch.TimePassed(), now_s):
+            case [watch.Inspect()]:
+                machine.handle(watch.MountsListed(points), now_s)
+            case [watch.Remount(mounts)]:
+                asked = {mount.point for mount in mounts}
+                attempts.append((now_s, asked))
+                restored = asked.difference(outdated) if now_s >= outage_s else set()
+                points |= restored
+                machine.handle(watch.Remounted(restored, outdated), now_s)
+        machine.check()
+    return attempts
+
+
+def test_intact_mounts_cost_the_file_server_nothing(machine):
+    assert remounts_in_an_hour(machine, {b"/a", b"/b"}) == []
+
+
+def test_a_vanished_mount_is_retried_with_backoff_until_it_is_back(machine):
+    attempts = remounts_in_an_hour(machine, {b"/b"}, outage_s=1800)
+
+    assert all(points == {b"/a"} for _, points in attempts)
+    assert len(attempts) < 20 and attempts[-2][0] < 1800 <= attempts[-1][0]
+
+
+def test_a_changed_original_is_given_up(machine):
+    assert len(remounts_in_an_hour(machine, {b"/b"}, outdated={b"/a"})) == 1
+
+
+def test_only_the_copies_on_a_failed_disk_go_and_they_never_return(machine):
+    assert machine.handle(watch.DiskFailed(b"/1"), 0) == [watch.Abandon(b"/1", [A], [LINK])]
+    assert [points for _, points in remounts_in_an_hour(machine, set())] == [{b"/b"}]
