@@ -42,6 +42,8 @@ LINK_PREFIX = ".swarmcache-link-"
 LINK_MTIME_NS = 10**9
 # In a user's cache directory: prefix of what is about to be swapped into a copy, or just left it.
 ASIDE_PREFIX = ".swarmcache-aside-"
+# In a user's cache directory: prefix of the private directories of jobs (see ``views.py``).
+VIEW_PREFIX = b".swarmcache-view-"
 # Beside the destination of a ``cp``: prefix of incomplete files.
 COPY_PREFIX = ".swarmcache-cp-"
 

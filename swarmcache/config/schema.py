@@ -162,10 +162,11 @@ class GetSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class RunSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A site's disk and network for ``run`` and ``start``. None leaves the choice to them."""
+    """Settings of ``run`` and ``start``. None leaves the choice of disk or network to them."""
 
     cache_dir: Annotated[str | None, or_none(parse_job_path, "auto")] = None
     interface: Annotated[str | None, or_none(parse_interface, "auto")] = None
+    neighbour_links: Annotated[bool, parse_truth] = True
 
 
 class CfSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -194,6 +194,18 @@ class Verify(Request, tag="verify"):
     paths: list[Path] = []
 
 
+class ResetView(Request, tag="reset_view"):
+    """Make these views of the user (``base/views.py``) empty directories. Reply: ``End``."""
+
+    paths: SomePaths
+
+
+class LinkIntoView(Request, tag="link_into_view"):
+    """Make these paths in the user's views hard links to the user's copies. Reply: ``End``."""
+
+    paths: SomePaths
+
+
 class LocationsOf(Request, tag="locations"):
     """Find the nodes that have the ``count`` attached files, at most ``limit`` per file.
 
@@ -646,7 +658,8 @@ class Failed(Struct, tag_field="answer", tag="failed", omit_defaults=True):
     busy: bool = False
 
 
-AboutCache = Ls | Rm | Pin | Unpin | Verify
+AboutViews = ResetView | LinkIntoView
+AboutCache = Ls | Rm | Pin | Unpin | Verify | AboutViews
 AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | CheckMounts | StatusOf
 AboutPlaces = LocationsOf | PackLocationsOf | CopyPathOf | DirectoryPathOf | RoomFor
 AboutWriting = WriteSlot | SlotHeard | OfferReplica

@@ -174,6 +174,14 @@ class Plan(Message):
         return self.daemons and (has_data or self.options.mounts or self.options.keep_cache)
 
 
+class CacheUsers(StrEnum):
+    """Which of the user's jobs use a node's cache."""
+
+    THIS_JOB = "this job"
+    SHARE_NAME = "share name"
+    ALL_JOBS = "all jobs"  # it is a permanent daemon's
+
+
 class Fetch(Message):
     """From an agent to its fetcher. ``directories``: those of the node's links.
 
@@ -184,6 +192,7 @@ class Fetch(Message):
     directories: list[bytes]
     editable: bool
     has_daemon: bool
+    cache_users: CacheUsers = CacheUsers.THIS_JOB
 
 
 class Join(Message):

@@ -66,6 +66,7 @@ from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.replicas.uses import PathUses
 from swarmcache.storage.space import Demand, SpaceAccount, SpaceLimits, UserLimits
+from swarmcache.storage.views import Views
 
 log = logging.getLogger(__name__)
 
@@ -130,6 +131,7 @@ class CacheDir:
             self.downloads = PartialStore(self.store, self.links, self.evictor)
             kept_s = math.inf if max_age_s is None else max(max_age_s, min_age_s)
             self.retention = Retention(self.index, self._uses, self.evictor, boot_id(), kept_s)
+            self.views = Views(self.registry, self.links)
             self._resources = stack.pop_all()
 
     def dedicate_to_job(
@@ -398,6 +400,7 @@ class CacheDir:
         self.registry.flush()
         self.registry.remove_replaced()
         self.evictor.directories.remove_abandoned(self.evictor.newest_s())
+        self.views.remove_unused(self.evictor.newest_s())
         finish_removals(self.registry, self.evictor)
 
     def list_objects(self) -> Iterator[None]:

@@ -1,7 +1,7 @@
 """The mode that ``cp`` gives to the result: that of the source or, in a cache, of its original.
 
-The modes in a cache say nothing about the originals. Its directories are sticky and admit one user
-(see ``storage/fs/user_tree.py``), and its files are readable by all, because users share them.
+The modes in a cache may differ from the originals'. Its directories are sticky and admit one user
+(see ``storage/fs/user_tree.py``), and a permanent daemon's files are readable by all.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 from swarmcache.base.copies import is_user_directory, was_written
 from swarmcache.base.job_mounts import own_points
 from swarmcache.base.locations import OWN_DIRECTORY
+from swarmcache.base.views import behind_view
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
@@ -37,7 +38,7 @@ class Modes:
         top = self._top(real_path if is_directory else os.path.dirname(real_path))
         if not top:
             return mode, ""
-        original = real_path[len(top) :] or b"/"
+        original = behind_view(real_path)[len(top) :] or b"/"
         is_sticky = is_directory and bool(mode & stat.S_ISVTX)
         if original.startswith(b"/" + os.fsencode(OWN_DIRECTORY)):  # such as an unpacked archive
             return 0o755 if is_sticky else mode, ""

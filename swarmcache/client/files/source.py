@@ -10,6 +10,7 @@ import os
 import stat
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.client.answers import Answer
 from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
@@ -227,6 +228,8 @@ def check_copy(path: bytes, source: Source) -> str:
 
 def keep_requested_name(answer: Answer, source: Source) -> Answer:
     """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
+    if VIEW_PREFIX in source.real_path:  # the shared copy lacks the job's neighbours and edits
+        return answer.at(requested_path(os.fsencode(answer.asked)))
     if not source.is_link:
         return answer
     link, copy = requested_path(os.fsencode(answer.asked)), os.fsencode(answer)

@@ -14,10 +14,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
+from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.read_access import DENIED, ReadAccess
+from swarmcache.daemon.handlers.views import change_view
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.stored.files import Verifier
@@ -29,6 +31,7 @@ from swarmcache.disk import User
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
     AboutCache,
+    AboutViews,
     CachedFile,
     Ls,
     Outcome,
@@ -86,6 +89,11 @@ class CacheHandler:
     ) -> bool:
         """Apply the request to every copy at or below a path; True if there was any."""
         user = connection.user
+        if isinstance(request, AboutViews):
+            await self._context.on_disk(change_view, self._cache, user, request, path)
+            return True
+
+        path = behind_view(path)
         if isinstance(request, Rm) and isinstance(request.inodes, list):
             return await self._context.on_disk(self._unlink_outdated, path, request.inodes, user)
         found = False

@@ -20,6 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDropped, RequestGone
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
@@ -142,7 +143,8 @@ class GetHandler:
     def _source(self, connection: LocalConnection, fd: int) -> SourceFile:
         source = self.context.examiner.examine(fd, connection.credentials)
         if self._cache.contains(source.version.path):  # a script passed on the path of a copy
-            return replace(source, version=self._cache.source_of(source.version))
+            shared = replace(source.version, path=behind_view(source.version.path))
+            return replace(source, version=self._cache.source_of(shared))
         return source
 
     def _look_up(

@@ -98,6 +98,20 @@ class UserLinks:
                     self._outdated(checked, user)
                 self._settle(checked)
 
+    @contextmanager
+    def restamping(self, version_id: bytes) -> Iterator[None]:
+        """Let the block add or remove a link that the index does not list."""
+        replica = self._store.checked(version_id)
+        if replica is None:
+            yield
+            return
+
+        self._index.doubt(version_id)
+        try:
+            yield
+        finally:
+            self._settle(replica)
+
     def clear_scratch(self) -> None:
         """Remove the scratch links that a disk error in ``link`` left. Raises LocalError."""
         with self._store.lock, disk_errors("remove a scratch link"):

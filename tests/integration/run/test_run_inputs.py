@@ -69,7 +69,7 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
         tmp_path, *options, "--extract=IMAGES=images.tar", "python", "-c", JOB, "{D}", "{M}", "{X}"
     )
 
-    assert (done.returncode, done.stderr.count("\n")) == (0, 2), done.stderr
+    assert (done.returncode, done.stderr.count("\n")) == (0, 3), done.stderr
     seen = json.loads(done.stdout)
     assert list(map(os.path.basename, seen["arguments"])) == ["train.hdf", commit_of(model), "{X}"]
     assert seen["contents"] == ["rows", "pixels", "floats", "floats"]

@@ -9,10 +9,13 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from swarmcache.base.procfs import processes_of
+from swarmcache.core.run.private_copies import SMALL_MAX_BYTES
 from tests.integration.run.test_run_inputs import SWARMCACHE, pack
 from tests.support.box import wait_until
 
 pytestmark = pytest.mark.slow
+
+NOTICE = "writes through them reach the originals"
 
 
 class Job:
@@ -38,6 +41,12 @@ class Job:
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
         self.process.wait()
+
+
+def make_large(directory):
+    """Make a directory too large for private copies, with a sparse file."""
+    with open(directory / ".ballast", "wb") as file:
+        file.truncate(SMALL_MAX_BYTES + 1)
 
 
 @pytest.fixture
@@ -81,7 +90,7 @@ def test_jobs_start_end_and_are_killed_in_any_order(start, tmp_path, seed):
     rng, options = random.Random(seed), ["--data=M=model", "--data=S=set", "--extract=I=images.tar"]
     pack(tmp_path)
     jobs = [start(*options), start(*options)]
-    inode = jobs[0].ask("stat -c %i $M")
+    inode = jobs[0].ask("stat -c %i $(swarmcache get model)")
     for step in range(4):
         leaving = jobs.pop(rng.randrange(2) if step else 0)
         jobs.append(start(*options, wait=False))
@@ -91,11 +100,12 @@ def test_jobs_start_end_and_are_killed_in_any_order(start, tmp_path, seed):
             assert job.ask("stat -c %i $(swarmcache get model)") == inode
             assert job.ask("cat $M $S/a $I/image") == "modelset/apixels"
 
-    assert not any("original" in job.end() for job in jobs)
+    assert not any("original" in job.end().replace(NOTICE, "") for job in jobs)
     assert os.listdir(tmp_path / "cache") == []
 
 
 def test_added_files_are_saved_and_leave_a_kept_cache_with_its_last_job(start, tmp_path):
+    make_large(tmp_path / "set")
     first, second = (start("--keep-cache", "--data=S=set") for _ in range(2))
     second.ask("echo 1 >$S/index")
 
@@ -119,10 +129,11 @@ def test_a_later_wave_accepts_the_scan_of_an_earlier_one(start, tmp_path):
 def test_some_jobs_have_a_cache_of_their_own(start, option):
     first, second = start("--data=S=set"), start("--data=S=set", option)
 
-    assert first.ask("realpath $S") != second.ask("realpath $S")
+    assert first.ask("realpath $SWARMCACHE_SOCKET") != second.ask("realpath $SWARMCACHE_SOCKET")
 
 
 def test_a_shared_copy_is_read_only_even_if_a_single_job_has_kept_it_writable(start, tmp_path):
+    make_large(tmp_path / "set")
     options = ["--keep-cache", "--data=S=set"]
     for more, mode in [(["--writable=none"], 644), ([], 444)]:
         job = start(*options, *more)
@@ -132,6 +143,7 @@ def test_a_shared_copy_is_read_only_even_if_a_single_job_has_kept_it_writable(st
 
 
 def test_a_result_that_another_job_replaces_with_a_new_original_is_saved(start, tmp_path):
+    make_large(tmp_path / "set")
     first = start("--data=S=set")
     first.ask("printf mine >$S/all.csv")
     (tmp_path / "set/all.csv").write_text("theirs")

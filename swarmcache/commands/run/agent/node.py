@@ -9,11 +9,14 @@ from contextlib import ExitStack, suppress
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
+from swarmcache.base.views import view_of
 from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
+from swarmcache.commands.run.agent.results_in_cache import leave_for_later_jobs, shared_names_of
 from swarmcache.commands.run.agent.saving import save_added_files
 from swarmcache.commands.run.agent.server_process import ServerProcess
+from swarmcache.commands.run.agent.shared_changes import report_shared_changes
 from swarmcache.commands.run.agent.watcher_process import WatcherProcess
-from swarmcache.commands.run.reports import send, send_problem
+from swarmcache.commands.run.reports import clean_up_pulse, send, send_problem
 from swarmcache.commands.run.running_daemon import (
     UNCOVERED,
     has_permanent_daemon,
@@ -23,67 +26,99 @@ from swarmcache.commands.run.workspace.added_files import Copy, Search
 from swarmcache.commands.run.workspace.directories import Directories, cache_bases, make_directories
 from swarmcache.commands.run.workspace.link_directories import make_links
 from swarmcache.commands.run.workspace.node_cache import NodeCache
-from swarmcache.commands.run.workspace.owners import needed_by_jobs
-from swarmcache.commands.run.workspace.places import socket_places
+from swarmcache.commands.run.workspace.owners import IsNeeded, needed_by_jobs
+from swarmcache.commands.run.workspace.places import Place, socket_places
+from swarmcache.commands.run.workspace.view_locks import HeldViews
+from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Plan
+from swarmcache.protocol.run import CacheUsers, Plan
 
 _HELD_FD_MIN = 1024  # leaves the descriptors that ``select`` can watch
 
 
 class Node:
-    """A node without a server still has the rest.
+    """The processes and directories of a job on one node. Without a server it has the rest.
 
     ``has_daemon``: the permanent one, another job's, or the server until it exits.
     """
 
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
-        self._plan, self._environ, self.has_daemon = plan, dict(os.environ), has_daemon
+        """Create the directories, which ``stack`` removes, and start the processes."""
+        self.has_daemon = has_daemon
         self.fetcher = FetcherProcess(self._on_copy, self._announce_cache)
-        bases = cache_bases(plan, os.environ) if plan.daemons else []
-        parents, is_needed = socket_places(), needed_by_jobs(plan.name)
-        searched = [each.path for each in parents + bases]
-        leftovers.remove_in_background(searched, plan.name, is_needed, stack)
-        self._links = make_links(plan, parents, stack)
-        send(messages.Linked(list(map(os.fsdecode, self._links))))
         self.server: ServerProcess | None = None
         self._watcher: WatcherProcess | None = None
+        self._plan = plan
+        self._environ = dict(os.environ)
+        self._began_ns = time.time_ns()
+        self._views = HeldViews()
         self._shared: NodeCache | None = None
         self._is_guest = False  # it has begun with another job's daemon
         self._caches: list[bytes] = []
-        self._editable, self._began_ns = b"", time.time_ns()
+        self._editable_cache = b""  # the cache's directory, if the job can change its copies
+
+        parents = socket_places()
+        bases = cache_bases(plan, os.environ) if plan.daemons else []
+        is_needed = needed_by_jobs(plan.name)
+        searched = [place.path for place in parents + bases]
+        leftovers.remove_in_background(searched, plan.name, is_needed, stack)
+
+        self._links = make_links(plan, parents, stack)
+        send(messages.Linked(list(map(os.fsdecode, self._links))))
+
         if plan.daemons:
-            # If no daemon comes up, the client must not turn to that of another run.
-            self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
-            if plan.options.encrypt and has_permanent_daemon():
-                send_problem(UNCOVERED)
-            try:
-                self._use(make_directories(plan, parents, bases, is_needed, stack))
-            except (SwarmcacheError, OSError) as error:
-                send_problem(str(error), fatal=True)
+            self._provide_daemon(parents, bases, is_needed, stack)
         elif not has_daemon:
             send_problem("its permanent daemon does not answer", fatal=True)
+
         if plan.options.inputs:
             self.fetcher.launch(self._environ)
         if plan.options.mounts and self._links:
-            # The first in which tasks look for it.
-            _hold_namespace(next(it for it in self._links if plan.name.encode() in it), stack)
+            # Tasks look for the namespace in the first directory that has the swarm's name.
+            named = (directory for directory in self._links if plan.name.encode() in directory)
+            _hold_namespace(next(named), stack)
+
+    def _provide_daemon(
+        self, parents: list[Place], bases: list[Place], is_needed: IsNeeded, stack: ExitStack
+    ) -> None:
+        """Start the job's own daemon or join that of another job, and report a failure."""
+        plan = self._plan
+        # If no daemon comes up, the client must not turn to that of another run.
+        self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
+        if plan.options.encrypt and has_permanent_daemon():
+            send_problem(UNCOVERED)
+
+        try:
+            self._use(make_directories(plan, parents, bases, is_needed, stack))
+        except (SwarmcacheError, OSError) as error:
+            send_problem(str(error), fatal=True)
 
     def _use(self, directories: Directories) -> None:
-        self._directories, self._shared = directories, directories.shared
+        self._directories = directories
+        self._shared = directories.shared
         self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
         if self._shared is not None:
             standby = os.open(directories.own / STANDBY_NAME, os.O_RDWR | os.O_CREAT, 0o600)
             fcntl.flock(standby, fcntl.LOCK_EX)
             self._is_guest = not self._shared.lead()
+
         if self._is_guest:
             send(directories.chosen())
         else:
             self.server = ServerProcess(self._plan, directories)
-        self.has_daemon, cache = True, directories.cache.resolve()
-        self._editable = bytes(cache) if self._plan.editable or self._shared else b""
+        self.has_daemon = True
+
+        cache = directories.cache.resolve()
+        if self._plan.editable or self._shared is not None:
+            self._editable_cache = bytes(cache)
         self._announce_cache(bytes(cache.parent))
+
+    @property
+    def _cache_users(self) -> CacheUsers:
+        if self._shared is not None:
+            return CacheUsers.SHARE_NAME
+        return CacheUsers.THIS_JOB if self._plan.daemons else CacheUsers.ALL_JOBS
 
     @property
     def fds(self) -> list[int]:
@@ -102,7 +137,9 @@ class Node:
         starting = self.server is not None and self.has_daemon and not self.server.is_ready()
         if not (starting or self.fetcher.started):
             plan = self._plan
-            order = messages.Fetch(plan.options, self._links, plan.editable, self.has_daemon)
+            order = messages.Fetch(
+                plan.options, self._links, plan.editable, self.has_daemon, self._cache_users
+            )
             self.fetcher.start(order)
             self._watcher = WatcherProcess(order)
         self.fetcher.advance()
@@ -131,30 +168,39 @@ class Node:
             leftovers.remove_files([bytes(self._directories.own / STANDBY_NAME)])
 
     def _on_copy(self, copy: Copy) -> None:
-        """A job's own daemon evicts nothing that it has given. Any other spares what is open."""
-        if self._shared or (copy.input.is_linked and not self._plan.daemons):
-            with suppress(OSError):
-                fd = os.open(copy.path, os.O_RDONLY)
-                fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _HELD_FD_MIN)
-                os.close(fd)
-        if not any(copy.path.startswith(each + b"/") for each in self._caches):
+        """Keep a copy for the job, and let its containers reach it."""
+        view = view_of(copy.path)
+        if view:
+            self._views.hold(view)
+        elif self._shared or (copy.input.is_linked and not self._plan.daemons):
+            # A job's own daemon evicts nothing that it has given. Any other spares what is open.
+            _keep_open(copy.path)
+
+        if not self._is_announced(copy.path):
             self._announce_cache(user_directory_of(copy.path))
 
+    def _is_announced(self, path: bytes) -> bool:
+        return any(is_within(path, cache) for cache in self._caches)
+
     def _announce_cache(self, cache: bytes) -> None:
-        if cache and not any((cache + b"/").startswith(each + b"/") for each in self._caches):
+        if not cache or self._is_announced(cache):
+            return
+
+        if not self._caches:
             with suppress(OSError):
-                for directory in () if self._caches else self._links:
+                for directory in self._links:
                     links.point_at_cache(directory, cache)
-            self._caches.append(cache)
-            send(messages.Storing(cache))
+        self._caches.append(cache)
+        send(messages.Storing(cache))
 
     def stop(self, wait_max_s: float, *, compare_originals: bool) -> None:
         """The daemon serves until the added files are saved."""
         self.fetcher.close()
         if self._watcher is not None:
             self._watcher.close(compare_originals=compare_originals)
-        search = Search(self.fetcher.copies, self._links, self._editable, self._began_ns)
-        save_added_files(self._plan, search, self._environ, self._on_saved, self._watch_daemon)
+        self._save_results()
+        self._views.release()
+
         if self._is_guest:
             send(messages.Totals(0, 0, self.fetcher.size_bytes, 0, []))
         elif self.fetcher.repeated_bytes:
@@ -163,12 +209,30 @@ class Node:
             self.server.stop(wait_max_s)
         self._resign()
 
+    def _save_results(self) -> None:
+        copies = self.fetcher.copies
+        search = Search(copies, self._links, self._editable_cache, self._began_ns)
+        files = search.files(clean_up_pulse())
+        save_added_files(self._plan, files, self._environ, self._on_saved, self._watch_daemon)
+
+        if self._shared is not None and self._shared.had_other_members():
+            report_shared_changes(copies, files)
+        if self._cache_users is CacheUsers.ALL_JOBS:
+            leave_for_later_jobs(files)
+
     def _on_saved(self, paths: list[bytes]) -> None:
-        """In a kept cache the next job would find them, however the originals have changed."""
+        """Remove saved files from a kept cache, where they would outlive their originals."""
         if self._shared is not None:
-            self._shared.remove_in_the_end(paths)
+            self._shared.remove_in_the_end(shared_names_of(paths))
         elif self._plan.daemons and self._plan.options.keep_cache:
-            leftovers.remove_files(paths)
+            leftovers.remove_files(shared_names_of(paths))
+
+
+def _keep_open(path: bytes) -> None:
+    with suppress(OSError):
+        fd = os.open(path, os.O_RDONLY)
+        fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _HELD_FD_MIN)
+        os.close(fd)
 
 
 def _hold_namespace(directory: bytes, stack: ExitStack) -> None:

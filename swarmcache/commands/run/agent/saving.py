@@ -24,9 +24,9 @@ from itertools import groupby
 from swarmcache.base.copies import is_alike
 from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
 from swarmcache.commands.run.processes import die_with
-from swarmcache.commands.run.reports import Pulse, clean_up_pulse, send, send_problem
+from swarmcache.commands.run.reports import Pulse, send, send_problem
 from swarmcache.commands.run.workspace import places
-from swarmcache.commands.run.workspace.added_files import AddedFile, Search, Zone
+from swarmcache.commands.run.workspace.added_files import AddedFile, Zone
 from swarmcache.core.run.lifetime import ALIVE_S
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
@@ -39,7 +39,7 @@ OnSaved = Callable[[list[bytes]], None]
 
 def save_added_files(
     plan: Plan,
-    search: Search,
+    files: Sequence[AddedFile],
     environ: Mapping[str, str],
     on_saved: OnSaved,
     meanwhile: Callable[[], None],
@@ -48,7 +48,7 @@ def save_added_files(
 
     ``environ``: that of a client of the node's daemon. ``on_saved`` is called in the child.
     """
-    if not (files := search.files(clean_up_pulse())):
+    if not files:
         return
     progress, progress_end = os.pipe()
     agent, child = os.getpid(), os.fork()

@@ -20,9 +20,14 @@ class JobInput:
     index: int  # its position among the job's inputs, by which messages name it
     is_awaited: bool
     members: list[bytes] = field(default_factory=list)  # the files of a prefix
-    copy: Answer | None = None  # of a prefix, that of its first cached member
     is_searched: bool = False  # for matches of ``--exclude`` and ``--writable``
+    copies: list[Answer] = field(default_factory=list)  # of those ``paths`` that are cached
     writes: Writes | None = None  # those of the running job, during a guarded round
+
+    @property
+    def copy(self) -> Answer | None:
+        """Its copy. For a prefix, that of its first cached member."""
+        return self.copies[0] if self.copies else None
 
     @property
     def paths(self) -> list[bytes]:

@@ -1,39 +1,33 @@
 """The files around an input: the neighbours of a file, and the members of a prefix.
 
-Programs look for an index, a header or a library beside the file that they are given. So the copy's
-directory gets a link to each other entry of the original's. The daemon replaces such a link when
-that entry is requested.
+Programs look for an index, a header or a library beside the file that they are given. So its
+directory in the job's view gets a link to each other entry of the original's.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import stat
-import time
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Container, Set
 from contextlib import suppress
 from itertools import islice
 
-from swarmcache.base.copies import is_alike, user_directory_of, was_written
 from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.files.link_names import replace_link
-from swarmcache.client.files.siblings import Siblings
+from swarmcache.base.views import behind_view
 from swarmcache.commands.run.workspace.added_files import shared_start
+from swarmcache.core.directories.recency import with_ancestors
 
 # Each node lists the directory, which takes an NFS call for about every 200 names.
 LISTED_MAX = 20_000
 LINKS_MAX = 1000
-_UPDATE_MAX_S = 30.0
 # Looked up one by one in a directory that is too large to list.
 _USUAL_SUFFIXES = (
     b".amb .ann .bai .bwt .crai .csi .dict .fai .gzi .idx .pac .sa .tbi .bim .fam"
     b" .aux.xml .cpg .dbf .hdr .jgw .json .msk .ovr .pgw .prj .shx .tfw .wld"
 ).split()
 # SQLite refuses links to these, and follows a link to the database to find its own.
-_OF_DATABASE = re.compile(rb"-(wal|journal|shm)$")
+_DATABASE_SUFFIXES = (b"-wal", b"-journal", b"-shm")
 
 
 def members_of(prefix: bytes) -> list[bytes]:
@@ -41,90 +35,128 @@ def members_of(prefix: bytes) -> list[bytes]:
     directory, name = os.path.split(prefix)
     starts = (name + b".", name + b"_")
     with suppress(OSError), os.scandir(directory) as entries:
-        return sorted(e.path for e in entries if e.name.startswith(starts) and e.is_file())
+        matches = (entry for entry in entries if entry.name.startswith(starts))
+        return sorted(entry.path for entry in matches if entry.is_file())
     return []
 
 
 def journal_of(path: bytes) -> bytes:
-    """The file with the changes that an SQLite database lacks so far, if there is one."""
-    journals = (os.path.realpath(path) + suffix for suffix in (b"-wal", b"-journal"))
-    return next((each for each in journals if os.path.isfile(each) and os.path.getsize(each)), b"")
+    """The file with the changes that an SQLite database lacks so far; empty if there is none."""
+    database = os.path.realpath(path)
+    for journal in (database + b"-wal", database + b"-journal"):
+        if os.path.isfile(journal) and os.path.getsize(journal):
+            return journal
+    return b""
 
 
-def link_neighbours(
-    connections: Connections, copy: bytes, source: bytes, current: Collection[bytes]
-) -> bool:
-    """Complete the directory of a copy, and return whether the limits allowed that.
+class Neighbours:
+    """Links the neighbours of a job's files. Methods raise OSError.
 
-    ``current``: the copies that the job has just got. Raises OSError.
+    ``copies``: those that the job has got so far. A link leads there rather than to the original.
     """
-    if any(copy.startswith(each + b"/") for each in current):
-        return True
-    name, left = os.path.basename(source), LINKS_MAX
-    # A neighbour that is a directory may be in the cache with only some of its files.
-    pending = deque([(os.path.dirname(copy), os.path.dirname(source))])
-    while pending and left > 0:
-        ours, theirs = pending.popleft()
-        names = _closest_first(theirs, name)
-        outdated = False
-        # What an earlier job has left here may be gone from the source.
-        for each in dict.fromkeys([*names[:left], *_names(ours, left)]):
-            path, original = os.path.join(ours, each), os.path.join(theirs, each)
-            if path in current or ((stem := _OF_DATABASE.sub(b"", each)) != each and stem in names):
-                continue
-            if not os.path.islink(path) and os.path.isdir(path):
-                pending.append((path, original))
-            else:
-                outdated |= not _link(path, original, listed=each in names)
-        if outdated:
-            printed, requested = os.path.join(ours, name), os.path.join(theirs, name)
-            end_s = time.monotonic() + _UPDATE_MAX_S
-            siblings = Siblings(printed, requested, user_directory_of(ours), end_s)
-            siblings.remove_outdated(connections, replaced=True)
-        left -= len(names)
-    return left >= 0 and not pending
+
+    def __init__(self, copies: Set[bytes]) -> None:
+        self.has_linked_original = False
+        self._copies = copies
+        self._listings: dict[bytes, list[bytes]] = {}  # of the directories on the file server
+
+    def link(self, path: bytes, original: bytes, complete: Container[bytes]) -> bool:
+        """Fill the directory of a path in a view, and return whether the limits allowed that.
+
+        A neighbour that contains another input is a real directory in the view. It is filled too,
+        unless it is among the ``complete`` ones.
+        """
+        file_name = os.path.basename(original)
+        links_left = LINKS_MAX
+        pending = deque([(os.path.dirname(path), os.path.dirname(original))])
+        while pending and links_left > 0:
+            directory, original_directory = pending.popleft()
+            names = self._closest_first(original_directory, file_name)
+            for name in names[:links_left]:
+                neighbour = os.path.join(directory, name)
+                its_original = os.path.join(original_directory, name)
+                if not os.path.lexists(neighbour):
+                    self._link_one(neighbour, its_original)
+                elif stat.S_ISDIR(os.lstat(neighbour).st_mode) and neighbour not in complete:
+                    pending.append((neighbour, its_original))
+            links_left -= len(names)
+
+        return links_left >= 0 and not pending
+
+    def _link_one(self, path: bytes, original: bytes) -> None:
+        copy = behind_view(path)
+        if not self._copies.isdisjoint(with_ancestors(copy)):
+            _create_link(path, copy)
+        else:
+            _create_link(path, original)
+            self.has_linked_original = True
+
+    def _closest_first(self, directory: bytes, file_name: bytes) -> list[bytes]:
+        """The names to link, by the length of the start that they share with a file's name."""
+        if directory not in self._listings:
+            self._listings[directory] = _first_names(directory)
+
+        names = set(self._listings[directory])
+        if len(names) in (0, LISTED_MAX):  # it cannot be listed, or not to its end
+            names.update(_usual_companions(directory, file_name))
+
+        linked = [name for name in names if not _belongs_to_database(name, names)]
+        return sorted(linked, key=lambda name: (-shared_start(name, file_name), name))
 
 
-def _names(directory: bytes, count_max: int) -> list[bytes]:
-    with os.scandir(directory) as entries:
-        return [entry.name for entry in islice(entries, count_max)]
+def link_beside_shared_copy(path: bytes) -> None:
+    """Link a file's indexes beside its shared copy, to which its path in the view resolves.
+
+    That is needed only under a daemon that makes no hard links. Raises OSError.
+    """
+    directory, file_name = os.path.split(path)
+    stem = file_name.partition(b".")[0] + b"."
+    for name in os.listdir(directory):
+        neighbour = os.path.join(directory, name)
+        if name.startswith(stem) and os.path.islink(neighbour):
+            _create_link(behind_view(neighbour), os.readlink(neighbour))
 
 
-def _closest_first(directory: bytes, name: bytes) -> list[bytes]:
-    """The names in a directory, by the length of the start that they share with ``name``."""
-    names: list[bytes] = []
-    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-        names = _names(directory, LISTED_MAX)
-    if len(names) in (0, LISTED_MAX):
-        stems = {name, os.path.splitext(name)[0]}
-        guesses = (stem + suffix for stem in stems for suffix in _USUAL_SUFFIXES)
-        names += [each for each in guesses if os.path.lexists(os.path.join(directory, each))]
-    return sorted({*names}, key=lambda each: (-shared_start(each, name), each))
+def link_earlier_results(directory: bytes) -> None:
+    """Link a directory of a view to what earlier jobs have added to the shared one.
+
+    Call it after the neighbours are linked, since an original is preferred. Raises OSError.
+    """
+    shared_directory = behind_view(directory)
+    for name in _first_names(shared_directory):
+        result = os.path.join(shared_directory, name)
+        with suppress(FileNotFoundError):
+            if _is_result(os.lstat(result)) and not name.endswith(_DATABASE_SUFFIXES):
+                _create_link(os.path.join(directory, name), result)
 
 
-def _link(path: bytes, original: bytes, *, listed: bool) -> bool:
-    """Make ``path`` stand for its original. False if it is an outdated copy."""
+def _is_result(status: os.stat_result) -> bool:
+    """Whether a job has made this. A permanent daemon's files are read-only or sticky."""
+    if stat.S_ISLNK(status.st_mode):
+        return False
+    return status.st_mode & (stat.S_IWUSR | stat.S_ISVTX) == stat.S_IWUSR
+
+
+def _create_link(path: bytes, target: bytes) -> None:
+    """Create a link that is not saved as the job's, unless the path exists."""
+    with suppress(FileExistsError):
+        os.symlink(target, path)
+        os.utime(path, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
+
+
+def _first_names(directory: bytes) -> list[bytes]:
     try:
-        ours = os.lstat(path)
-    except FileNotFoundError:
-        with suppress(FileExistsError):  # another job was first
-            os.symlink(original, path)
-            os.utime(path, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
-        return True
-    if stat.S_ISLNK(ours.st_mode) and (os.readlink(path) == original or not os.path.exists(path)):
-        with suppress(PermissionError, FileNotFoundError):  # the daemon's; just removed
-            if not (listed or os.path.lexists(original)):
-                if ours.st_mtime_ns == LINK_MTIME_NS:
-                    os.unlink(path)
-            elif os.readlink(path) != original:  # an alias whose copy was evicted
-                replace_link(path, original)
-        return True
-    try:
-        theirs = os.stat(original)
-    except OSError:
-        return was_written(ours)
-    if not was_written(ours):
-        return is_alike(os.stat(path), theirs)
-    if ours.st_mtime_ns < theirs.st_mtime_ns:  # an earlier job's result, which the source replaces
-        replace_link(path, original)
-    return True
+        with os.scandir(directory) as entries:
+            return [entry.name for entry in islice(entries, LISTED_MAX)]
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return []
+
+
+def _usual_companions(directory: bytes, file_name: bytes) -> list[bytes]:
+    stems = {file_name, os.path.splitext(file_name)[0]}
+    guesses = (stem + suffix for stem in stems for suffix in _USUAL_SUFFIXES)
+    return [name for name in guesses if os.path.lexists(os.path.join(directory, name))]
+
+
+def _belongs_to_database(name: bytes, names: Container[bytes]) -> bool:
+    return name.endswith(_DATABASE_SUFFIXES) and name.rpartition(b"-")[0] in names

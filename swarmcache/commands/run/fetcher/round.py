@@ -18,7 +18,8 @@ from swarmcache.client.answers import Answer
 from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.commands.run.fetcher.job_input import JobInput
-from swarmcache.commands.run.fetcher.linking import Linking, has_neighbours
+from swarmcache.commands.run.fetcher.linking import Linking
+from swarmcache.commands.run.fetcher.placing import has_neighbours
 from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.requests import Query, Requests
 from swarmcache.commands.run.mounts.namespace import Namespace
@@ -153,7 +154,7 @@ class Round:
         self._complain(job_input, answers)
         self._note_answers([job_input], answers)
 
-        job_input.copy = next((answer for answer in answers if answer.cached), None)
+        job_input.copies = [answer for answer in answers if answer.cached]
         if job_input.copy is None:
             return
 
@@ -182,7 +183,7 @@ class Round:
                 self._reporter.warn(job_input, warning)
         elif given.kind is Kind.ARCHIVE and link_directories:
             with suppress(OSError):  # without the mark, a chmod counts as a change
-                mark_unpacked(link_directories[0], given, copy)
+                mark_unpacked(link_directories[0], copy)
 
     def _note_answers(self, inputs: Sequence[JobInput], answers: Sequence[Answer]) -> None:
         """Announce the copies, and ask for a retry if that may bring more."""

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import stat
-import zlib
-from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -18,15 +16,19 @@ from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
 from swarmcache.base.locations import LINK_MTIME_NS, OWN_DIRECTORY
+from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
+from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
+from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.protocol.run import Input, Kind
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
-_CACHE_TAG = b"CACHEDIR.TAG"
+CACHE_TAG = b"CACHEDIR.TAG"
 _LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
 _PROGRESS_ENTRIES = 32  # under a second even if each costs a seek
 # Beside the directories of the inputs among the saved files. No input can have these names.
-_BY_PATH, _REPLACED = b"by-path", b"replaced-copies"
+_BY_PATH = b"by-path"
+_REPLACED = b"replaced-copies"
 
 # Given a directory and its entries, returns those that a walk is to examine.
 _Sift = Callable[[bytes, Iterable[os.DirEntry[bytes]]], Iterable[os.DirEntry[bytes]]]
@@ -50,7 +52,10 @@ class Zone(Enum):
 
 
 class AddedFile(NamedTuple):
-    """``name``: for messages. ``saved_as``: a relative path. ``original``: empty if it has none."""
+    """A file that the job may have written.
+
+    ``name``: for messages. ``saved_as``: a relative path. ``original``: empty if it has none.
+    """
 
     path: bytes
     option: str
@@ -61,57 +66,90 @@ class AddedFile(NamedTuple):
 
 
 class Search:
-    """``links``: the node's directories of links.
+    """One search of a node's cache, after the job has ended.
 
-    ``editable``: the cache's directory, if the job can change any copy in it since ``began_ns``.
+    ``links``: the node's directories of links. ``editable``: the cache's directory, if the job can
+    change any copy in it since ``began_ns``.
     """
 
     def __init__(
         self, copies: Sequence[Copy], links: Sequence[bytes], editable: bytes, began_ns: int
     ) -> None:
-        self._roots = {copy.path: copy for copy in copies}
-        data = [copy for copy in copies if copy.input.kind in (Kind.DATA, Kind.ARCHIVE)]
-        self._unsearched = {*self._roots} - {copy.path for copy in data}
-        self._named = {copy.path: copy for copy in data if copy.input.is_linked}
-        # The job reaches the copy of a ``--prefetch`` path if that lies beside one of its own.
-        parents = tuple({os.path.dirname(path) + b"/" for path in self._named})
-        near = (c for c in data if c.path.startswith(parents) and c.path not in self._named)
-        self._given = self._named | {copy.path: copy for copy in near}
-        self._links, self._editable, self._began_ns = links, editable, began_ns
+        self._links = links
+        self._editable = editable
+        self._began_ns = began_ns
+        self._marks = read_marks(links[0]) if links else set()
         self._moved: dict[bytes, bool] = {}  # by directory
         self._on_progress: Callable[[], object] = lambda: None
 
+        # All of these are by path.
+        self._in_views = {copy.path: copy for copy in copies if view_of(copy.path)}
+        self._roots = {copy.path: copy for copy in copies if not view_of(copy.path)}
+        searched = [
+            copy
+            for copy in copies
+            if copy.path in self._roots and copy.input.kind in (Kind.DATA, Kind.ARCHIVE)
+        ]
+        self._unsearched = self._roots.keys() - {copy.path for copy in searched}
+        self._named = {copy.path: copy for copy in searched if copy.input.is_linked}
+
+        # The job reaches the copy of a ``--prefetch`` path if that lies beside one of its own.
+        parents = tuple({os.path.dirname(path) + b"/" for path in self._named})
+        self._given = dict(self._named)
+        for copy in searched:
+            if copy.path.startswith(parents):
+                self._given.setdefault(copy.path, copy)
+
     def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
         self._on_progress = on_progress
-        searches = [*map(self._inside, self._given.values()), self._beside(), self._among_links()]
-        if self._editable:
-            with suppress(OSError), os.scandir(self._editable) as users:
-                searches += [self._elsewhere(e.path) for e in users if not e.name.startswith(b".")]
-        found: dict[bytes, AddedFile] = {}
-        for search in searches:
-            for each in search:
-                found.setdefault(each.path, each)
+        in_views = {behind_view(file.path): file for file in self._search_views()}
+
+        found = {file.path: file for file in in_views.values()}
+        for file in self._search_shared_paths():
+            if file.path not in in_views:
+                found.setdefault(file.path, file)
+            elif not is_same_file(file.path, in_views[file.path].path):
+                # The job has also written to the path that ``get`` prints.
+                saved_as = _REPLACED + b"/" + file.saved_as
+                found.setdefault(file.path, file._replace(saved_as=saved_as))
         return list(found.values())
+
+    def _search_views(self) -> Iterator[AddedFile]:
+        """All in the job's views that the fetcher has not put there."""
+        for copy in self._in_views.values():
+            for path, status in self._walk(copy.path, lambda path: path not in self._in_views):
+                if self._is_added_to_view(path, status):
+                    yield _file_inside(copy, path, view_of(path))
+
+        # The walk skips reserved names, such as that of the directory with the unpacked archives.
+        archives = [path for path, copy in self._in_views.items() if not copy.input.original]
+        for top in {*map(view_of, self._in_views), *map(os.path.dirname, archives)}:
+            for path, status in self._walk(top, lambda path: path not in self._in_views):
+                if path not in self._in_views and self._is_added_to_view(path, status):
+                    yield _file_beside(self._in_views.values(), path, view_of(path))
+
+    def _is_added_to_view(self, path: bytes, status: os.stat_result) -> bool:
+        return _is_new(status, 0) and mark_of(path, status) not in self._marks
+
+    def _search_shared_paths(self) -> Iterator[AddedFile]:
+        for copy in self._given.values():
+            yield from self._inside(copy)
+        yield from self._beside()
+        yield from self._among_links()
+
+        if self._editable:
+            with suppress(OSError):
+                for name in os.listdir(self._editable):
+                    if not name.startswith(b"."):
+                        yield from self._elsewhere(os.path.join(self._editable, name))
 
     def _inside(self, copy: Copy) -> Iterator[AddedFile]:
         """All that is new or changed in the copy of an input."""
-        top, each = user_directory_of(os.path.dirname(copy.path)), copy.input
-        unpacked = array("q")
-        if each.kind is Kind.ARCHIVE and self._links:
-            with (
-                suppress(OSError, ValueError),
-                open(_marks_path(self._links[0], each), "rb") as file,
-            ):
-                unpacked.frombytes(file.read())
-        marks, folder = set(unpacked), each.name.encode() or b"prefetch"
+        top = user_directory_of(os.path.dirname(copy.path))
         sift = partial(self._without_old_files, copy.since_ns)
         for path, status in self._walk(copy.path, lambda path: path not in self._named, sift):
-            if self._is_new(path, status, copy.since_ns) and _mark(path, status) not in marks:
-                name = path[len(copy.path) + 1 :] or os.path.basename(path)
-                original = path.removeprefix(top) if top else b""
-                zone = Zone.FILE if path == copy.path else Zone.INSIDE
-                saved_as = folder + b"/" + name if each.is_linked else _BY_PATH + original
-                yield AddedFile(path, each.option, zone, name, saved_as, original)
+            if self._is_new(path, status, copy.since_ns):
+                yield _file_inside(copy, path, top)
 
     def _without_old_files(
         self, since_ns: int, directory: bytes, entries: Iterable[os.DirEntry[bytes]]
@@ -124,7 +162,7 @@ class Search:
                 if not count % _PROGRESS_ENTRIES:
                     self._on_progress()
                 try:
-                    if entry.is_file(follow_symlinks=False) and entry.name != _CACHE_TAG:
+                    if entry.is_file(follow_symlinks=False) and entry.name != CACHE_TAG:
                         ctime_ns = os.lstat(entry.name, dir_fd=fd).st_ctime_ns
                         if ctime_ns <= (since_ns if ctime_ns % 10**9 else since_ns - _LAG_NS):
                             continue
@@ -138,10 +176,10 @@ class Search:
         """What is new in the directories above the copies, and in those that the job has used."""
         above: dict[bytes, bytes] = {}  # the user's directory of each
         for directory in sorted({os.path.dirname(path) for path in self._named}):
-            top, each = user_directory_of(directory), directory
-            while top and each.startswith(top):
-                above[each], each = top, os.path.dirname(each)
-        inputs = {copy.input.option: copy.path for copy in self._named.values()}
+            top = user_directory_of(directory)
+            for ancestor in with_ancestors(directory):
+                if top and ancestor.startswith(top):
+                    above[ancestor] = top
         since_ns = min((copy.since_ns for copy in self._given.values()), default=0)
 
         def is_used(path: bytes) -> bool:
@@ -155,10 +193,7 @@ class Search:
         for directory, top in above.items():
             for path, status in self._walk(directory, is_used):
                 if self._is_new(path, status, since_ns) and not self._is_replica(status):
-                    _, option = max((shared_start(path, at), name) for name, at in inputs.items())
-                    name = os.path.relpath(path, os.path.dirname(inputs[option]))
-                    original = path[len(top) :]
-                    yield AddedFile(path, option, Zone.BESIDE, name, _BY_PATH + original, original)
+                    yield _file_beside(self._named.values(), path, top)
 
     def _among_links(self) -> Iterator[AddedFile]:
         """A program that cuts names off the path of an input ends in the directory of links."""
@@ -179,7 +214,9 @@ class Search:
             ):
                 name = path[len(top) :]
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
-        for path, status in self._walk(replaced := top + b"/" + REPLACED_DIRECTORY, lambda _: True):
+
+        replaced = top + b"/" + REPLACED_DIRECTORY
+        for path, status in self._walk(replaced, lambda _: True):
             name = path[len(replaced) :]
             if status.st_ctime_ns > self._began_ns - _LAG_NS:  # or else an earlier job's
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
@@ -196,42 +233,65 @@ class Search:
         return {status.st_ino for _, status in self._walk(own, lambda _: True)}
 
     def _is_new(self, path: bytes, status: os.stat_result, since_ns: int) -> bool:
-        """The files of a directory that the job has moved here have kept their times."""
-        return _is_new(
-            status, 0 if self._may_be_moved(os.path.dirname(path), since_ns) else since_ns
-        )
+        if self._may_be_moved(os.path.dirname(path), since_ns):  # its files keep their times
+            since_ns = 0
+        return _is_new(status, since_ns) and mark_of(path, status) not in self._marks
 
     def _may_be_moved(self, directory: bytes, since_ns: int) -> bool:
+        """Whether the job may have moved a directory, or one above it, into the cache."""
         if directory not in self._moved:
-            moved, each = False, directory
-            with suppress(OSError):  # up to the first of the daemon's directories
-                while not (moved or (status := os.lstat(each)).st_mode & stat.S_ISVTX):
-                    # In a lasting cache, one that has only gained a file may be an earlier job's.
-                    is_own = bool(self._editable) or not was_written(status)
-                    moved, each = is_own and status.st_ctime_ns > since_ns, each.rpartition(b"/")[0]
-            self._moved[directory] = moved
+            self._moved[directory] = self._has_moved_ancestor(directory, since_ns)
         return self._moved[directory]
+
+    def _has_moved_ancestor(self, directory: bytes, since_ns: int) -> bool:
+        with suppress(OSError):
+            for ancestor in with_ancestors(directory):
+                status = os.lstat(ancestor)
+                if status.st_mode & stat.S_ISVTX:  # the daemon's
+                    return False
+                # In a lasting cache, one that has only gained a file may be an earlier job's.
+                is_own = bool(self._editable) or not was_written(status)
+                if is_own and status.st_ctime_ns > since_ns:
+                    return True
+        return False
 
     def _walk(
         self, top: bytes, enter: Callable[[bytes], bool], sift: _Sift | None = None
     ) -> Iterator[tuple[bytes, os.stat_result]]:
-        for each in _walk(top, enter, sift):
+        for file in _walk(top, enter, sift):
             self._on_progress()
-            yield each
+            yield file
 
 
-def mark_unpacked(links: bytes, each: Input, copy: bytes) -> None:
-    """Record the sizes and mtimes of unpacked files, which have no originals. Raises OSError."""
-    with open(_marks_path(links, each), "wb") as file:
-        array("q", (_mark(*found) for found in _walk(copy, lambda _: True))).tofile(file)
+def _file_inside(copy: Copy, path: bytes, top: bytes) -> AddedFile:
+    """Describe a file of a copy. ``top``: the directory that stands for "/", if any."""
+    name = path[len(copy.path) + 1 :] or os.path.basename(path)
+    original = path.removeprefix(top) if top else b""
+    zone = Zone.FILE if path == copy.path else Zone.INSIDE
+    if copy.input.is_linked:
+        saved_as = os.path.join(copy.input.name.encode() or b"prefetch", name)
+    else:
+        saved_as = _BY_PATH + original
+    return AddedFile(path, copy.input.option, zone, name, saved_as, original)
 
 
-def _marks_path(links: bytes, each: Input) -> bytes:
-    return os.path.join(links, b".swarmcache-unpacked-" + each.name.encode())
+def _file_beside(copies: Iterable[Copy], path: bytes, top: bytes) -> AddedFile:
+    """Describe a file as lying beside the copy whose path is most like its own."""
+    closest = max(copies, key=lambda copy: (shared_start(path, copy.path), copy.input.option))
+    name = os.path.relpath(path, os.path.dirname(closest.path))
+    original = path.removeprefix(top)
+    return AddedFile(path, closest.input.option, Zone.BESIDE, name, _BY_PATH + original, original)
 
 
-def _mark(path: bytes, status: os.stat_result) -> int:
-    return hash((zlib.crc32(path), status.st_size, status.st_mtime_ns))
+def is_same_file(first: bytes, second: bytes) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(os.lstat(first), os.lstat(second))
+    return False
+
+
+def mark_unpacked(link_directory: bytes, copy: bytes) -> None:
+    """Store the marks of unpacked files, which have no originals. Raises OSError."""
+    add_marks(link_directory, _walk(copy, lambda _: True))
 
 
 def _walk(
@@ -247,8 +307,8 @@ def _walk(
         entries: list[os.DirEntry[bytes]] = []
         with suppress(OSError), os.scandir(directory := directories.pop()) as listing:
             sifted = sift(directory, listing) if sift else listing
-            entries = [entry for entry in sifted if not _is_disposable(entry.name)]
-        if any(entry.name == _CACHE_TAG and not entry.is_symlink() for entry in entries):
+            entries = [entry for entry in sifted if not is_disposable(entry.name)]
+        if any(entry.name == CACHE_TAG and not entry.is_symlink() for entry in entries):
             continue
         for entry in entries:
             try:
@@ -271,7 +331,7 @@ def _is_reserved(path: bytes) -> bool:
     return os.path.basename(path).startswith(b".swarmcache-")
 
 
-def _is_disposable(name: bytes) -> bool:
+def is_disposable(name: bytes) -> bool:
     return name in (b"__pycache__", b"lock.mdb") or name.startswith(b".swarmcache-")
 
 

@@ -24,13 +24,15 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, find_config_file, swarm_prefix
+from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
+from swarmcache.base.path_expansion import expand_path
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
 from swarmcache.commands.run.workspace import places
 from swarmcache.commands.run.workspace.leftovers import CACHE_BASE_LINK
 from swarmcache.commands.run.workspace.node_cache import NodeCache
 from swarmcache.commands.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
 from swarmcache.commands.run.workspace.removal import remove_tree
+from swarmcache.commands.run.workspace.settings import run_setting
 from swarmcache.errors import ConfigError, DirectoryUnusable
 from swarmcache.protocol.run import PROTOCOL, Chosen, Plan
 from swarmcache.storage.fs.own_directory import open_own_directory
@@ -130,15 +132,10 @@ def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
 
 
 def _from_settings(environ: Mapping[str, str]) -> str:
-    """``run.cache_dir``, or empty. The imports cost each task memory, so they need a reason."""
-    has_variable = "SWARMCACHE_RUN__CACHE_DIR" in map(str.upper, environ)
-    if not (has_variable or find_config_file(environ, os.geteuid(), os.path.exists)):
-        return ""
-    from swarmcache.base.path_expansion import expand_path
-    from swarmcache.config.loading import load_setting
-
+    """``run.cache_dir``, or empty."""
     try:
-        if setting := load_setting(("run", "cache_dir"), environ):
+        setting = run_setting("cache_dir", environ)
+        if setting:
             return os.path.join("/", expand_path(setting, environ, os.geteuid()))
     except ConfigError:
         pass  # the server reports it

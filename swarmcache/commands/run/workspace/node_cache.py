@@ -5,7 +5,7 @@
     .member-KEY-SWARM   one for each job: as old as the job, locked by its agent, and read-only once
                         the job has its inputs
     .daemon             locked by the member that runs the daemon
-    .joining            locked while a member joins or leaves
+    .joining            locked while a member joins or leaves; as old as the latest member
     .saved              the paths of the files that members have added and saved
 
 Members also hold a shared ``flock`` on the directory, so that it is no ``leftover``.
@@ -40,6 +40,8 @@ class NodeCache:
         self._prefix = f"{owners.MEMBER_PREFIX}{key}-"
         self.fd = self._daemon_fd = -1
         self._was_served = False
+        self._found_members = False
+        self._joined_ns = 0
 
     def join(self, stack: ExitStack) -> bool:
         """Be a member until ``stack`` ends. False if other jobs have the directory.
@@ -56,6 +58,9 @@ class NodeCache:
                         continue  # the last member has just removed it
                     if not all(name.startswith(self._prefix) for name in others):
                         return False
+                    self._found_members = bool(others)
+                    os.utime(".joining", dir_fd=self.fd)
+                    self._joined_ns = self._last_join_ns()
                     owners.clear_owner(self.path)
                     self._daemon_fd = self._open(".daemon", held)
                     fcntl.flock(self._open(self._prefix + self._swarm, held), fcntl.LOCK_EX)
@@ -64,6 +69,15 @@ class NodeCache:
                 return True
             time.sleep(_JOIN_PAUSE_S)
         return False
+
+    def had_other_members(self) -> bool:
+        """Whether another job has been a member at any time since this one joined."""
+        with suppress(OSError):
+            return self._found_members or self._last_join_ns() != self._joined_ns
+        return False
+
+    def _last_join_ns(self) -> int:
+        return os.stat(".joining", dir_fd=self.fd).st_mtime_ns
 
     def lead(self) -> bool:
         """Whether this member may run the daemon, from now until ``resign``."""

@@ -145,7 +145,8 @@ def test_saving_is_given_up_and_reported_if_the_file_server_hangs(monkeypatch, t
     (tmp_path / "model.pt").write_text("1")
     copy = added_files.Copy(Input(Kind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
 
-    saving.save_added_files(None, added_files.Search([copy], [], b"", 0), {}, print, lambda: None)
+    files = added_files.Search([copy], [], b"", 0).files(lambda: None)
+    saving.save_added_files(None, files, {}, print, lambda: None)
 
     last = decode_report(capfd.readouterr().out.splitlines()[-1].encode())
     assert isinstance(last, messages.Unsaved) and "file server does not respond" in last.text
