@@ -66,11 +66,12 @@ def on_all_nodes(site, pattern):
 )
 def test_the_epilog_leaves_nothing_of_a_killed_job(site_with_epilog, options, step, ending):
     site = site_with_epilog
-    inputs = f"--cache-dir {SCRATCH}/own --data D={site.box.put('outlasting', b'data')}"
+    file = site.box.put("outlasting", b"data")
+    inputs = f"--cache-dir {SCRATCH}/own --data D={file}"
     script = f"swarmcache run {inputs} -- srun {step} {STUBBORN_TASK}"
     job, output = site.submit(script, "--open-mode=append", *options)
     wait_for_text(output, "working", 2)
-    assert len(on_all_nodes(site, "own/**/outlasting")) == 2
+    assert len(on_all_nodes(site, f"own/*/files/*{file}")) == 2
 
     site.slurm.call(*ending, job)
 
@@ -157,7 +158,7 @@ def test_the_next_job_at_once_gets_the_paths_of_a_killed_one_and_removes_its_fil
 def test_the_next_job_finds_the_cache_of_a_killed_one_in_another_directory(site):
     file = site.box.put("elsewhere", b"data")
     outlast_kill_wait(site, f"--cache-dir {SCRATCH}/other --data D={file}")
-    assert len(on_all_nodes(site, "other/**/elsewhere")) == 2
+    assert len(on_all_nodes(site, f"other/*/files/*{file}")) == 2
 
     wait_for_text(site.submit("swarmcache run -- true; echo exit $?")[1], "exit 0")
 
