@@ -3,6 +3,9 @@
 Apptainer ignores a ``SINGULARITY_*`` variable if its ``APPTAINER_*`` twin is set, and job scripts
 set ``*_BIND`` and ``*_BINDPATH`` under either name. So it gets the binds in ``APPTAINER_MOUNT``,
 which adds to those. Singularity gets them in ``SINGULARITY_BIND``, which all its versions read.
+
+Scripts for 0.5.0 extend or forward ``*_BIND`` in a job with links. Such a job has the binds there
+too if Apptainer has a wrapper, which takes them out again.
 """
 
 from __future__ import annotations
@@ -17,7 +20,9 @@ from swarmcache.core.run.handover import Bind
 _SEPARATORS = frozenset(b':," \t\n')  # the variables cannot hold a path with one of these
 
 
-def bind_variables(binds: Sequence[Bind], environ: Mapping[str, str]) -> dict[str, str]:
+def bind_variables(
+    binds: Sequence[Bind], environ: Mapping[str, str], *, has_links: bool = False
+) -> dict[str, str]:
     """The variables that add these binds to the user's own, and to those of an outer ``run``."""
     paths = [
         (os.fsdecode(source), os.fsdecode(destination))
@@ -37,6 +42,9 @@ def bind_variables(binds: Sequence[Bind], environ: Mapping[str, str]) -> dict[st
     if not _has_only_apptainer(environ):  # it would warn of the duplicates
         former_binds = environ.get("SINGULARITY_BIND", environ.get("APPTAINER_BIND"))
         variables["SINGULARITY_BIND"] = _extended(former_binds, pairs, ",")
+    elif has_links and ("APPTAINER_BIND" in environ or "SINGULARITY_BIND" not in environ):
+        for name in ("APPTAINER_BIND", "SINGULARITY_BIND"):
+            variables[name] = _extended(environ.get(name), pairs, ",")
     return variables
 
 

@@ -242,13 +242,14 @@ def _hand_over(
 
     top = os.fsencode(directory)
     binds = []
-    if top and any(each.name or each.pinned for each in inputs):
+    has_links = bool(top) and any(each.name or each.pinned for each in inputs)
+    if has_links:
         binds = handover.binds(nodes, top, os.path.join(top, CACHE_LINK))
     elif plan.daemons:
         # This host may be no node, and run containers too.
         caches = filter(os.path.isdir, handover.caches_to_bind(swarm.state.inputs))
         binds = [(cache, cache) for cache in caches]
-    own = own | bind_variables(binds, context.environ)
+    own = own | bind_variables(binds, context.environ, has_links=has_links)
 
     def activate(prefix: str, before: job.Context) -> job.Context:
         if any(each.is_environment for each in packed):
