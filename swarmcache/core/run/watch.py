@@ -10,9 +10,9 @@ disk is mounted again.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from random import Random
 
 from swarmcache.core.run.retries import pauses_s
 from swarmcache.protocol.run import Link, Mount
@@ -82,7 +82,7 @@ Effect = Inspect | Remount | Abandon
 class Watch:
     """The mounts and links that a job should have."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: Random) -> None:
         self.mounts: dict[bytes, Mount] = {}  # by mount point
         self.links: dict[int, Link] = {}  # by the index of their input
         self.disks: set[bytes] = set()

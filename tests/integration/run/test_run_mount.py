@@ -206,7 +206,7 @@ with swarmcache.hold("nfs/a").check() as path:
     assert (nfs / "b").read_bytes() == (nfs / "a").read_bytes()
 
 
-def test_cp_keeps_the_mode_of_a_private_original_and_run_warns_of_other_tools(tmp_path, node):  # noqa: F811
+def test_cp_keeps_a_private_mode_and_run_warns_of_other_tools(tmp_path, node):  # noqa: F811
     """Only a permanent daemon's copies lack their originals' modes."""
     crowd(tmp_path / "nfs/many")
     put(tmp_path, "nfs/records", size=LARGE)
