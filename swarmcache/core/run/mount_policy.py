@@ -21,6 +21,8 @@ GIT = b".git"
 _LOCK_SUFFIXES = (b"/lock.mdb", b"/LOCK", b".lck")
 _JOURNAL_SUFFIXES = (b"-wal", b"-journal", b"-shm")  # of SQLite
 _PACKAGE_DIRECTORIES = (b"/site-packages", b"/dist-packages")
+# Several packages share each of these directories, although it may have files.
+_SHARED_BY_PACKAGES = (b"/__pycache__", b"/azure", b"/backports", b"/google", b"/sphinxcontrib")
 
 # A directory is of such a kind if it has all the names of one set.
 _PYTHON_ENVIRONMENT = ({b"pyvenv.cfg"}, {b"conda-meta"})
@@ -135,11 +137,11 @@ def layout_of(entries: Iterable[tuple[bytes, bool]]) -> Layout:
 def _python_packages(have_files: set[bytes]) -> set[bytes]:
     """The outermost directories with files below ``site-packages``.
 
-    One without files is a namespace such as ``google``, which must take new packages.
+    One without files is a namespace such as ``zope``, which must take new packages.
     """
     packages: set[bytes] = set()
     for directory in sorted(filter(is_among_packages, have_files)):
-        if not (directory.endswith(b"/__pycache__") or _is_in_any(directory, packages)):
+        if not (directory.endswith(_SHARED_BY_PACKAGES) or _is_in_any(directory, packages)):
             packages.add(directory)
     return packages
 

@@ -128,6 +128,19 @@ def test_pip_can_add_a_package_and_fails_to_replace_one_without_damage(tmp_path)
     assert subprocess.check_output(imports).split() == [b"1", b"3"]
 
 
+def test_an_installer_can_move_neither_headers_nor_the_links_to_a_library(tmp_path):
+    put(tmp_path / "env", "conda-meta/history", "include/z/z.h", "lib/libz.so.1.3")
+    (tmp_path / "env/lib/libz.so.1").symlink_to("libz.so.1.3")
+    script = """cd env; mv include/z include/old; rm lib/libz.so.1; touch include/z/new.h
+    mountpoint -q include/z/z.h && cmp lib/libz.so.1 lib/libz.so.1.3 && readlink lib/libz.so.1"""
+
+    done = run(tmp_path, "--mount=env", "sh", "-c", script)
+
+    assert sorted(os.listdir(tmp_path / "env/include/z")) == ["new.h", "z.h"]
+    if tuple(map(int, os.uname().release.split(".")[:2])) >= (5, 7):
+        assert done.stdout == "libz.so.1.3\n", done.stderr
+
+
 def test_a_container_can_bind_its_mounted_root_directory(tmp_path):
     put(tmp_path / "image", ".singularity.d/runscript", "etc/motd")
     put(tmp_path, "image/etc/.pwd.lock", "root/x", size=0)

@@ -52,7 +52,7 @@ from swarmcache.protocol.run import Input, Kind, Options, Plan
 START_TIMEOUT_S = 60.0
 _READ_ONLY_HINT = (
     "mounted files are read-only: if the command failed with 'Read-only file system' or 'Device or"
-    " resource busy', name all that it writes with --writable PATH"
+    " resource busy', name all that it writes, recent work included, with --writable PATH"
 )
 
 

@@ -172,8 +172,9 @@ class Mounting:
         earlier_points = read_points(namespace.directory)
         planned = [mount for mount in self._table.mounts() if mount.point not in earlier_points]
         room = max(0, MOUNTS_MAX - len(earlier_points))
+        mounter = Mounter(namespace, earlier_points, self._job.is_written)
         try:
-            outcome = Mounter(namespace, earlier_points, self._job.is_written).mount(planned[:room])
+            outcome = mounter.mount(planned[:room], self._table.anchors)
         except OSError as error:
             self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
             return []

@@ -56,12 +56,24 @@ class Mounter:
         self._first_names: dict[bytes, bytes] = {}  # by real path; links give a file several names
         self._outcome = Outcome()
 
-    def mount(self, mounts: Sequence[Mount]) -> Outcome:
+    def mount(self, mounts: Sequence[Mount], anchors: Collection[bytes] = ()) -> Outcome:
         """Make the mounts in a child process, so other threads must be idle. Raises OSError."""
-        reply = self._namespace.call_inside(lambda: msgspec.msgpack.encode(self._mount_all(mounts)))
+
+        def inside() -> bytes:
+            self._anchor(anchors)
+            return msgspec.msgpack.encode(self._mount_all(mounts))
+
+        reply = self._namespace.call_inside(inside)
         if not reply:  # the child was killed
             raise OSError(errno.EINTR, os.strerror(errno.EINTR))
         return msgspec.msgpack.decode(reply, type=Outcome)
+
+    def _anchor(self, paths: Collection[bytes]) -> None:
+        """Mount entries onto themselves, parents first, unless that would hide earlier mounts."""
+        above_mounts = {path for point in self._earlier_points for path in with_ancestors(point)}
+        for path in sorted(set(paths) - above_mounts):
+            with suppress(OSError), _opened(path, os.O_NOFOLLOW) as entry:
+                bind(entry, entry)
 
     def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
         files = [mount for mount in mounts if not mount.is_whole]
@@ -165,9 +177,9 @@ class Mounter:
 
 
 @contextmanager
-def _opened(path: bytes) -> Iterator[bytes]:
+def _opened(path: bytes, flags: int = 0) -> Iterator[bytes]:
     """A name for an original that needs no further lookup, and that no mount hides."""
-    fd = os.open(path, os.O_PATH)
+    fd = os.open(path, os.O_PATH | flags)
     try:
         yield b"/proc/self/fd/%d" % fd
     finally:

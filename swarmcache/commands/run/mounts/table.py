@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarmcache.commands.run.mounts.anchors import anchors_in
 from swarmcache.commands.run.mounts.copy_check import is_noexec, needs_exec
 from swarmcache.commands.run.mounts.tree import Tree, file_mount
 from swarmcache.core.run.mount_policy import Candidate, Layout, Project, Verdict, decide
@@ -16,6 +17,7 @@ class Table:
         self.roots: list[bytes] = []  # of all added trees
         self.crowded: set[bytes] = set()  # mounted whole, although the job may want to write there
         self.unmountable: list[bytes] = []  # they must be one mount, and cannot
+        self.anchors: set[bytes] = set()
         self.has_noexec_programs = False
         self._mounts: dict[bytes, Mount] = {}  # by mount point
         self._unsettled: list[Tree] = []
@@ -72,6 +74,8 @@ class Table:
                 if not (directory.one_mount or tree in self._libraries):
                     self.crowded.add(real_path)
 
-        for mount in (*tree.single_mounts(), *tree.whole_mounts(wholes)):
+        singles = list(tree.single_mounts())
+        self.anchors |= anchors_in(tree, singles)
+        for mount in (*singles, *tree.whole_mounts(wholes)):
             self._mounts[mount.point] = mount
         return further
