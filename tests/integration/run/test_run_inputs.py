@@ -360,3 +360,14 @@ def test_hard_links_and_results_in_a_prefetched_neighbour_are_saved(socket, tmp_
 
     expected = {f"by-path{tmp_path}/d/{name}": "1" for name in ("a.last", "a.best", "ckpt/new")}
     assert saved_below(tmp_path) == expected, done.stderr
+
+
+def test_a_job_does_not_find_the_index_that_another_made_of_an_older_version(tmp_path, node):
+    (tmp_path / "d").mkdir()
+    script = "[ -e {F}.fai ] || cat {F} >{F}.fai; cat {F}.fai"
+    for content in ("first", "second"):
+        (tmp_path / "d/ref.fa").write_text(content)
+
+        done = run(tmp_path, "--data=F=d/ref.fa", "sh", "-c", script, socket=node.socket)
+
+        assert done.stdout == content, done.stderr

@@ -126,8 +126,15 @@ def link_earlier_results(directory: bytes) -> None:
     for name in _first_names(shared_directory):
         result = os.path.join(shared_directory, name)
         with suppress(FileNotFoundError):
-            if _is_result(os.lstat(result)) and not name.endswith(_DATABASE_SUFFIXES):
+            is_result = _is_result(os.lstat(result)) and not name.endswith(_DATABASE_SUFFIXES)
+            if is_result and not _is_outdated_index(result):
                 _create_link(os.path.join(directory, name), result)
+
+
+def _is_outdated_index(result: bytes) -> bool:
+    """Whether a result such as ``ref.fa.fai`` is older than the copy of ``ref.fa``."""
+    data, _ = os.path.splitext(result)
+    return os.path.isfile(data) and os.path.getmtime(result) < os.path.getmtime(data)
 
 
 def _is_result(status: os.stat_result) -> bool:
