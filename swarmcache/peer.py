@@ -54,6 +54,7 @@ from swarmcache.daemon.sources.reader import SourceReader
 from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers
+from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.daemon.transfers.peers import PeerLinks
 from swarmcache.daemon.transfers.router import TransferRouter
@@ -214,7 +215,8 @@ class Daemon:
         self._files = FileTransfers(context, io)
         self._groups = GroupTransfers(context, self._files, io)
         self._packs = PackTransfers(context, self._files, io)
-        self._router = TransferRouter(self._files, self._groups, self._packs)
+        self._pack_groups = PackGroupTransfers(context, self._packs, io)
+        self._router = TransferRouter(self._files, self._groups, self._packs, self._pack_groups)
         self._maintenance = Maintenance(context, self._files)
         stack.push_async_callback(asyncio.to_thread, io.close)
         stack.callback(context.state.leases.expire)
@@ -260,7 +262,8 @@ class Daemon:
         self, listener: socket.socket, udp_socket: socket.socket | None, stack: AsyncExitStack
     ) -> None:
         context = self._context
-        directories = Directories(context, SnapshotTransfers(context, self._files), self._packs)
+        snapshots = SnapshotTransfers(context, self._files)
+        directories = Directories(context, snapshots, self._packs, self._pack_groups)
         dispatcher = build_dispatcher(
             context, self._files, self._maintenance, self._status, directories, self._groups
         )
@@ -343,10 +346,13 @@ class Daemon:
                 self._files.fetch_batch(effect)
             case events.DetachReader():
                 self._groups.detach(effect)
+            case events.KeepGroup(packs=True):
+                self._pack_groups.keep(effect)
             case events.KeepGroup():
                 self._groups.keep(effect)
             case events.ForgetGroup():
                 self._groups.forget(effect)
+                self._pack_groups.forget(effect)
             case events.AnnounceReplicas():
                 self._context.spawn(self._announcer.announce())
             case events.CheckCopy():

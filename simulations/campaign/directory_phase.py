@@ -38,7 +38,7 @@ def begin(cluster: Cluster, seed: int) -> Faults:
     # More packs than slots, so that nodes queue for them.
     pack_bytes = min(settings.file_server_rate, settings.node_rate) * rng.choice((0.01, 0.2))
     file_bytes = min(int(pack_bytes / FILES_PER_PACK) + 1, PACKED_FILE_MAX_BYTES)
-    source = SourceDirectory(settings.slots_max + rng.randint(1, 4), file_bytes)
+    source = SourceDirectory.of_equal_packs(settings.slots_max + rng.randint(1, 4), file_bytes)
     cluster.directories.source = source
     source.unreadable.update(rng.sample(source.names, rng.choice((0, 0, 1))))
 

@@ -557,13 +557,13 @@ BUGS = (
     PlantedBug(
         "a copy is committed before its last pack",
         "core.directories.request:DirectoryRequest._handle_build",
-        "if not (self._filling or self._large):",
-        "if not self._segments:",
+        "if self._packs.done and not self._large:",
+        "if not effects:",
     ),
     PlantedBug(
         "a failed build keeps the memory of its packs",
         "core.directories.request:DirectoryRequest._handle_releasing",
-        "self._budget.give_back(sum(self._filling.values()))",
+        "self._packs.release()",
         "pass",
     ),
     PlantedBug(

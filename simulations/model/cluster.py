@@ -22,7 +22,8 @@ from collections.abc import Callable, Sequence
 
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.control_plane import ControlPlane, Delivery
-from simulations.model.directories import REQUESTS_FROM, Directories
+from simulations.model.directories import Directories
+from simulations.model.directory_builds import REQUESTS_FROM
 from simulations.model.disk_work import DiskWork
 from simulations.model.failover import FailoverDriver
 from simulations.model.groups import GroupWork
@@ -43,6 +44,7 @@ from swarmcache.core.node.events import (
     AnswerHolders,
     AnswerNoSlot,
     AnswerOriginal,
+    AnswerPacks,
     AnswerScan,
     AnswerSlot,
     AnswerStatus,
@@ -104,7 +106,7 @@ class Cluster(Runtime):
         self.on_holders: Callable[[Node, AnswerHolders], None] | None = None
         self.disks = DiskWork(self)
         self.groups = GroupWork(self, self.disks)
-        self.directories = Directories(self, self.disks)
+        self.directories = Directories(self, self.disks, self.groups)
         self.readings = Readings(self, self.groups)
         self.writers = Writers(self)
         self.transfers = Transfers(self, self.disks, self.groups)
@@ -235,6 +237,8 @@ class Cluster(Runtime):
                 self.transfers.fetch(node, effect)
             case FetchFiles():
                 self.transfers.fetch_files(node, effect)
+            case AnswerFiles() if effect.request >= REQUESTS_FROM:
+                self.directories.builds.answered(effect)
             case AnswerFiles():
                 self.batch_ended(node, effect.request)
             case SendToTracker():
@@ -245,8 +249,8 @@ class Cluster(Runtime):
                 self.control.hang_up(node, self.nodes[effect.node])
             case ReserveSpace():
                 self.disks.reserve(node, effect)
-            case ReadRange() if effect.version_id in self.directories.packs:
-                self.directories.read(node, effect)
+            case ReadRange() if effect.version_id in self.directories.builds.packs:
+                self.directories.builds.read(node, effect)
             case ReadRange():
                 self.readings.begin(node, effect)
             case PublishFile():
@@ -258,10 +262,10 @@ class Cluster(Runtime):
             case AnnounceReplicas():
                 held = node.disk.published() + node.machine.small_files.groups.served()
                 self.control.send_to_tracker(node, Replicas(held, more=False))
-            case AnswerScan():
-                self.directories.answered(effect)
+            case AnswerScan() | AnswerPacks():
+                self.directories.builds.answered(effect)
             case AnswerCached() | AnswerOriginal() if effect.request >= REQUESTS_FROM:
-                self.directories.answered(effect)
+                self.directories.builds.answered(effect)
             case AnswerCached():
                 self._answer(node, effect)
             case AnswerOriginal():

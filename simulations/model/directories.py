@@ -2,7 +2,7 @@
 
 Stands in for ``daemon/directories/driver.py``. A scan takes a fixed time, and its slot is not
 modelled here: it takes one like a writer (``writers.py``). Snapshots reach other nodes at once. A
-pack's replica stands for the pack in memory and in the copy. A job that fails asks again.
+job that fails asks again.
 
 Invariants: a job gets only a snapshot whose scan began after the job did, less its ``max_stale_s``,
 and a copy with all changes until then; a request that has ended holds no memory for packs.
@@ -14,37 +14,32 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
 
 from simulations.engine.event_queue import SimulationFailed
+from simulations.model.directory_builds import Build, Builds, NodeAnswer
 from simulations.model.disk_work import DiskWork
+from simulations.model.groups import GroupWork
 from simulations.model.machine_runner import MachineRunner
 from simulations.model.nodes import Node
 from simulations.model.pack_readers import ClientSession, PackRead
 from simulations.model.runtime import Runtime
-from simulations.model.settings import FILE_SERVER, USER
 from simulations.model.source_directory import SOURCE, SourceDirectory
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
+from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.grants import client_left
 from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.request import (
-    PACK_STALL_FACTOR,
     DirectoryRequest,
     Goal,
-    pack_error,
 )
-from swarmcache.core.directories.snapshot import Segment, Snapshot
+from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.core.node import events
 from swarmcache.protocol.control import SnapshotId
 
 RETRY_S = 0.5
 STALL_S = 5.0  # the default of ``get.stall``
 SNAPSHOT_BYTES = 1
-REQUESTS_FROM = 1 << 43  # above the request numbers of readers, writers and offers
 DRIFT_MAX = 0.002  # between any two clocks
-
-NodeAnswer = events.AnswerScan | events.AnswerCached | events.AnswerOriginal
 
 
 @dataclass(slots=True, eq=False)
@@ -67,7 +62,6 @@ class _Daemon:
     budget: PackBudget = field(default_factory=PackBudget)
     requests: dict[_Request, None] = field(default_factory=dict)
     queue: deque[tuple[_Request, ev.Scanned]] = field(default_factory=deque)
-    readers: dict[int, tuple[bytes, ClientSession, Segment]] = field(default_factory=dict)
     copy: Snapshot | None = None  # if it is complete
     scanned_s: float = 0.0
     unpacked: set[bytes] = field(default_factory=set)
@@ -77,21 +71,19 @@ class Directories:
     """All such jobs. Set ``source`` first. ``scans``: how many were begun. ``failures``: why
     requests have failed, by reason code."""
 
-    def __init__(self, runtime: Runtime, disks: DiskWork) -> None:
+    def __init__(self, runtime: Runtime, disks: DiskWork, groups: GroupWork) -> None:
         self.runtime = runtime
         self.disks = disks
-        self.source = SourceDirectory(0, 0)
+        self.source = SourceDirectory([])
         self.pending: set[DirectoryJob] = set()
         self.scans = 0
         self.failures: Counter[str] = Counter()
         self.on_done: Callable[[DirectoryJob], None] | None = None
-        self.numbers = count(REQUESTS_FROM)
-        self.waiters: dict[int, Callable[[NodeAnswer], None]] = {}
+        self.builds = Builds(runtime, groups)
         self.began_s: dict[bytes, float] = {}  # of each scan, by its snapshot's version id
         self._engine = runtime.engine
         self._daemons: dict[Node, _Daemon] = defaultdict(_Daemon)
         self._sessions: dict[Node, list[ClientSession]] = defaultdict(list)
-        self.packs: set[bytes] = set()  # version ids
 
     def begin_at(self, at_s: float, job: DirectoryJob) -> None:
         job.since_s = at_s
@@ -105,26 +97,11 @@ class Directories:
                 yield from session.active.values()
 
     def daemon_ended(self, node: Node) -> None:
+        self.builds.running.pop(node, None)
         for session in self._sessions.pop(node, ()):
             session.kill()
         for request in self._daemons.pop(node, _Daemon()).requests:
             self._ask_later(request.job)
-
-    def answered(self, effect: NodeAnswer) -> None:
-        """Carry out a reply with a number from ``REQUESTS_FROM`` on."""
-        if (waiter := self.waiters.pop(effect.request, None)) is not None:
-            waiter(effect)
-
-    def read(self, node: Node, effect: events.ReadRange) -> None:
-        """Carry out ``ReadRange`` for one of ``packs``."""
-        version_id = effect.version_id
-        node.pending_io[version_id] += 1
-        for wanted, session, segment in reversed(self._daemons[node].readers.values()):
-            if wanted == version_id:
-                session.read(effect, segment)
-                return
-        failed = events.RangeReadFailed(version_id, effect.lease_id, "no client can read the pack")
-        self.runtime.soon(node, failed, version_id=version_id)
 
     def ended(self, request: _Request, error: Exception | None) -> None:
         """A request has its answer. Raises SimulationFailed."""
@@ -174,7 +151,8 @@ class _Request:
         self._daemon = daemon
         self._node = job.node
         self._session = session
-        self._asked: set[int] = set()  # requests to the node's state machine in this attempt
+        self._wants_scan = False  # under the number ``_turn``
+        self._build: Build | None = None
         self._turn = 0
         self._turn_s = 0.0
         self._building: ev.BeginBuild | None = None
@@ -199,7 +177,8 @@ class _Request:
             case ev.Recall():
                 self._answer_if(daemon.scanned_s >= effect.oldest_s)
             case ev.FindSnapshot():
-                self._turn = self._number(self._scan_answered)
+                self._turn = self._model.builds.expect(self._scan_answered)
+                self._wants_scan = True
                 max_age_s = self._clock_s() - effect.oldest_s
                 self._runtime.post(self._node, events.ScanWanted(self._turn, SOURCE.key, max_age_s))
             case ev.ScanSource():
@@ -216,26 +195,16 @@ class _Request:
                 revised = self._model.source.load(effect.scanned.digest, effect.revision)
                 self._post(ev.SnapshotLoaded(revised))
             case ev.BeginBuild():
-                self._building, daemon.copy = effect, None
-                segments = enumerate(effect.snapshot.segments)
-                missing = [i for i, it in segments if it.pack_digest not in daemon.unpacked]
-                self._post(ev.Planned(missing, []))
-            case ev.FillSegment():
-                self._fill(effect.snapshot.segments[effect.index], effect.index)
-            case ev.GetLargeFiles():
-                raise SimulationFailed("the directory has no large files")
+                self._begin_build(effect)
+            case ev.FillSegment() | ev.FindGroups() | ev.FillGroup() | ev.GetLargeFiles():
+                assert self._build is not None, "filling without a build"
+                self._build.carry_out(effect)
             case ev.Commit():
                 self._commit()
             case ev.Release():
                 self._release()
             case ev.Answer():
                 self._answer(effect.error)
-
-    def _number(self, on_answer: Callable[[NodeAnswer], None]) -> int:
-        number = next(self._model.numbers)
-        self._model.waiters[number] = on_answer
-        self._asked.add(number)
-        return number
 
     def _disturb(self) -> None:
         job = self.job
@@ -279,7 +248,7 @@ class _Request:
             self._session.scanning = False
             if self.job.dies:
                 self._disturb()
-            elif turn in self._asked:
+            elif self._wants_scan and turn == self._turn:
                 self._post(found)
 
         self._post(ev.ScanBegun())
@@ -306,37 +275,14 @@ class _Request:
         self._copy = self._daemon.copy if recent else None
         self._post(ev.CopyMissing() if self._copy is None else ev.CopyReady())
 
-    def _fill(self, segment: Segment, index: int) -> None:
-        node, version = self._node, self._model.source.pack_version(segment)
-        replica = node.disk.replicas.get(version.version_id)
-
-        def filled(origin: ev.Origin) -> None:
-            self._daemon.unpacked.add(segment.pack_digest)
-            self._post(ev.SegmentFilled(index, origin))
-
-        def answered(answer: NodeAnswer) -> None:
-            del self._daemon.readers[answer.request]
-            if isinstance(answer, events.AnswerOriginal):
-                # As in the daemon, the first failure cancels the other packs. A second one would
-                # reach the request while it is releasing, and withdraw it.
-                for other in self._asked:
-                    self._model.waiters.pop(other, None)
-                self._post(ev.Failed(pack_error(answer)))
-            else:
-                self._runtime.check_replica(node, version)
-                filled(ev.Origin.PEER)
-
-        if not segment.pack_bytes or (replica and replica.published and replica.settled):
-            filled(ev.Origin.THIS_NODE)
-            return
-        number, chunk_bytes = self._number(answered), max(version.size_bytes, CHUNK_SIZE_MIN_BYTES)
-        self._runtime.versions[version.version_id] = version
-        self._model.packs.add(version.version_id)
-        self._daemon.readers[number] = (version.version_id, self._session, segment)
-        wanted = events.FileWanted(number, version, FILE_SERVER, USER, chunk_bytes)
-        wanted.needs_client = True
-        wanted.stall_factor = PACK_STALL_FACTOR if node.machine.session.connected else 1
-        self._runtime.post(node, wanted)
+    def _begin_build(self, effect: ev.BeginBuild) -> None:
+        model = self._model
+        self._building = effect
+        self._daemon.copy = None
+        self._build = Build(
+            model.builds, self._node, model.source, self._session, self._daemon.unpacked, self._post
+        )
+        self._post(self._build.plan(effect.snapshot))
 
     def _commit(self) -> None:
         build, daemon = self._building, self._daemon
@@ -347,11 +293,12 @@ class _Request:
         self._answer_if(True)
 
     def _release(self) -> None:
-        daemon, asked, self._asked = self._daemon, self._asked, set()
-        for number in sorted(asked):
-            self._model.waiters.pop(number, None)
-            if daemon.readers.pop(number, None) is not None:
-                self._runtime.post(self._node, events.RequestGone(number, cancel=True))
+        daemon = self._daemon
+        if self._build is not None:
+            self._build.cancel()
+            self._build = None
+        self._wants_scan = False
+        self._model.builds.waiters.pop(self._turn, None)
         self._runtime.post(self._node, events.ScanEnded(self._turn))
         had_lock = bool(daemon.queue) and daemon.queue[0][0] is self
         daemon.queue = deque(each for each in daemon.queue if each[0] is not self)

@@ -269,10 +269,10 @@ class DiskWork:
         replica.last_used_s = self._engine.now_s
 
     def publish_batch(self, node: Node, versions: Sequence[FileVersion]) -> None:
-        """Publish a batch of small files for which space is available."""
+        """Publish small files or packs, of one chunk each, for which space is available."""
         for version in versions:
             version_id = version.version_id
-            layout = ChunkLayout(version.size_bytes, CHUNK_SIZE_MIN_BYTES)
+            layout = ChunkLayout(version.size_bytes, max(version.size_bytes, CHUNK_SIZE_MIN_BYTES))
             node.disk.begin(version_id, layout)
             replica = node.disk.replicas[version_id]
             replica.digests[0] = content_digest(version_id, layout, 0)

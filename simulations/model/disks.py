@@ -23,7 +23,8 @@ from functools import lru_cache
 
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.eviction import Candidate, Policy, choose_victims, replicas_elsewhere_first
-from swarmcache.core.groups import Group, GroupLayout
+from swarmcache.core.group_layout import GroupLayout
+from swarmcache.core.groups import BaseGroup
 
 
 class NoSpace(Exception):
@@ -61,10 +62,10 @@ class Replica:
 class GroupOnDisk:
     """A group that a daemon downloads or serves. It takes no space of its own.
 
-    ``chunks``: those whose files have been stored. ``reserved``: the partial files of a download.
+    ``chunks``: those that have arrived. ``reserved``: the partial files of a download.
     """
 
-    group: Group
+    group: BaseGroup
     chunks: set[int]
     reserved: dict[bytes, Replica] = field(default_factory=dict)
 
@@ -74,6 +75,9 @@ class GroupOnDisk:
 
     def members(self, chunk: int) -> list[bytes]:
         return [self.group.member_ids[index] for index in self.layout.members(chunk)]
+
+    def is_complete(self, member: int) -> bool:
+        return self.chunks.issuperset(self.layout.chunks_of(member))
 
 
 class Disk:
@@ -104,10 +108,12 @@ class Disk:
             return replica.digests.get(chunk)
         if (group := self.groups.get(version_id)) is None or chunk not in group.chunks:
             return None
+        right = content_digest(version_id, group.layout, chunk)
+        if not group.is_complete(group.layout.members(chunk)[0]):
+            return right  # from memory
         members = [self.replicas.get(each) for each in group.members(chunk)]
         if not all(each is not None and each.published for each in members):
             return None
-        right = content_digest(version_id, group.layout, chunk)
         return corrupted(right) if any(each and each.corrupt for each in members) else right
 
     def victims(self, size_bytes: int, now_s: float, elsewhere: Mapping[bytes, int]) -> list[bytes]:

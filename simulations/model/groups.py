@@ -1,11 +1,13 @@
-"""Groups on the disks of simulated daemons. Models ``swarmcache/daemon/transfers/groups.py``.
+"""Groups on the disks of simulated daemons.
+
+Models ``groups.py`` and ``pack_groups.py`` in ``swarmcache/daemon/transfers``.
 
 Invariant: a file of a group is stored at most once, into the space that was reserved for it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.disk_work import DiskWork
@@ -13,7 +15,8 @@ from simulations.model.disks import GroupOnDisk, NoSpace, content_digests
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from swarmcache.chunks import ChunkLayout
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
+from swarmcache.core.group_layout import GroupLayout
+from swarmcache.core.groups import MEMBER_CHUNK_BYTES, BaseGroup, Group, PackGroup
 from swarmcache.core.node.events import (
     CheckCopy,
     ChunksRecovered,
@@ -23,6 +26,7 @@ from swarmcache.core.node.events import (
     LoadManifest,
     ManifestLoaded,
     NodeEffect,
+    PacksArrived,
     PublishFile,
     ReplicaDropped,
     ReserveSpace,
@@ -32,18 +36,19 @@ from swarmcache.core.node.events import (
 
 
 class GroupWork:
-    """The groups of all daemons."""
+    """The groups of all daemons. ``on_pack`` gets the group and the index of each new pack."""
 
     def __init__(self, runtime: Runtime, disks: DiskWork) -> None:
         self._runtime = runtime
         self._engine = runtime.engine
         self._disks = disks
         self.completed = 0
+        self.on_pack: Callable[[Node, PackGroup, int], None] | None = None
 
     def carry_out(self, node: Node, effect: NodeEffect) -> bool:
         """Carry out a disk effect if its file version is a group, and return whether it is."""
         groups = node.disk.groups
-        if isinstance(effect, ReserveSpace) and isinstance(group := effect.version, Group):
+        if isinstance(effect, ReserveSpace) and isinstance(group := effect.version, BaseGroup):
             self._runtime.versions[group.version_id] = group
             groups[group.version_id] = GroupOnDisk(group, set())
             node.pending_io[group.version_id] += 1
@@ -70,7 +75,13 @@ class GroupWork:
 
     def keep(self, node: Node, effect: KeepGroup) -> None:
         """Carry out ``KeepGroup``."""
-        group = Group.of([self._runtime.versions[each] for each in effect.member_ids])
+        members = [self._runtime.versions[member_id] for member_id in effect.member_ids]
+        sizes_bytes = [member.size_bytes for member in members]
+        group: BaseGroup
+        if effect.packs:
+            group = PackGroup.of(members, GroupLayout.of(sizes_bytes, sizes_bytes), split=False)
+        else:
+            group = Group.of(members)
         node.disk.groups[effect.version_id] = GroupOnDisk(
             group, set(range(group.layout.chunk_count))
         )
@@ -81,11 +92,21 @@ class GroupWork:
             self._end(node, node.disk.groups.popitem()[1])
 
     def store(self, node: Node, version_id: bytes, chunks: Iterable[int]) -> bool:
-        """Publish the files of these chunks. False if their disk has been lost."""
+        """Publish the members that these chunks complete. False if their disk has been lost."""
         found = node.disk.groups[version_id]
         new = [chunk for chunk in chunks if chunk not in found.chunks]
-        member_ids = [each for chunk in new for each in found.members(chunk)]
+        group = found.group
+        touched = sorted({member for chunk in new for member in group.layout.members(chunk)})
+        found.chunks.update(new)
+        complete = list(filter(found.is_complete, touched))
+        if isinstance(group, PackGroup):
+            for member in complete:
+                self._store_pack(node, group, member)
+            return True
+
+        member_ids = [group.member_ids[member] for member in complete]
         if any(node.disk.replicas.get(each) is not found.reserved[each] for each in member_ids):
+            found.chunks.difference_update(new)
             return False
         for member_id in member_ids:
             replica = found.reserved[member_id]
@@ -95,14 +116,27 @@ class GroupWork:
             replica.published, replica.active = True, False
             replica.last_used_s = self._engine.now_s
         self._disks.files_announced(node, member_ids)
-        found.chunks.update(new)
         return True
 
-    def _reserve(self, reserving: tuple[Node, int, Group]) -> None:
+    def _store_pack(self, node: Node, group: PackGroup, member: int) -> None:
+        """A pack's replica stands for the pack in memory and in the copy."""
+        pack = group.members[member]
+        former = node.disk.replicas.get(pack.version_id)
+        if former is None or not (former.active or former.published):
+            self._disks.publish_batch(node, [pack])
+            self._disks.files_announced(node, [pack.version_id])
+            self._runtime.soon(node, PacksArrived([pack.version_id]))
+        assert self.on_pack is not None, "no directory is modelled"
+        self.on_pack(node, group, member)
+
+    def _reserve(self, reserving: tuple[Node, int, BaseGroup]) -> None:
         node, incarnation, group = reserving
         if node.incarnation != incarnation:
             return
         disk, version_id = node.disk, group.version_id
+        if isinstance(group, PackGroup):  # the request has reserved the space
+            self._reserved(node, group)
+            return
         try:
             if node.trap("reservation refused") or not disk.replicas.keys().isdisjoint(
                 group.member_ids
@@ -122,10 +156,12 @@ class GroupWork:
         for victim in victims:
             self._runtime.post(node, ReplicaDropped(victim))
         if node.incarnation == incarnation:
-            reserved = SpaceReserved(version_id, group.layout.chunk_size_bytes)
-            self._runtime.soon(
-                node, reserved, ChunksRecovered(version_id, {}), version_id=version_id
-            )
+            self._reserved(node, group)
+
+    def _reserved(self, node: Node, group: BaseGroup) -> None:
+        version_id = group.version_id
+        reserved = SpaceReserved(version_id, group.layout.chunk_size_bytes)
+        self._runtime.soon(node, reserved, ChunksRecovered(version_id, {}), version_id=version_id)
 
     def _publish(self, node: Node, found: GroupOnDisk) -> None:
         version_id = found.group.version_id

@@ -4,7 +4,7 @@ The daemon's end runs the production ``Grants``, like ``daemon/directories/chann
 follows ``client/directories/agent.py``: it checks its deadline before every file, on a clock of its
 own, and answers ticks. It can be suspended, also in the middle of a pack.
 
-Invariant: every ``ReadRange`` ends in exactly one event, unless its daemon has exited.
+Invariant: every read ends exactly once, unless its daemon has exited.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from simulations.engine.network import Flow
-from simulations.model.disks import content_digest
 from simulations.model.machine_runner import MachineRunner
 from simulations.model.nodes import Node
 from simulations.model.racks import between
@@ -23,16 +22,14 @@ from simulations.model.runtime import Runtime
 from simulations.model.source_directory import SourceDirectory
 from swarmcache.core.directories import grants
 from swarmcache.core.directories.snapshot import Entry, Segment
-from swarmcache.core.node.events import ChunksRead, RangeReadDone, RangeReadFailed, ReadRange
-from swarmcache.errors import LeaseExpired, SourceChanged
-from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.errors import LeaseExpired
 
 CLIENT_CLOCK_AHEAD_S = 1000.0  # as in a time namespace
 
 
 @dataclass(slots=True, eq=False)
 class PackRead:
-    """One pack under one lease.
+    """A pack, or some of its files, under one lease.
 
     ``until_s``: the deadline that the client knows. ``sent_until_s``: the latest that was sent; a
     suspended client may act on it as soon as it resumes. Both are on the client's clock.
@@ -40,7 +37,7 @@ class PackRead:
 
     node: Node
     task: int
-    effect: ReadRange
+    on_end: Callable[[Exception | None], None]
     unread: list[Entry]
     since_s: float
     piece_since_s: float = 0.0
@@ -105,13 +102,15 @@ class ClientSession:
 
     # --- the daemon's end -------------------------------------------------------------------------
 
-    def read(self, effect: ReadRange, segment: Segment) -> None:
-        """Carry out ``ReadRange``."""
+    def read(
+        self, lease_id: int, segment: Segment, on_end: Callable[[Exception | None], None]
+    ) -> None:
+        """Have the client read the pack of a segment. ``on_end`` gets the error, if any."""
         self._tasks += 1
         files = [entry for entry in segment.entries() if entry.packed]
-        read = PackRead(self._node, self._tasks, effect, files, self._engine.now_s)
+        read = PackRead(self._node, self._tasks, on_end, files, self._engine.now_s)
         self._wanted[read.task] = read
-        self._grants.post(grants.ReadWanted(read.task, effect.lease_id))
+        self._grants.post(grants.ReadWanted(read.task, lease_id))
 
     def close(self) -> None:
         """The daemon ends the session. The client notices once it runs."""
@@ -139,22 +138,9 @@ class ClientSession:
                 self.on_advance()
             case grants.ReadEnded():
                 read = self._wanted.pop(effect.task)
-                self._read_ended(read, effect.error or read.error)
+                read.on_end(effect.error or read.error)
             case grants.CloseSession():
                 self.on_silent()
-
-    def _read_ended(self, read: PackRead, error: Exception | None) -> None:
-        node, version_id = self._node, read.effect.version_id
-        lease = (version_id, read.effect.lease_id)
-        if error is not None:
-            cause = (isinstance(error, SourceChanged), isinstance(error, EntryUnreadable))
-            failed = RangeReadFailed(*lease, str(error), *cause)
-            self._runtime.soon(node, failed, version_id=version_id)
-            return
-        replica = node.disk.replicas[version_id]
-        digest = replica.digests[0] = content_digest(version_id, replica.layout, 0)
-        done = RangeReadDone(*lease, replica.layout.size_bytes, self._engine.now_s - read.since_s)
-        self._runtime.soon(node, ChunksRead(*lease, {0: digest}), done, version_id=version_id)
 
     # --- the client -------------------------------------------------------------------------------
 

@@ -1,10 +1,12 @@
-"""A directory of small files on the simulated file server. Its snapshots are real ones."""
+"""A directory on the simulated file server. Its snapshots are real ones."""
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Sequence
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.pack_groups import pack_group
 from swarmcache.core.directories.revision import Revised, Revision
 from swarmcache.core.directories.snapshot import (
     MAGIC,
@@ -14,7 +16,9 @@ from swarmcache.core.directories.snapshot import (
     Segment,
     Snapshot,
     encode_segment,
+    encode_snapshot,
 )
+from swarmcache.core.groups import PackGroup
 from swarmcache.errors import SourceChanged
 from swarmcache.protocol.directories import EntryUnreadable
 
@@ -23,17 +27,26 @@ SOURCE = DirectorySource(b"/export/directory", 1000)
 
 
 class SourceDirectory:
-    """A file's mtime counts its changes. ``unreadable``: only a careful scan notices these."""
+    """A file's mtime counts its changes. ``unreadable``: only a careful scan notices these.
 
-    def __init__(self, packs: int, file_bytes: int) -> None:
-        self.names = [b"%08d" % number for number in range(packs * FILES_PER_PACK)]
-        self.size_bytes = len(self.names) * file_bytes
+    ``files_per_pack``: None for the production's content-defined segments.
+    """
+
+    def __init__(self, sizes_bytes: Sequence[int], files_per_pack: int | None = None) -> None:
+        self.names = [b"%08d" % number for number in range(len(sizes_bytes))]
+        self.size_bytes = sum(sizes_bytes)
         self.unreadable: set[bytes] = set()
-        self._file_bytes = file_bytes
+        self._sizes_bytes = dict(zip(self.names, sizes_bytes, strict=True))
+        self._files_per_pack = files_per_pack
         self._changed_s: dict[bytes, list[float]] = {name: [] for name in self.names}
         # Shared by all nodes, which saves time and memory.
         self._snapshots: dict[bytes, Snapshot] = {}
         self._versions: dict[bytes, FileVersion] = {}
+        self._groups: dict[tuple[bytes, bool], PackGroup] = {}
+
+    @classmethod
+    def of_equal_packs(cls, packs: int, file_bytes: int) -> SourceDirectory:
+        return cls([file_bytes] * packs * FILES_PER_PACK, FILES_PER_PACK)
 
     def change(self, name: bytes, now_s: float) -> None:
         self._changed_s[name].append(now_s)
@@ -42,13 +55,19 @@ class SourceDirectory:
         entries = [
             Entry(name, Kind.ORIGINAL, target=b"denied")
             if careful and name in self.unreadable
-            else Entry(name, Kind.FILE, self._file_bytes, len(self._changed_s[name]))
+            else Entry(name, Kind.FILE, self._sizes_bytes[name], len(self._changed_s[name]))
             for name in self.names
         ]
-        starts = range(0, len(entries), FILES_PER_PACK)
-        segments = [encode_segment(entries[start : start + FILES_PER_PACK]) for start in starts]
-        snapshot = Snapshot(MAGIC + b"".join(len(s).to_bytes(4, "little") + s for s in segments))
+        snapshot = Snapshot(self._encode(entries))
         return self._snapshots.setdefault(snapshot.digest, snapshot)
+
+    def _encode(self, entries: list[Entry]) -> bytes:
+        step = self._files_per_pack
+        if step is None:
+            return encode_snapshot(entries)
+        starts = range(0, len(entries), step)
+        segments = [encode_segment(entries[start : start + step]) for start in starts]
+        return MAGIC + b"".join(len(data).to_bytes(4, "little") + data for data in segments)
 
     def load(self, digest: bytes, revision: Revision) -> Revised:
         snapshot = self._snapshots[digest]
@@ -60,6 +79,13 @@ class SourceDirectory:
         if segment.pack_digest not in self._versions:
             self._versions[segment.pack_digest] = SOURCE.pack_version(segment)
         return self._versions[segment.pack_digest]
+
+    def pack_group(self, segments: Sequence[Segment], *, split: bool) -> PackGroup:
+        key = (b"".join(segment.pack_digest for segment in segments), split)
+        if key not in self._groups:
+            packs = [self.pack_version(segment) for segment in segments]
+            self._groups[key] = pack_group(packs, segments, split=split)
+        return self._groups[key]
 
     def read_error(self, entry: Entry) -> SourceChanged | None:
         """Why a read of this file, which has just ended, does not count."""

@@ -19,6 +19,7 @@ SCENARIOS: dict[str, Scenario] = {
     "shared_array": shared_array,
     "small_files": workload_scenarios.small_files,
     "directory": workload_scenarios.directory,
+    "mixed_directory": workload_scenarios.mixed_directory,
     "working_set": workload_scenarios.working_set,
     "copy_storm": workload_scenarios.copy_storm,
     "racks": workload_scenarios.racks,

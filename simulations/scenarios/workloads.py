@@ -16,6 +16,9 @@ from swarmcache.chunks import FileVersion
 SPREAD_FACTOR = 2.0
 PACK_BYTES = 4 << 20
 SCAN_S = 0.1
+# mixed_directory: sizes are log-normal. About 40 % of the bytes are in packs.
+MIXED_MEDIAN_BYTES = 32 << 10
+MIXED_SIGMA = 2.0
 SMALL_FILE_BYTES = 64 << 10
 SMALL_FILES_MAX = 1000
 # working_set: the number of files, the fraction that fits on a disk, the requests per node, and the
@@ -61,8 +64,28 @@ def directory(settings: ClusterSettings, size_bytes: int, watch: Watch | None = 
     The jobs start during the first scan, and must share the second.
     """
     count = -(-size_bytes // PACK_BYTES)
-    source = SourceDirectory(count, max(size_bytes // count // FILES_PER_PACK, 1))
-    crowd = Crowd("directory", settings, source.size_bytes, jobs=True)
+    source = SourceDirectory.of_equal_packs(count, max(size_bytes // count // FILES_PER_PACK, 1))
+    return _get_directory("directory", settings, source, watch)
+
+
+def mixed_directory(
+    settings: ClusterSettings, size_bytes: int, watch: Watch | None = None
+) -> Result:
+    """Every node requests one directory whose files have from a few KiB to many MiB."""
+    rng = Random(f"{settings.seed} mixed directory")
+    sizes_bytes = []
+    left_bytes = size_bytes
+    while left_bytes:
+        drawn_bytes = int(MIXED_MEDIAN_BYTES * rng.lognormvariate(0, MIXED_SIGMA)) + 1
+        sizes_bytes.append(min(drawn_bytes, left_bytes))
+        left_bytes -= sizes_bytes[-1]
+    return _get_directory("mixed_directory", settings, SourceDirectory(sizes_bytes), watch)
+
+
+def _get_directory(
+    scenario: str, settings: ClusterSettings, source: SourceDirectory, watch: Watch | None
+) -> Result:
+    crowd = Crowd(scenario, settings, source.size_bytes, jobs=True)
     directories = crowd.cluster.directories
     directories.source = source
     for node in crowd.cluster.node_list:

@@ -1,39 +1,41 @@
-"""Groups: the files of one request, swarmed as a single file version.
+"""Groups: the files or the packs of one request, swarmed as a single file version.
 
 A swarm, a lease, a partial file and a transaction cost several milliseconds, whatever the size of
-the file. The files of a group share them. A chunk of a group consists of whole files, which become
-ordinary replicas as soon as it arrives. So a group needs no partial file, and any node that holds
-its files can serve it.
+the file. The members of a group share them. Each member is stored in its usual form as soon as its
+chunks (``group_layout.py``) have arrived. So a group needs no partial file, and any node that holds
+its members can serve it.
 
 Pure values. Released daemons must keep agreeing on ids, chunks and digests, so a change to any of
-them needs another ``_ID_PREFIX``.
+them needs another prefix of the id.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate
+from itertools import pairwise
 
 from blake3 import blake3
 
 from swarmcache.chunks import (
     CHUNK_SIZE_MAX_BYTES,
     CHUNK_SIZE_MIN_BYTES,
+    DIGEST_BYTES,
     ChunkLayout,
     FileVersion,
-    chunks_in,
 )
+from swarmcache.core.group_layout import GroupLayout, Span, part_count
 
 _ID_PREFIX = b"group 1\0"
+_SPLIT_ID_PREFIX = b"split group 1\0"
 # The chunk size of each file's own manifest, which is the default for all sizes that are grouped.
 MEMBER_CHUNK_BYTES = CHUNK_SIZE_MIN_BYTES
 MEMBERS_MIN = 2
 MEMBER_MAX_BYTES = CHUNK_SIZE_MAX_BYTES
-# A node can pass a file on only when all of it has arrived. So a file that is larger than this is
-# grouped only if it is at most one in ``PARTS_MIN`` parts of its request.
+# Unless its group is split, a node passes a file on only when all of it has arrived. So a file that
+# is larger than this is grouped only if it is at most one in ``PARTS_MIN`` parts of its request.
 ALWAYS_MAX_BYTES = 1 << 20
 PARTS_MIN = 16
 # How long a request waits for a file that another node's group is to bring. The group may be large
@@ -41,8 +43,9 @@ PARTS_MIN = 16
 CLAIM_WAIT_S = 30.0
 
 
-def group_id(member_ids: Iterable[bytes]) -> bytes:
-    return blake3(_ID_PREFIX + b"".join(member_ids)).digest()
+def group_id(member_ids: Iterable[bytes], *, split: bool = False) -> bytes:
+    prefix = _SPLIT_ID_PREFIX if split else _ID_PREFIX
+    return blake3(prefix + b"".join(member_ids)).digest()
 
 
 def groupable(versions: Sequence[FileVersion]) -> list[FileVersion]:
@@ -57,88 +60,110 @@ def groupable(versions: Sequence[FileVersion]) -> list[FileVersion]:
     return sorted(chosen, key=lambda each: (each.path, each.version_id))
 
 
-@dataclass(frozen=True, slots=True)
-class GroupLayout(ChunkLayout):
-    """The concatenation of some files. A chunk is one file, or several small ones.
+def gains_from_split(sizes_bytes: Sequence[int]) -> bool:
+    """Whether a split group of files of these sizes has any parts."""
+    return part_count(max(sizes_bytes), sum(sizes_bytes)) > 1
 
-    ``chunk_size_bytes`` is the mean, from which the tracker derives the same number of chunks.
-    ``offsets``: where each file begins. ``firsts``: the first file of each chunk. Both have one
-    more entry for the end.
+
+def layout_of_files(sizes_bytes: Sequence[int], *, split: bool = False) -> GroupLayout:
+    """The layout of a group of files. Small ones share a chunk, and a part of a large one consists
+    of chunks of its own manifest."""
+    group_bytes = sum(sizes_bytes)
+    chunks_bytes: list[int] = []
+    last_has_room = False
+    for size_bytes in sizes_bytes:
+        is_small = size_bytes < MEMBER_CHUNK_BYTES
+        if is_small and last_has_room:
+            chunks_bytes[-1] += size_bytes
+        else:
+            count = part_count(size_bytes, group_bytes) if split else 1
+            chunks_bytes += _part_sizes(size_bytes, count)
+        last_has_room = is_small and chunks_bytes[-1] < MEMBER_CHUNK_BYTES
+    return GroupLayout.of(sizes_bytes, chunks_bytes)
+
+
+def _part_sizes(size_bytes: int, count: int) -> list[int]:
+    own_chunks = -(-size_bytes // MEMBER_CHUNK_BYTES)
+    starts = [own_chunks * part // count * MEMBER_CHUNK_BYTES for part in range(count)]
+    return [end - start for start, end in pairwise([*starts, size_bytes])]
+
+
+def own_digests_at(own_digests: bytes, place: slice) -> bytes:
+    """Of the concatenated digests of a file's own chunks, those for this slice of the bytes."""
+    first = place.start // MEMBER_CHUNK_BYTES
+    end = -(-place.stop // MEMBER_CHUNK_BYTES)
+    return own_digests[first * DIGEST_BYTES : end * DIGEST_BYTES]
+
+
+def digests_of_files(layout: GroupLayout, spans: Iterable[tuple[Span, bytes]]) -> dict[int, bytes]:
+    """The digests of a group's chunks, given their spans in order, each with its own digests.
+
+    One pass of hashing thus verifies the chunks and yields the files' manifests.
     """
-
-    offsets: tuple[int, ...] = ()
-    firsts: tuple[int, ...] = ()
-
-    @classmethod
-    def of(cls, sizes_bytes: Sequence[int]) -> GroupLayout:
-        offsets = (0, *accumulate(sizes_bytes))
-        firsts = [0]
-        for index in range(1, len(sizes_bytes)):
-            filled_bytes = offsets[index] - offsets[firsts[-1]]
-            if max(filled_bytes, sizes_bytes[index]) >= MEMBER_CHUNK_BYTES:
-                firsts.append(index)
-        mean_bytes = -(-offsets[-1] // len(firsts))
-        layout = cls(offsets[-1], mean_bytes, offsets, (*firsts, len(sizes_bytes)))
-        assert layout.chunk_count == len(firsts), "the tracker would count other chunks"
-        return layout
-
-    def offset_bytes(self, chunk: int) -> int:
-        return self.offsets[self.firsts[chunk]]
-
-    def length_bytes(self, chunk: int) -> int:
-        if chunk < 0:
-            raise IndexError(f"chunk {chunk} of a group")
-        return self.offset_bytes(chunk + 1) - self.offset_bytes(chunk)
-
-    def mask_bytes(self, mask: int) -> int:
-        return sum(map(self.length_bytes, chunks_in(mask)))
-
-    def members(self, first: int, count: int = 1) -> range:
-        """The indexes of the files in ``count`` chunks from ``first`` on."""
-        return range(self.firsts[first], self.firsts[first + count])
-
-    def member_at(self, offset_bytes: int) -> int:
-        return bisect_right(self.offsets, offset_bytes) - 1
-
-    def digest(self, chunk: int, of_members: dict[int, bytes]) -> bytes:
-        """The digest of a chunk, from the concatenated chunk digests of each of its files.
-
-        One pass of hashing thus verifies the chunk and yields the files' manifests.
-        """
-        return blake3(b"".join([of_members[index] for index in self.members(chunk)])).digest()
+    own_by_chunk: dict[int, bytes] = defaultdict(bytes)
+    for span, own_digests in spans:
+        for chunk, place in layout.cut(span).items():
+            own_by_chunk[chunk] += own_digests_at(own_digests, place)
+    return {chunk: blake3(own).digest() for chunk, own in own_by_chunk.items()}
 
 
 @dataclass(frozen=True)
-class Group(FileVersion):
+class BaseGroup(FileVersion):
     """A group as a file version. Its ``path`` is for display.
 
-    ``request``: the batch that wants it on this node.
+    ``split``: its large members travel in parts. Only a group that no node holds is split.
     """
 
     members: tuple[FileVersion, ...] = field(default=(), kw_only=True, repr=False)
-    request: int = field(default=0, kw_only=True, compare=False)
-
-    @classmethod
-    def of(cls, members: Sequence[FileVersion], request: int = 0) -> Group:
-        path = b"%s and %d more" % (members[0].path, len(members) - 1)
-        size_bytes = sum(each.size_bytes for each in members)
-        return cls(path, size_bytes, 0, members[0].origin, members=tuple(members), request=request)
+    layout: GroupLayout = field(default=GroupLayout(0, 0), kw_only=True, repr=False)
+    split: bool = field(default=False, kw_only=True)
 
     @cached_property
     def member_ids(self) -> list[bytes]:
-        return [each.version_id for each in self.members]
+        return [member.version_id for member in self.members]
 
     @cached_property
     def version_id(self) -> bytes:
-        return group_id(self.member_ids)
+        return group_id(self.member_ids, split=self.split)
 
-    @cached_property
-    def layout(self) -> GroupLayout:
-        return GroupLayout.of([each.size_bytes for each in self.members])
+
+@dataclass(frozen=True)
+class Group(BaseGroup):
+    """A group of files. ``request``: the batch that wants it on this node."""
+
+    request: int = field(default=0, kw_only=True, compare=False)
+
+    @classmethod
+    def of(cls, members: Sequence[FileVersion], request: int = 0, *, split: bool = False) -> Group:
+        layout = layout_of_files([member.size_bytes for member in members], split=split)
+        identity = (_path_of(members), layout.size_bytes, 0, members[0].origin)
+        return cls(*identity, members=tuple(members), layout=layout, split=split, request=request)
+
+
+@dataclass(frozen=True)
+class PackGroup(BaseGroup):
+    """A group of packs; see ``core/directories/pack_groups.py``."""
+
+    @classmethod
+    def of(cls, members: Sequence[FileVersion], layout: GroupLayout, *, split: bool) -> PackGroup:
+        identity = (_path_of(members), layout.size_bytes, 0, members[0].origin)
+        return cls(*identity, members=tuple(members), layout=layout, split=split)
+
+
+def _path_of(members: Sequence[FileVersion]) -> bytes:
+    return b"%s and %d more" % (members[0].path, len(members) - 1)
 
 
 def layout_of(version: FileVersion, chunk_size_bytes: int) -> ChunkLayout:
     """The layout of a file with this chunk size, or that of a group."""
-    if isinstance(version, Group):
+    if isinstance(version, BaseGroup):
         return version.layout
     return ChunkLayout(version.size_bytes, chunk_size_bytes)
+
+
+def nominal_size_bytes(layout: ChunkLayout) -> int:
+    """The size from which the tracker derives the right number of chunks.
+
+    It exceeds the real one only for a group of tiny packs, whose mean size is rounded up.
+    """
+    return max(layout.size_bytes, (layout.chunk_count - 1) * layout.chunk_size_bytes + 1)

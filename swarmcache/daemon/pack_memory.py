@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from swarmcache.base.clock import now_s
+from swarmcache.chunks import Manifest
 from swarmcache.core.node.events import NodeEvent, ReplicaDropped
 from swarmcache.disk import Cache
 from swarmcache.storage.directories.packs import Pack
@@ -53,18 +54,33 @@ class PackMemory:
             self._packs[version_id] = pack
             self._let_age(version_id)
 
-    @contextmanager
-    def holding(self, version_id: bytes) -> Iterator[None]:
-        """Keep a pack, which may arrive later, for the duration of the block."""
+    def manifest(self, version_id: bytes) -> Manifest | None:
+        """That of a pack in memory or in a copy. Does not block."""
+        pack = self.find(version_id)
+        if pack is not None:
+            return Manifest(pack.layout, (pack.digest,))
+        in_copies = (disk.packs.manifest(version_id) for disk in self._cache.trees.disks())
+        return next(filter(None, in_copies), None)
+
+    def hold(self, version_id: bytes) -> None:
+        """Keep a pack, which may arrive later, until ``release``."""
         self._holds[version_id] += 1
         self._end_recent(version_id)
+
+    def release(self, version_id: bytes) -> None:
+        self._holds[version_id] -= 1
+        if not self._holds[version_id]:
+            del self._holds[version_id]
+            self._let_age(version_id)
+
+    @contextmanager
+    def holding(self, version_id: bytes) -> Iterator[None]:
+        """``hold`` for the duration of the block."""
+        self.hold(version_id)
         try:
             yield
         finally:
-            self._holds[version_id] -= 1
-            if not self._holds[version_id]:
-                del self._holds[version_id]
-                self._let_age(version_id)
+            self.release(version_id)
 
     def dropped(self, version_id: bytes) -> None:
         """A replica or a pack is gone. Tell the tracker, unless a request or a copy has it."""

@@ -64,7 +64,7 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.records import Records, sealed_bytes
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.runtime.lifecycle import bind
-from swarmcache.storage.layout.chunk_sources import MemorySource
+from swarmcache.storage.layout.chunk_sources import BufferedSource
 
 HANDSHAKE_S = 5.0  # two round trips, under heavy load
 UNAUTHENTICATED_MAX = 256  # at the limit, the oldest is closed
@@ -560,9 +560,14 @@ class ChunkServer:
         self._on_uploaded(request.digest, length, connection.identity)
 
 
+def _in_memory(source: ChunkSource, offset_bytes: int) -> memoryview | None:
+    return source.view(offset_bytes) if isinstance(source, BufferedSource) else None
+
+
 def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_bytes: int) -> int:
-    if isinstance(source, MemorySource):
-        return sock.send(source.data[offset_bytes : offset_bytes + size_bytes])
+    view = _in_memory(source, offset_bytes)
+    if view is not None:
+        return sock.send(view[:size_bytes])
     fd, offset_bytes, following_bytes = source.extent(offset_bytes)
     return os.sendfile(sock.fileno(), fd, offset_bytes, min(size_bytes, following_bytes))
 
@@ -570,12 +575,17 @@ def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_byte
 def _read(source: ChunkSource, start_bytes: int, offset_bytes: int, into: memoryview) -> memoryview:
     """As many bytes as ``into`` holds, at this offset from ``start_bytes``. Raises EOFError."""
     offset_bytes += start_bytes
-    if isinstance(source, MemorySource):
-        return source.data[offset_bytes : offset_bytes + len(into)]
     filled = 0
     while filled < len(into):
-        fd, at_bytes, following_bytes = source.extent(offset_bytes + filled)
-        count = os.preadv(fd, [into[filled : filled + following_bytes]], at_bytes)
+        view = _in_memory(source, offset_bytes + filled)
+        if view is None:
+            fd, at_bytes, following_bytes = source.extent(offset_bytes + filled)
+            count = os.preadv(fd, [into[filled : filled + following_bytes]], at_bytes)
+        elif not filled and len(view) >= len(into):
+            return view[: len(into)]
+        else:
+            count = min(len(view), len(into) - filled)
+            into[filled : filled + count] = view[:count]
         if count == 0:
             raise EOFError
         filled += count

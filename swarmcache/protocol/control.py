@@ -29,6 +29,8 @@ LOCATE_MAX = 1024
 LOCATED_NODES_MAX = 128
 # The most holders in a ``HeldBy``. The node sends one request to each.
 BATCH_HOLDERS_MAX = 4
+# The most groups in a ``PacksDivided``. The node downloads them at the same time.
+PACK_GROUPS_MAX = 12
 # The most versions in a ``FindReplicas``. The reply has a path for each.
 FIND_MAX = 64
 PATH_MAX_BYTES = 4096
@@ -138,6 +140,14 @@ class BatchHolder(Struct, frozen=True):
     held: Mask
 
 
+class GroupOfPacks(Struct, frozen=True):
+    """Some packs of a ``DividePacks``, one bit for each. ``split``: no node has them, so they are
+    read from the file server, in parts."""
+
+    packs: Mask
+    split: bool
+
+
 class ReplicaPlace(Struct, frozen=True):
     """Where a node holds a just-verified replica for one user.
 
@@ -212,7 +222,7 @@ class Register(Message, tag="register"):
 
     ``stood_in``: the node has used another (acting) tracker since its last session with this one.
     ``version``: the daemon's release, for display. ``hung``: as in ``Heartbeat``. ``groups``: the
-    node understands ``ServeGroup``.
+    node understands ``ServeGroup``. ``pack_groups``: it understands ``ServeGroup.packs``.
     """
 
     address: NodeAddress
@@ -227,13 +237,14 @@ class Register(Message, tag="register"):
     version: Name | msgspec.UnsetType = msgspec.UNSET
     hung: HungMounts | msgspec.UnsetType = msgspec.UNSET
     groups: bool | msgspec.UnsetType = msgspec.UNSET
+    pack_groups: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Join(Message, tag="join"):
     """The node wants this file version, and already has the chunks ``held``.
 
     ``can_read``: it has an open file descriptor of the source. ``chunk_size_bytes`` is a proposal:
-    the first member decides, and ``Joined`` has the result.
+    the first member decides, and ``Joined`` has the result. ``packs``: it is a group of packs.
     """
 
     version_id: VersionId
@@ -243,6 +254,7 @@ class Join(Message, tag="join"):
     chunk_size_bytes: Positive
     held: Mask = b""
     can_read: bool = True
+    packs: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Leave(Message, tag="leave"):
@@ -373,11 +385,30 @@ class WhoHas(Message, tag="who_has", omit_defaults=True):
     """Asks where to get the files of a batch.
 
     ``large`` is set if they may be grouped, and marks those that are too large for a batch request.
+    ``split``: the node would like the files that no node has in a split group.
     """
 
     request_id: Count
     version_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
     large: Mask | None = None
+    split: bool = False
+
+
+class DividePacks(Message, tag="divide_packs"):
+    """Asks in which groups to get these packs. Only for a tracker that has ``pack_groups``."""
+
+    request_id: Count
+    version_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+
+
+class PauseReading(Message, tag="pause_reading"):
+    """While ``paused``, the node has no memory for another lease on this group of packs.
+
+    ``Join`` ends the pause too. Only for a tracker that has ``pack_groups``.
+    """
+
+    version_id: VersionId
+    paused: bool
 
 
 class WantScan(Message, tag="want_scan"):
@@ -421,6 +452,7 @@ class Registered(Message, tag="registered"):
     coordinates_scans: bool = False  # the tracker knows ``WantScan``
     plain_nodes: bool | msgspec.UnsetType = msgspec.UNSET
     rejected: Rejected | msgspec.UnsetType = msgspec.UNSET
+    pack_groups: bool | msgspec.UnsetType = msgspec.UNSET  # the tracker knows ``DividePacks``
 
 
 class Joined(Message, tag="joined"):
@@ -528,18 +560,31 @@ class Located(Message, tag="located"):
 
 class HeldBy(Message, tag="held_by", omit_defaults=True):
     """Reply to ``WhoHas``. Each version is assigned to at most one of ``holders``, ``groups`` (each
-    to be downloaded as one) and ``later`` (to be asked for again)."""
+    to be downloaded as one) and ``later`` (to be asked for again). ``split``: the last group is."""
 
     request_id: Count
     holders: Annotated[list[BatchHolder], Meta(max_length=BATCH_HOLDERS_MAX)]
     groups: Annotated[list[Mask], Meta(max_length=BATCH_HOLDERS_MAX + 1)] = []
     later: Mask = b""
+    split: bool = False
+
+
+class PacksDivided(Message, tag="packs_divided"):
+    """Reply to ``DividePacks``. A pack is in at most one group, and any other is downloaded singly.
+
+    ``later``: the tracker cannot tell yet, and the node asks again.
+    """
+
+    request_id: Count
+    groups: Annotated[list[GroupOfPacks], Meta(max_length=PACK_GROUPS_MAX)] = []
+    later: bool = False
 
 
 class ServeGroup(Message, tag="serve_group"):
-    """The tracker now lists the node as a holder of the group of these replicas."""
+    """The tracker now lists the node as a holder of the group of these replicas or ``packs``."""
 
     member_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+    packs: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class ScanTurn(Message, tag="scan_turn"):
@@ -760,6 +805,8 @@ ToTracker = (
     | StatusRequest
     | Locate
     | WhoHas
+    | DividePacks
+    | PauseReading
     | WantScan
     | EndScan
 )
@@ -776,6 +823,7 @@ FromTracker = (
     | Status
     | Located
     | HeldBy
+    | PacksDivided
     | ServeGroup
     | ScanTurn
     | ScanResult

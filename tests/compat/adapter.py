@@ -53,7 +53,7 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, groupable
+from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
 from swarmcache.core.sharing import VACANT, Term
 from swarmcache.daemon.cluster.rejection_file import RejectionFile
 from swarmcache.net.chunk_connections import Connection
@@ -236,16 +236,13 @@ def group_of(contents):
     """The id and the chunks of the group of these versions, in the order that nodes agree on."""
     group = Group.of(groupable(list(contents)))
     layout = group.layout
-    digests = {
-        index: chunk_digests(MEMBER_CHUNK_BYTES, contents[each])
-        for index, each in enumerate(group.members)
-    }
+    own = [chunk_digests(MEMBER_CHUNK_BYTES, contents[member]) for member in group.members]
+    digests = digests_of_files(layout, zip(layout.spans(0, layout.chunk_count), own, strict=True))
     return {
         "id": group.version_id,
         "chunk_size_bytes": layout.chunk_size_bytes,
         "chunks": [
-            [layout.length_bytes(chunk), layout.digest(chunk, digests)]
-            for chunk in range(layout.chunk_count)
+            [layout.length_bytes(chunk), digests[chunk]] for chunk in range(layout.chunk_count)
         ],
     }
 

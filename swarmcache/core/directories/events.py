@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
 
 from swarmcache.core.directories.revision import Revised, Revision
 from swarmcache.core.directories.snapshot import Entry, Snapshot
-from swarmcache.protocol.control import SnapshotId
+from swarmcache.protocol.control import GroupOfPacks, SnapshotId
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,14 +22,6 @@ class Scanned:
     size_bytes: int
     began_s: float
     data: bytes | None = None
-
-
-class Origin(Enum):
-    """Where a pack came from."""
-
-    THIS_NODE = auto()
-    PEER = auto()
-    FILE_SERVER = auto()
 
 
 # --- events --------------------------------------------------------------------------------------
@@ -89,18 +80,39 @@ class SnapshotLoaded:
 
 @dataclass(slots=True)
 class Planned:
-    """The room is reserved. The copy lacks the small files of these segments, and ``large``."""
+    """The room is reserved. The copy lacks the small files of these segments, and ``large``.
+
+    ``remote``: those segments whose packs must come from peers or from the file server.
+    """
 
     segments: Sequence[int]
     large: Sequence[Entry]
+    remote: Sequence[int] = ()
+
+
+@dataclass(slots=True)
+class GroupsFound:
+    """The tracker's reply; see ``PacksDivided``."""
+
+    groups: Sequence[GroupOfPacks]
+    later: bool = False
+
+
+@dataclass(slots=True)
+class GroupEnded:
+    """No more packs of a group will be unpacked."""
 
 
 @dataclass(slots=True)
 class SegmentFilled:
-    """``reused_bytes``: the part of the pack that came from other cached files."""
+    """A pack is unpacked. Its bytes came from these places, or else from the node's memory.
+
+    ``reused_bytes``: from other cached files.
+    """
 
     index: int
-    origin: Origin
+    from_peers_bytes: int = 0
+    from_file_server_bytes: int = 0
     reused_bytes: int = 0
 
 
@@ -127,6 +139,7 @@ class TimePassed:
     """The time returned by ``wake_at_s`` has been reached."""
 
 
+BuildEvent = Planned | GroupsFound | GroupEnded | SegmentFilled | LargeFilesCached
 RequestEvent = (
     Started
     | CopyReady
@@ -138,6 +151,8 @@ RequestEvent = (
     | SnapshotPublished
     | SnapshotLoaded
     | Planned
+    | GroupsFound
+    | GroupEnded
     | SegmentFilled
     | LargeFilesCached
     | Failed
@@ -224,6 +239,26 @@ class FillSegment:
 
 
 @dataclass(slots=True)
+class FindGroups:
+    """Have the tracker divide the packs of these segments. Ends in ``GroupsFound``."""
+
+    snapshot: Snapshot
+    segments: Sequence[int]
+
+
+@dataclass(slots=True)
+class FillGroup:
+    """Get the packs of these segments as one group, and unpack them.
+
+    Ends in ``GroupEnded``, after a ``SegmentFilled`` for each pack that has arrived.
+    """
+
+    snapshot: Snapshot
+    segments: Sequence[int]
+    split: bool
+
+
+@dataclass(slots=True)
 class GetLargeFiles:
     """Have the client get these files singly. Ends in ``LargeFilesCached``."""
 
@@ -259,6 +294,8 @@ Operation = (
     | LoadSnapshot
     | BeginBuild
     | FillSegment
+    | FindGroups
+    | FillGroup
     | GetLargeFiles
     | Commit
 )

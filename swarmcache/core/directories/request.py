@@ -13,13 +13,13 @@ less the staleness that is allowed; there is exactly one ``Answer``, and nothing
 from __future__ import annotations
 
 import math
-from collections import deque
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.events import RequestEffect, RequestEvent, Scanned
 from swarmcache.core.directories.pack_budget import PackBudget
+from swarmcache.core.directories.pack_queue import PackQueue
 from swarmcache.core.directories.revision import Revised, Revision
 from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
 from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Snapshot
@@ -60,7 +60,7 @@ class ScanHangs(NotCached):
 
 
 def pack_error(answer: AnswerOriginal) -> SourceChanged | NotCached:
-    """The error of a ``FillSegment`` whose download has failed."""
+    """The error of a ``FillSegment`` or ``FillGroup`` whose download has failed."""
     changed = EntryUnreadable if answer.unreadable else SourceChanged
     kind = changed if answer.source_changed else NotCached
     return kind(answer.reason, reason_code=answer.reason_code)
@@ -112,8 +112,7 @@ class DirectoryRequest:
         self._previous: Snapshot | None = None
         self._no_room: NoSpace | None = None
         # The build:
-        self._segments: deque[int] = deque()
-        self._filling: dict[int, int] = {}  # the bytes taken from the budget, by segment
+        self._packs: PackQueue | None = None
         self._large: list[Entry] = []  # the first ``SEGMENT_ENTRIES_MAX`` have been asked for
         self._stage = False
 
@@ -141,13 +140,13 @@ class DirectoryRequest:
                 return [ev.EndTurn(event.snapshot), *self._use_snapshot()]
             case ev.SnapshotLoaded():
                 return self._plan(event.revised)
-            case ev.Planned() | ev.SegmentFilled() | ev.LargeFilesCached():
-                return self._handle_build(event)
+            case _ if isinstance(event, ev.BuildEvent):
+                return self._handle_build(event, now_s)
             case ev.Failed():
                 return self._failed(event.error)
             case ev.TimePassed():
                 return self._handle_time(now_s)
-            case ev.Released():
+            case _:
                 raise AssertionError("nothing was to be released")
 
     def wake_at_s(self) -> float | None:
@@ -155,6 +154,8 @@ class DirectoryRequest:
         if self.phase in (Phase.RELEASING, Phase.ANSWERED):
             return None
         at_s = min(self._deadline_s(), self._turn_ends_s(), self._scan_hangs_s())
+        if self._packs is not None:
+            at_s = min(at_s, self._packs.ask_again_at_s)
         return None if at_s == math.inf else at_s
 
     def check(self) -> None:
@@ -162,10 +163,11 @@ class DirectoryRequest:
         if self.phase in _BUILDING:
             assert self._scanned is not None, "building without a snapshot"
         if self.phase is Phase.FILLING:
-            assert self._filling or self._large, "a build waits for nothing"
-            assert self._filling or not self._segments, "a segment would never be filled"
+            assert self._packs is not None, "filling without a plan"
+            assert not self._packs.done or self._large, "a build waits for nothing"
+            self._packs.check()
         elif self.phase is not Phase.RELEASING:
-            assert not self._filling, "memory for packs is not given back"
+            assert self._packs is None or self._packs.done, "memory for packs is not given back"
         assert self.phase in (Phase.SCANNING, Phase.PUBLISHING) or not self._has_turn
         assert self._attempts <= SCANS_PER_REQUEST_MAX, "a request scans for ever"
 
@@ -233,41 +235,39 @@ class DirectoryRequest:
         self.phase = Phase.PLANNING
         return [ev.BeginBuild(revised.snapshot, self._scanned.began_s)]
 
-    def _handle_build(
-        self, event: ev.Planned | ev.SegmentFilled | ev.LargeFilesCached
-    ) -> list[RequestEffect]:
+    def _handle_build(self, event: ev.BuildEvent, now_s: float) -> list[RequestEffect]:
         assert self._revised is not None
         snapshot = self._revised.snapshot
+        if isinstance(event, ev.Planned):
+            self._planned(snapshot, event)
+        assert self._packs is not None, "building without a plan"
+
         effects: list[RequestEffect] = []
         match event:
-            case ev.Planned():
-                self._planned(snapshot, event)
+            case ev.GroupsFound():
+                effects += self._packs.divided(event, now_s)
+            case ev.GroupEnded():
+                self._packs.group_ended()
             case ev.SegmentFilled():
-                self._budget.give_back(self._filling.pop(event.index))
+                self._packs.filled(event.index)
                 self._count_pack(snapshot, event)
             case ev.LargeFilesCached():
                 del self._large[:SEGMENT_ENTRIES_MAX]
                 self.totals.hit &= not (event.from_peers_bytes or event.from_file_server_bytes)
                 self.totals.from_peers_bytes += event.from_peers_bytes
                 self.totals.from_file_server_bytes += event.from_file_server_bytes
-        if self._large and not isinstance(event, ev.SegmentFilled):
+
+        if self._large and isinstance(event, ev.Planned | ev.LargeFilesCached):
             effects.append(ev.GetLargeFiles(self._large[:SEGMENT_ENTRIES_MAX]))
-        refill = self._budget.is_time_to_refill(self._filling.values())
-        while refill and self._segments:
-            size_bytes = snapshot.segments[self._segments[0]].pack_bytes
-            if not self._budget.take(size_bytes, self._filling.values()):
-                break
-            index = self._segments.popleft()
-            self._filling[index] = size_bytes
-            effects.append(ev.FillSegment(snapshot, index))
-        if not (self._filling or self._large):
+        effects += self._packs.advance(now_s)
+        if self._packs.done and not self._large:
             self.phase = Phase.COMMITTING
             effects.append(ev.Commit(self._stage))
         return effects
 
     def _planned(self, snapshot: Snapshot, event: ev.Planned) -> None:
         self.phase = Phase.FILLING
-        self._segments = deque(event.segments)
+        self._packs = PackQueue(snapshot, event, self._budget)
         self._stage = bool(event.large) and self.goal.offered is not None
         self._large = [] if self._stage else list(event.large)
         missing = [snapshot.segments[index] for index in event.segments]
@@ -280,14 +280,11 @@ class DirectoryRequest:
         segment = snapshot.segments[event.index]
         self.progress.done_files += segment.pack_files
         self.totals.hit &= not segment.pack_files or 0 < event.reused_bytes == segment.pack_bytes
-        here = event.origin is ev.Origin.THIS_NODE
-        moved_bytes = 0 if here else segment.pack_bytes - event.reused_bytes
+        moved_bytes = event.from_peers_bytes + event.from_file_server_bytes
         self.progress.present_bytes += segment.pack_bytes - moved_bytes
         for figures in (self.progress, self.totals):
-            if event.origin is ev.Origin.PEER:
-                figures.from_peers_bytes += moved_bytes
-            else:
-                figures.from_file_server_bytes += moved_bytes
+            figures.from_peers_bytes += event.from_peers_bytes
+            figures.from_file_server_bytes += event.from_file_server_bytes
 
     # --- failures and the end -------------------------------------------------------------------
 
@@ -335,8 +332,9 @@ class DirectoryRequest:
             self._outcome = self._outcome or ev.Answer(event.error)
         if not isinstance(event, ev.Released):
             return []
-        self._budget.give_back(sum(self._filling.values()))
-        self._filling.clear()
+        if self._packs is not None:
+            self._packs.release()
+            self._packs = None
         if self._outcome is not None:
             self.phase = Phase.ANSWERED
             self._scanned = self._revised = self._previous = None  # they may be large
@@ -365,4 +363,4 @@ class DirectoryRequest:
         if now_s >= self._turn_ends_s():
             self._has_turn = False
             return [ev.EndTurn(None)]
-        return []
+        return [] if self._packs is None else self._packs.advance(now_s)

@@ -25,7 +25,7 @@ from swarmcache.chunks import (
     mask_of,
     mask_to_bytes,
 )
-from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, Group, groupable
+from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, Group, gains_from_split, groupable
 from swarmcache.core.node.events import (
     AnswerFiles,
     FetchFiles,
@@ -159,7 +159,10 @@ class Batches:
                         stall_s=STALL_S,
                     )
                 )
-        groups = [self._group(batch, _open_among(batch, asked, each)) for each in message.groups]
+        groups = []
+        for mask in message.groups:
+            split = message.split and mask == message.groups[-1]
+            groups.append(self._group(batch, _open_among(batch, asked, mask), split))
         later = {each.version_id for each in _open_among(batch, asked, message.later)}
         if later:
             pause_s = min(max((now_s - batch.began_s) / 4, BUSY_PAUSE_S), LATER_PAUSE_MAX_S)
@@ -274,14 +277,16 @@ class Batches:
         self._queries[self._numbers] = batch
         query = WhoHas(self._numbers, batch.asked)
         if batch.wanted.file_server:
-            sizes = enumerate(each.size_bytes for each in versions[:LOCATE_MAX])
-            query.large = mask_to_bytes(mask_of(at for at, size in sizes if size > SMALL_MAX_BYTES))
+            sizes = [version.size_bytes for version in versions[:LOCATE_MAX]]
+            large = [place for place, size in enumerate(sizes) if size > SMALL_MAX_BYTES]
+            query.large = mask_to_bytes(mask_of(large))
+            query.split = gains_from_split(sizes)
         effects.append(SendToTracker(query))
 
-    def _group(self, batch: Batch, members: list[FileVersion]) -> Group | None:
+    def _group(self, batch: Batch, members: list[FileVersion], split: bool) -> Group | None:
         if len(members) < MEMBERS_MIN or not batch.wanted.file_server:
             return None
-        group = Group.of(members, batch.request)
+        group = Group.of(members, batch.request, split=split)
         for version_id in group.member_ids:
             del batch.open[version_id]
         self._count -= len(members)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from swarmcache.chunks import ChunkLayout, FileVersion
-from swarmcache.core.groups import Group, layout_of
+from swarmcache.core.groups import BaseGroup, layout_of
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
@@ -57,6 +57,10 @@ class DiskEvents:
                 self._downloads.repair(event, now_s, effects)
             case ev.ReplicasRecovered():
                 self._session.send(control.Replicas(event.version_ids), effects)
+            case ev.PacksArrived():
+                self._session.announce_soon(event.version_ids)
+            case ev.PackUnpacked():
+                self._downloads.pack_unpacked(event, now_s, effects)
             case ev.ReplicaOffered():
                 self._handle_offered(event, effects)
             case ev.ReplicaAdded():
@@ -104,7 +108,7 @@ class DiskEvents:
         fetching = self._downloads.wanted.get(event.version_id)
         # A blocked attempt has started no disk I/O, so the failure belongs to an earlier one.
         if fetching is not None and fetching.phase is not Phase.BLOCKED:
-            final = fetching.failures == FAILURES_MAX or isinstance(fetching.version, Group)
+            final = fetching.failures == FAILURES_MAX or isinstance(fetching.version, BaseGroup)
             if final or isinstance(event, ev.SpaceRefused):
                 self._downloads.abandon(
                     event.version_id, event.reason, now_s, effects, event.reason_code

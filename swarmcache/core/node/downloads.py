@@ -9,8 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from msgspec import UNSET
+
 from swarmcache.chunks import mask_to_bytes
-from swarmcache.core.groups import Group
+from swarmcache.core.groups import BaseGroup, PackGroup, nominal_size_bytes
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.events import NodeEffect
 from swarmcache.core.node.fetching import Fetching, Membership, Phase
@@ -20,6 +22,7 @@ from swarmcache.core.node.session import Session
 from swarmcache.core.node.stalls import why_stalled
 from swarmcache.core.node.swarming.download import Download
 from swarmcache.core.node.swarming.in_flight import FetchEnded, InFlight
+from swarmcache.core.node.swarming.open_members import NODE_MAX_BYTES
 from swarmcache.core.node.swarms import Swarms
 from swarmcache.core.timers import Timers
 from swarmcache.errors import ReasonCode
@@ -43,7 +46,7 @@ class Downloads:
         swarms: Swarms,
         leases: Leases,
         stall_s: float,
-        on_group_ended: Callable[[Group, bool, float, list[NodeEffect]], None],
+        on_group_ended: Callable[[BaseGroup, bool, float, list[NodeEffect]], None],
         on_idle: Callable[[bytes, list[NodeEffect]], None],
     ) -> None:
         self._session = session
@@ -53,6 +56,7 @@ class Downloads:
         self._on_group_ended = on_group_ended
         self._on_idle = on_idle
         self._requests: dict[int, bytes] = {}
+        self._in_memory: set[bytes] = set()  # the downloads that have ``open_members``
         self.wanted = wanted
         self.flights = flights
         self.pending_io = PendingIO()
@@ -151,14 +155,38 @@ class Downloads:
             return
         download = fetching.download
         if download is not None and fetching.on_disk:
+            self._share_memory(fetching, effects)
             if not download.complete:
                 self._request(version_id, download, now_s, effects)
-            elif fetching.phase is Phase.TRANSFERRING:
+            elif fetching.phase is Phase.TRANSFERRING and not fetching.unpacking:
                 fetching.phase = Phase.PUBLISHING
                 self.pending_io.begin(version_id)
                 effects.append(ev.PublishFile(version_id))
             effects.extend(download.announcements(now_s))
         self._arm(version_id, now_s)
+
+    def _share_memory(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
+        """Set a group's limit, and take no leases while its memory waits for the disk."""
+        members = fetching.open_members
+        if members is None:
+            return
+        version_id = fetching.version.version_id
+        self._in_memory.add(version_id)
+        members.limit_bytes = NODE_MAX_BYTES // len(self._in_memory)
+
+        paused = members.is_full and members.waits_for_disk
+        if paused != fetching.paused and self._session.has_pack_groups:
+            fetching.paused = paused
+            self._session.send(control.PauseReading(version_id, paused), effects)
+
+    def pack_unpacked(
+        self, event: ev.PackUnpacked, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        fetching = self.wanted.get(event.version_id)
+        if fetching is not None and fetching.open_members is not None:
+            fetching.open_members.unpacked(event.member)
+            fetching.progress_at_s = now_s
+            self.advance(event.version_id, now_s, effects)
 
     def _request(
         self, version_id: bytes, download: Download, now_s: float, effects: list[NodeEffect]
@@ -226,7 +254,7 @@ class Downloads:
         assert fetching.download is not None, "published without a download"
         effects.extend(fetching.download.announcements(math.inf))
         del self.wanted[version_id]
-        if isinstance(fetching.version, Group):
+        if isinstance(fetching.version, BaseGroup):
             self._on_group_ended(fetching.version, True, now_s, effects)
         self.end_io(version_id, effects)
         self._answer_cached(fetching, effects)
@@ -273,6 +301,7 @@ class Downloads:
         *,
         keep: bool = False,
         unreadable: bool = False,
+        regroup: bool = False,
     ) -> None:
         """End a download without a copy; its requests get the original path."""
         fetching = self.wanted.pop(version_id, None)
@@ -280,16 +309,18 @@ class Downloads:
             return
         for request in fetching.requests:
             del self._requests[request]
-            effects.append(ev.AnswerOriginal(request, version_id, reason, reason_code, unreadable))
+            effects.append(
+                ev.AnswerOriginal(request, version_id, reason, reason_code, unreadable, regroup)
+            )
         fetching.requests.clear()
         self._disarm(version_id)
         self._leases.cancel(version_id, reason)
-        if fetching.joined or isinstance(fetching.version, Group):  # which has claimed its files
+        if fetching.joined or isinstance(fetching.version, BaseGroup):  # which may have a claim
             self._session.send(control.Leave(version_id), effects)
         self._swarms.leave(version_id, now_s, effects)
         if fetching.phase is not Phase.BLOCKED:
             self.pending_io.drop(version_id, effects, keep=keep)
-        if isinstance(fetching.version, Group):
+        if isinstance(fetching.version, BaseGroup):
             self._on_group_ended(fetching.version, False, now_s, effects)
 
     def source_changed(
@@ -304,15 +335,17 @@ class Downloads:
         assert fetching.download is not None, "joining before space is reserved"
         if not fetching.joined:
             fetching.membership = Membership.JOINED
+        fetching.paused = False
         for user in fetching.users:  # the swarm queues for a slot once per user
             join = control.Join(
                 fetching.version.version_id,
                 fetching.file_server,
                 user,
-                fetching.version.size_bytes,
+                nominal_size_bytes(fetching.download.layout),
                 fetching.chunk_size_bytes,
                 mask_to_bytes(fetching.download.held),
                 self.can_read(fetching),
+                packs=isinstance(fetching.version, PackGroup) or UNSET,
             )
             self._session.send(join, effects)
 
@@ -356,9 +389,10 @@ class Downloads:
         self.timers.set_by(version_id, self.wanted[version_id].due_s(now_s))
 
     def _disarm(self, version_id: bytes) -> None:
-        """Cancel a download's timer and its place in the queue for buffers."""
+        """Cancel a download's timer and its claims on buffers and memory."""
         self.timers.set(version_id, None)
         self.flights.forget(version_id)
+        self._in_memory.discard(version_id)
 
     def tick(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
         fetching = self.wanted[version_id]

@@ -20,6 +20,7 @@ from swarmcache.protocol.control import (
     BetweenNodes,
     DiskStatus,
     FromTracker,
+    GroupOfPacks,
     Holders,
     NodeAddress,
     SnapshotId,
@@ -122,6 +123,14 @@ class HoldersWanted:
     request: int
     version_ids: list[bytes]
     nodes_max: int = 0
+
+
+@dataclass(slots=True)
+class PacksWanted:
+    """A directory request asks in which groups to get its packs. Ends in ``AnswerPacks``."""
+
+    request: int
+    version_ids: list[bytes]
 
 
 @dataclass(slots=True)
@@ -231,6 +240,21 @@ class ReplicasRecovered:
     """Unverified replicas have passed verification."""
 
     version_ids: list[bytes]
+
+
+@dataclass(slots=True)
+class PacksArrived:
+    """A group has brought packs, which this node can now serve under these ids too."""
+
+    version_ids: list[bytes]
+
+
+@dataclass(slots=True)
+class PackUnpacked:
+    """The pack with this index in a group is in its copy, and needs no more memory."""
+
+    version_id: bytes
+    member: int
 
 
 @dataclass(slots=True)
@@ -517,6 +541,7 @@ ClientEvent: TypeAlias = (
     | ScanWanted
     | ScanEnded
     | FilesWanted
+    | PacksWanted
 )
 DiskEvent: TypeAlias = (
     SpaceReserved
@@ -529,6 +554,8 @@ DiskEvent: TypeAlias = (
     | ReplicasLost
     | CopyWanted
     | ReplicasRecovered
+    | PacksArrived
+    | PackUnpacked
     | ReplicaOffered
     | ReplicaAdded
     | ReplicaNotAdded
@@ -734,13 +761,17 @@ class AnswerCached:
 
 @dataclass(slots=True)
 class AnswerOriginal:
-    """Reply to this request with the original path. ``unreadable``: see ``RangeFailed``."""
+    """Reply to this request with the original path. ``unreadable``: see ``RangeFailed``.
+
+    ``regroup``: a group of packs has ended early, and its packs can be had in another way.
+    """
 
     request: int
     version_id: bytes
     reason: str
     reason_code: str
     unreadable: bool = False
+    regroup: bool = False
 
     @property
     def source_changed(self) -> bool:
@@ -804,6 +835,15 @@ class AnswerHolders:
 
 
 @dataclass(slots=True)
+class AnswerPacks:
+    """Reply to ``PacksWanted``; see ``PacksDivided``. Without a tracker there are no groups."""
+
+    request: int
+    groups: list[GroupOfPacks]
+    later: bool = False
+
+
+@dataclass(slots=True)
 class AnswerFiles:
     """Reply to ``FilesWanted``: no more of its files are on their way.
 
@@ -827,10 +867,11 @@ class DetachReader:
 
 @dataclass(slots=True)
 class KeepGroup:
-    """Serve these replicas as a group, until ``ForgetGroup``."""
+    """Serve these replicas or ``packs`` as a group, until ``ForgetGroup``."""
 
     version_id: bytes
     member_ids: list[bytes]
+    packs: bool = False
 
 
 @dataclass(slots=True)
@@ -877,6 +918,7 @@ Reply: TypeAlias = (
     AnswerCached
     | AnswerOriginal
     | AnswerFiles
+    | AnswerPacks
     | AnswerStatus
     | AnswerHolders
     | AnswerScan

@@ -24,6 +24,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core import waits
 from swarmcache.core.groups import Group
 from swarmcache.core.node.swarming.download import Download
+from swarmcache.core.node.swarming.open_members import OpenMembers
 from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
 
 # A stalled download reports the chunks that it cannot get to the tracker at this interval.
@@ -74,6 +75,7 @@ class Fetching:
     were last named to the tracker as unreachable. ``reading``: this node has a reader of the file
     version, hung or not. ``slow_at_s``: when the download was last known to wait for a slow file
     server. ``read_error``: why this node's last read failed. ``needs_client``: see ``FileWanted``.
+    ``paused``: what the tracker knows; see ``PauseReading``.
     """
 
     version: FileVersion
@@ -96,6 +98,7 @@ class Fetching:
     slow_at_s: float = -math.inf
     read_error: str = ""
     needs_client: bool = False
+    paused: bool = False
     requests: dict[int, float] = field(default_factory=dict)
 
     @property
@@ -107,6 +110,16 @@ class Fetching:
     def on_disk(self) -> bool:
         """The partial file exists, and ``download`` knows which chunks it has."""
         return self.phase is Phase.TRANSFERRING or self.phase is Phase.PUBLISHING
+
+    @property
+    def open_members(self) -> OpenMembers | None:
+        return None if self.download is None else self.download.open_members
+
+    @property
+    def unpacking(self) -> bool:
+        """A pack of this group has arrived, and is not in its copy yet."""
+        members = self.open_members
+        return members is not None and members.waits_for_disk
 
     @property
     def joined(self) -> bool:
@@ -121,7 +134,8 @@ class Fetching:
     @property
     def waits_for_disk(self) -> bool:
         """Progress depends on the local disk alone."""
-        return self.phase is not Phase.TRANSFERRING and not self._waits_for_reader
+        disk_works = self.phase is not Phase.TRANSFERRING or self.unpacking
+        return disk_works and not self._waits_for_reader
 
     @property
     def _waits_for_reader(self) -> bool:

@@ -24,6 +24,7 @@ SERVED_MAX = 512
 class _Open:
     group: Group
     arrived: list[bytes] = field(default_factory=list)
+    held: int = 0  # the mask of its chunks
 
 
 class Groups:
@@ -49,7 +50,7 @@ class Groups:
         return self._group_of.get(member_id)
 
     def open(self, group: Group) -> None:
-        self._served.pop(group.version_id, None)
+        self.stop_serving(group.version_id)
         self._open[group.version_id] = _Open(group)
         self._group_of |= dict.fromkeys(group.member_ids, group.version_id)
 
@@ -59,8 +60,13 @@ class Groups:
         if found is None:
             return []
         ids, layout = found.group.member_ids, found.group.layout
-        members = [ids[index] for chunk in chunks for index in layout.members(chunk)]
-        new = [each for each in members if self._group_of.get(each) == version_id]
+        touched: dict[int, None] = {}
+        for chunk in chunks:
+            found.held |= 1 << chunk
+            touched |= dict.fromkeys(layout.members(chunk))
+
+        complete = [ids[index] for index in touched if not layout.mask_of(index) & ~found.held]
+        new = [member_id for member_id in complete if self._group_of.get(member_id) == version_id]
         for member_id in new:
             del self._group_of[member_id]
         found.arrived += new
@@ -83,6 +89,10 @@ class Groups:
     def serve(self, version_id: bytes, member_ids: Sequence[bytes], now_s: float) -> None:
         self._served[version_id] = (frozenset(member_ids), now_s + SERVED_S)
         self._served.move_to_end(version_id)
+
+    def stop_serving(self, version_id: bytes) -> None:
+        """A file version, which may be a served group, is about to be downloaded."""
+        self._served.pop(version_id, None)
 
     def take_broken(self, dropped_id: bytes) -> list[bytes]:
         """A replica or a group is gone. Returns the groups that can no longer be served."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from swarmcache.chunks import mask_to_bytes, range_mask
+from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
+from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.small_files import SmallFiles
@@ -51,6 +53,14 @@ class LeasedReads:
             )
             self._session.send(failed, effects)
             return
+
+        if reason := _why_group_ends(fetching):
+            # Leave first, or the tracker would grant the lease to this node again.
+            self._downloads.abandon(message.version_id, reason, now_s, effects, regroup=True)
+            failed = control.RangeFailed(message.lease_id, message.version_id, b"", reason)
+            self._session.send(failed, effects)
+            return
+
         self._leases.begin(message, fetching.file_server, fetching.user, now_s)
         fetching.reading = True
         download.read_begins(message.first, message.count)
@@ -159,3 +169,12 @@ class LeasedReads:
     def _held_of(self, lease: NodeLease) -> bytes:
         held = self._swarms.held(lease.version_id)
         return mask_to_bytes(held & range_mask(lease.first, lease.count))
+
+
+def _why_group_ends(fetching: Fetching) -> str:
+    """Why a node leaves a group instead of reading under a lease; empty if it does not."""
+    if isinstance(fetching.version, PackGroup) and not fetching.version.split:
+        return "the group has lost its seeds"  # other nodes may still have most of its packs
+    if fetching.open_members is not None and fetching.open_members.overflows:
+        return "the incomplete members of the group take too much memory"
+    return ""

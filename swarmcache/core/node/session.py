@@ -21,15 +21,19 @@ from swarmcache.core.node.events import NodeEffect, SendToTracker, WarnHung
 from swarmcache.errors import REASON_CODES, known_reason_code
 from swarmcache.protocol.control import (
     LOADS_MAX,
+    REPLICAS_MAX,
     DiskStatus,
     Heartbeat,
     HeldLease,
     HeldWrite,
     HungMount,
+    Join,
+    Leave,
     NodeAddress,
     NodeIncrease,
     NodeTotals,
     Register,
+    Replicas,
     ToTracker,
 )
 
@@ -57,6 +61,7 @@ class Session:
         self.disk = DiskStatus()
         self.disks_lost = 0
         self.serves_groups = False
+        self.has_pack_groups = False  # the tracker is connected and forms them
         self.asked_period_s = 0.0
         self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
         self.hung: dict[str, tuple[int, float]] = {}  # by file server: transfers, and since when
@@ -67,6 +72,7 @@ class Session:
         self._stood_in = False  # the last connection was to an acting tracker
         self._heartbeat_at_s: float | None = None
         self._sent_s = 0.0
+        self._unannounced: list[bytes] = []
         self._hits = 0
         self._misses = 0
         self._chunks = 0
@@ -79,8 +85,17 @@ class Session:
 
     def send(self, message: ToTracker, effects: list[NodeEffect]) -> None:
         """Send a message if the tracker is connected."""
+        if not self.connected:
+            return
+        while self._unannounced and isinstance(message, Heartbeat | Join | Leave | Replicas):
+            effects.append(SendToTracker(Replicas(self._unannounced[:REPLICAS_MAX])))
+            del self._unannounced[:REPLICAS_MAX]
+        effects.append(SendToTracker(message))
+
+    def announce_soon(self, version_ids: list[bytes]) -> None:
+        """Announce replicas before the next heartbeat, or the next change of what the node has."""
         if self.connected:
-            effects.append(SendToTracker(message))
+            self._unannounced += version_ids
 
     def begin(
         self,
@@ -105,6 +120,7 @@ class Session:
             stood_in=self._stood_in and not stand_in,
             hung=self.hung_mounts(now_s) or UNSET,
             groups=self.serves_groups or UNSET,
+            pack_groups=True,
         )
         self._stood_in = stand_in
         if not stand_in:  # it has not seen what an acting tracker was told
@@ -117,6 +133,8 @@ class Session:
     def end(self, reason: str) -> None:
         """The connection is lost."""
         self.connected = False
+        self.has_pack_groups = False
+        self._unannounced.clear()
         self.reason = reason
         self._heartbeat_at_s = None
 

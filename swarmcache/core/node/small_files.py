@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from swarmcache.core.groups import Group, group_id
+from swarmcache.core.groups import BaseGroup, Group, group_id
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.batches import Batches, BatchEvent, batchable
 from swarmcache.core.node.downloads import Downloads
@@ -118,14 +118,15 @@ class SmallFiles:
             self._downloads.end_io(member_id, effects)
 
     def group_ended(
-        self, group: Group, complete: bool, now_s: float, effects: list[NodeEffect]
+        self, group: BaseGroup, complete: bool, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """The download of a group is published or abandoned."""
         if complete or group.version_id not in self._pending_io:
             self.close_group(group.version_id, effects)
         if complete:
             self.groups.serve(group.version_id, group.member_ids, now_s)
-        self.batches.group_ended(group.version_id, now_s, effects)
+        if isinstance(group, Group):
+            self.batches.group_ended(group.version_id, now_s, effects)
 
     def close_group(self, version_id: bytes, effects: list[NodeEffect]) -> None:
         """Announce the files of a group that has ended, and unblock those that have not arrived.
@@ -140,11 +141,15 @@ class SmallFiles:
         for member_id in missing:
             self._downloads.end_io(member_id, effects)
 
-    def serve_group(self, member_ids: list[bytes], now_s: float, effects: list[NodeEffect]) -> None:
+    def serve_group(
+        self, message: control.ServeGroup, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        member_ids = message.member_ids
         version_id = group_id(member_ids)
-        if member_ids and not self.groups.is_open(version_id):
+        is_downloading = self.groups.is_open(version_id) or version_id in self._wanted
+        if member_ids and not is_downloading:
             self.groups.serve(version_id, member_ids, now_s)
-            effects.append(ev.KeepGroup(version_id, member_ids))
+            effects.append(ev.KeepGroup(version_id, member_ids, message.packs is True))
             # A ``Leave`` may be under way.
             self._session.send(control.Replicas([version_id]), effects)
 

@@ -196,6 +196,7 @@ class NodeState:
     ) -> None:
         match event:
             case ev.FileWanted():
+                self.small_files.groups.stop_serving(event.version.version_id)
                 self._downloads.want(event, now_s, effects)
             case ev.FilesWanted():
                 self.small_files.want(event, now_s, effects)
@@ -208,6 +209,8 @@ class NodeState:
                 self._queries.want_status(event, effects)
             case ev.HoldersWanted():
                 self._queries.want_holders(event, effects)
+            case ev.PacksWanted():
+                self._queries.want_packs(event, effects)
             case ev.WriteWanted():
                 self._writes.want(event, now_s, effects)
                 self.session.schedule_heartbeat(now_s)
@@ -269,6 +272,7 @@ class NodeState:
                 self._writes.renewed(message, now_s, effects)
                 self._downloads.renewed(message, now_s)
             case control.Registered():
+                self.session.has_pack_groups = message.pack_groups is True
                 self._reads.registered(message)
                 self._writes.registered(message, now_s, effects)
                 self._scans.registered(message.coordinates_scans, now_s, effects)
@@ -293,10 +297,12 @@ class NodeState:
                 self._queries.status_received(message, effects)
             case control.Located():
                 self._queries.holders_received(message, effects)
+            case control.PacksDivided():
+                self._queries.packs_divided(message, effects)
             case control.HeldBy():
                 self.small_files.holders_received(message, now_s, effects)
             case control.ServeGroup():
-                self.small_files.serve_group(message.member_ids, now_s, effects)
+                self.small_files.serve_group(message, now_s, effects)
 
     def _handle_peers(
         self, message: control.Peers, now_s: float, effects: list[NodeEffect]

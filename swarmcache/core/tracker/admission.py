@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.core.tracker.events import SendMessage, TrackerEffect
 from swarmcache.protocol.control import (
+    DividePacks,
     Join,
     Leave,
     Locate,
@@ -49,7 +50,7 @@ NOTIFY_DELAY_S = 2e-4
 # The new member waits at least 1.2 s for a neighbour to dial before it reports it as unreachable.
 NOTIFY_DELAY_MAX_S = 1.0
 
-_EXPENSIVE = (Join, Leave, Locate, Missing, Replicas, WhoHas)
+_EXPENSIVE = (DividePacks, Join, Leave, Locate, Missing, Replicas, WhoHas)
 
 
 @dataclass(slots=True)

@@ -25,6 +25,7 @@ from swarmcache.core.tracker.file_servers import (
 )
 from swarmcache.core.tracker.handover import LEASE_S, Handover
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
+from swarmcache.core.tracker.ranges import choose_range
 from swarmcache.core.tracker.scans import TrackerScans
 from swarmcache.core.tracker.swarms import STRANDED_REPORT_MAX_S, Member, Swarm, TrackerSwarms
 from swarmcache.core.tracker.writes import TrackerWrites, Write
@@ -33,13 +34,8 @@ from swarmcache.protocol import control
 # How much earlier the holder stops. It covers one read from a slow server, and clock drift (500
 # ppm, the most that NTP corrects, is 1.5 ms here).
 LEASE_MARGIN_S = 0.5
-# The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
-# need more round trips to the tracker.
-RANGE_S = 0.5
-# A lease costs several milliseconds of messages and threads, and its chunks travel in short runs if
-# it has few. Readers may finish this much apart.
-RANGE_MIN_S = 0.1
-RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
+# A client reads a range of packs all at once, so only further leases keep a slow file server busy.
+PACK_LEASES_PER_NODE_MAX = 8
 # A reader gets the next range too if it was at most this much slower than the previous reader,
 # because the whole swarm waits for what it reads. With one node in twenty at a tenth of the rate,
 # 40 simulated nodes took 4.07 s for 256 MiB with round-robin readers and 2.33 s with this rule
@@ -150,7 +146,9 @@ class Grants:
         effects: list[TrackerEffect],
     ) -> None:
         node = self._nodes[name]
-        first, count = self._choose_range(server, swarm, node, chunks)
+        rate = node.read_bytes_per_s or server.read_bytes_per_s
+        downloads = self._swarms.downloads_of(name)
+        first, count = choose_range(swarm, chunks, rate, server.ledger.slots_max, downloads)
         lease_id = self._new_lease(node, now_s, effects)
         extent = (first, count)
         leased = LeasedRange(lease_id, swarm.version_id, swarm.file_server, name, *extent, now_s)
@@ -188,7 +186,7 @@ class Grants:
         self._writes.renew(node.address.node, now_s + LEASE_S)
         self._scans.renew(node.address.node, now_s)
 
-    # --- choosing a reader and its range ----------------------------------------------------------
+    # --- choosing a reader ------------------------------------------------------------------------
 
     def _choose_reader(self, swarm: Swarm, now_s: float) -> tuple[str, int] | None:
         """Choose the next reader, and return it with the chunks that it may read.
@@ -227,10 +225,13 @@ class Grants:
 
     def _able_to_read(self, swarm: Swarm, now_s: float) -> Iterator[str]:
         """The candidate readers, in order. Hung nodes and untrusted members read only if no other
-        member can, the latter for themselves, so that mutual distrust causes no deadlock."""
+        member can, the latter for themselves, so that mutual distrust causes no deadlock.
+
+        A member gets a further lease on packs only if no other is idle."""
         ledger = self._servers.ledger(swarm.file_server)
         last_resort = []
-        others_read = False
+        busy = []
+        others_read = any_idle = False
         for name in swarm.order:
             member = swarm.members[name]
             if not self._can_read(member, name, now_s):
@@ -238,50 +239,27 @@ class Grants:
             if member.trusted and name not in ledger.hung:
                 others_read = True
                 if not member.reading:
+                    any_idle = True
                     yield name
+                elif member.reading < PACK_LEASES_PER_NODE_MAX and not member.failures:
+                    busy.append(name)
             elif not member.reading and swarm.unread_by(member) and ledger.admits(name):
                 last_resort.append(name)
         if not others_read:
             yield from last_resort
+        elif swarm.packs and not any_idle:
+            yield from sorted(busy, key=lambda name: swarm.members[name].reading)
 
     def _can_read(self, member: Member, name: str, now_s: float) -> bool:
         able = member.can_read and not member.complete and not self._nodes[name].silent
         healthy = member.failures < READ_FAILURES_MAX
-        return able and (healthy or member.failed_s + READ_AGAIN_S <= now_s)
+        return able and not member.paused and (healthy or member.failed_s + READ_AGAIN_S <= now_s)
 
     def _racks_of_readers(self, swarm: Swarm) -> Iterator[str]:
         """The rack of each current reader of this swarm."""
         for lease in self._servers.ledger(swarm.file_server).leases.values():
             if lease.claim == swarm.version_id and lease.node in swarm.members:
                 yield swarm.neighbourhood.rack_of(lease.node)
-
-    def _choose_range(
-        self, server: FileServer, swarm: Swarm, node: Node, unread: int
-    ) -> tuple[int, int]:
-        """The first of the ``unread`` chunks, as many as take ``RANGE_S`` to read.
-
-        A range is at most half of an equal share of the rest, so that all readers finish together.
-        At the start the share assumes that all slots will be used, since more nodes may be about to
-        join. Later ranges take at least ``RANGE_MIN_S``, unless that is more than one slot's part.
-
-        The node's other downloads count as further work of this size. They keep the slots and the
-        links busy, so the files of a directory need not each be spread over all readers.
-        """
-        rate = node.read_bytes_per_s or server.read_bytes_per_s
-        readers = server.ledger.slots_max
-        wanted_bytes = min(rate * RANGE_S or RANGE_FIRST_BYTES, swarm.layout.size_bytes)
-        wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
-        shortest = 1
-        if rate and unread.bit_count() < swarm.layout.chunk_count:
-            shortest_bytes = min(rate * RANGE_MIN_S, swarm.layout.size_bytes / readers)
-            shortest = int(shortest_bytes / swarm.layout.chunk_size_bytes)
-            readers = min(readers, len(swarm.members))
-        work = unread.bit_count() * self._swarms.downloads_of(node.address.node)
-        share = -(-work // (2 * readers)) if readers > 1 else wanted
-        first = (unread & -unread).bit_length() - 1
-        rest = ~(unread >> first)
-        run = (rest & -rest).bit_length() - 1
-        return first, min(wanted, max(share, shortest), run)
 
     # --- ending leases ----------------------------------------------------------------------------
 
@@ -331,7 +309,7 @@ class Grants:
             statistics.read(swarm.layout.mask_bytes(held & leased.mask))
             member = swarm.members.get(node.address.node)
             if member is not None and not held & leased.mask and not message.hung:
-                member.read_failed(now_s)
+                member.read_failed(leased.since_s, now_s)
                 if member.failures >= READ_FAILURES_MAX:
                     self._retries_at_s.append(now_s + READ_AGAIN_S)
             if message.source_changed:
@@ -404,7 +382,9 @@ class Grants:
             node.leases.discard(leased.lease_id)
         swarm = self._swarms.get(leased.version_id)
         if swarm is not None and not leased.void:
-            self._swarms.reading_ran_out(swarm, leased.node, leased.mask, now_s, effects)
+            self._swarms.reading_ran_out(
+                swarm, leased.node, leased.mask, leased.since_s, now_s, effects
+            )
 
     # --- leases from before a reconnection --------------------------------------------------------
 

@@ -17,6 +17,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
 
+from msgspec import UNSET
+
 from swarmcache.chunks import chunks_in, mask_from_bytes, mask_of, mask_to_bytes
 from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, group_id
 from swarmcache.core.tracker.events import TrackerEffect
@@ -71,29 +73,89 @@ class TrackerGroups:
             return self._replicas.held_by(own, message)
         ids = message.version_ids
         self._expire(ids, now_s)
-        if self._is_under_way(group_id(ids)):
-            return HeldBy(message.request_id, [], [mask_to_bytes(mask_of(range(len(ids))))])
+        whole_id = self._under_way(ids, message.split)
+        if whole_id is not None:
+            everything = mask_to_bytes(mask_of(range(len(ids))))
+            return HeldBy(message.request_id, [], [everything], split=whole_id != group_id(ids))
+
         holders, groups, named = [], [], 0
         large = mask_from_bytes(message.large)
         for holder in self._replicas.held_by(own, message).holders:
             held = mask_from_bytes(holder.held)
             named |= held
-            if self._offer(own, holder, _select(ids, held & large), effects):
+            if self.offer(own, holder, select(ids, held & large), effects):
                 groups.append(held & large)
             if held & ~large:
                 holders.append(BatchHolder(holder.address, mask_to_bytes(held & ~large)))
+
         unheld, later = self._sort_out(own, ids, named)
-        if self._is_under_way(group_id(_select(ids, unheld))):
+        unheld_id = self._under_way(select(ids, unheld), message.split)
+        split = False
+        if unheld_id is not None:
             groups.append(unheld)
+            split = unheld_id != group_id(select(ids, unheld))
         elif new and unheld.bit_count() >= MEMBERS_MIN:
             later |= unheld
         else:
             claimed = mask_of(place for place in chunks_in(unheld) if ids[place] in self._claimed)
             later |= claimed
-            if self._claim(_select(ids, unheld ^ claimed), now_s):
+            if self.claim(select(ids, unheld ^ claimed), now_s, split=message.split):
                 groups.append(unheld ^ claimed)
+                split = message.split
+
         masks = [mask_to_bytes(each) for each in groups]
-        return HeldBy(message.request_id, holders, masks, mask_to_bytes(later))
+        return HeldBy(message.request_id, holders, masks, mask_to_bytes(later), split)
+
+    def unread_among(self, own: str, ids: Sequence[bytes], now_s: float) -> list[bytes]:
+        """Those file versions that no other node has, downloads or has claimed."""
+        self._expire(ids, now_s)
+        unheld, _ = self._sort_out(own, ids, 0)
+        return [version_id for version_id in select(ids, unheld) if version_id not in self._claimed]
+
+    def is_claiming(self, version_id: bytes, now_s: float) -> bool:
+        """Whether this group has a claim that it is expected to fulfil."""
+        return version_id in self._claims and self._is_valid(version_id, now_s)
+
+    def offer(
+        self,
+        own: str,
+        holder: BatchHolder,
+        member_ids: list[bytes],
+        effects: list[TrackerEffect],
+        *,
+        packs: bool = False,
+    ) -> bool:
+        """Have holders of all these members serve them as a group. Returns whether any does."""
+        if len(member_ids) < MEMBERS_MIN:
+            return False
+        version_id = group_id(member_ids)
+        swarm = self._swarms.get(version_id)
+        if swarm is not None and not swarm.unread:
+            return True
+        others = islice(self._replicas.holders(member_ids[0]), SEED_CANDIDATES_MAX)
+        candidates = (
+            name
+            for name in dict.fromkeys([holder.address.node, *others])
+            if name != own and self._can_serve(name, packs)
+            if self._replicas.holds_all(name, member_ids)
+        )
+        seeds = list(islice(candidates, SEEDS_MAX))
+        for name in seeds:
+            self._nodes.send(name, ServeGroup(member_ids, packs or UNSET), effects)
+            self._replicas.add(name, [version_id])
+        return bool(seeds) or (swarm is not None and not packs)
+
+    def claim(self, member_ids: list[bytes], now_s: float, *, split: bool) -> bool:
+        """Claim unclaimed members for a new group. Returns whether they can form one."""
+        count = len(member_ids)
+        if count < MEMBERS_MIN or len(set(member_ids)) < count:
+            return False
+        if len(self._claimed) + count > CLAIMED_MAX:
+            return False
+        version_id = group_id(member_ids, split=split)
+        self._claims[version_id] = _Claim(member_ids, now_s + CLAIM_S)
+        self._claimed |= dict.fromkeys(member_ids, version_id)
+        return True
 
     def swarm_created(self, swarm: Swarm, now_s: float) -> None:
         """Note the swarm of a group, or defer that of a claimed file."""
@@ -140,8 +202,17 @@ class TrackerGroups:
     def _has_swarm(self, version_id: bytes) -> bool:
         return self._swarms.get(version_id) is not None
 
-    def _is_under_way(self, version_id: bytes) -> bool:
-        return version_id in self._claims or self._has_swarm(version_id)
+    def _under_way(self, member_ids: Sequence[bytes], may_be_split: bool) -> bytes | None:
+        """The id of a group of exactly these files that has a claim or a swarm."""
+        for split in (False, True) if may_be_split else (False,):
+            version_id = group_id(member_ids, split=split)
+            if version_id in self._claims or self._has_swarm(version_id):
+                return version_id
+        return None
+
+    def _can_serve(self, name: str, packs: bool) -> bool:
+        node = self._nodes[name]
+        return not node.silent and (node.serves_pack_groups if packs else node.serves_groups)
 
     def _sort_out(self, own: str, ids: Sequence[bytes], named: int) -> tuple[int, int]:
         """Of the files without a named holder, the masks of those that must be read, and of those
@@ -155,39 +226,6 @@ class TrackerGroups:
             elif not self._has_swarm(version_id):
                 unheld |= 1 << place
         return unheld, later
-
-    def _offer(
-        self, own: str, holder: BatchHolder, member_ids: list[bytes], effects: list[TrackerEffect]
-    ) -> bool:
-        """Have holders of all these files serve them as a group. Returns whether any does."""
-        if len(member_ids) < MEMBERS_MIN:
-            return False
-        version_id = group_id(member_ids)
-        if self._has_swarm(version_id):
-            return True
-        others = islice(self._replicas.holders(member_ids[0]), SEED_CANDIDATES_MAX)
-        candidates = (
-            name
-            for name in dict.fromkeys([holder.address.node, *others])
-            if name != own and self._nodes[name].serves_groups and not self._nodes[name].silent
-            if self._replicas.holds_all(name, member_ids)
-        )
-        seeds = list(islice(candidates, SEEDS_MAX))
-        for name in seeds:
-            self._nodes.send(name, ServeGroup(member_ids), effects)
-            self._replicas.add(name, [version_id])
-        return bool(seeds)
-
-    def _claim(self, member_ids: list[bytes], now_s: float) -> bool:
-        count = len(member_ids)
-        if count < MEMBERS_MIN or len(set(member_ids)) < count:
-            return False
-        if len(self._claimed) + count > CLAIMED_MAX:
-            return False
-        version_id = group_id(member_ids)
-        self._claims[version_id] = _Claim(member_ids, now_s + CLAIM_S)
-        self._claimed |= dict.fromkeys(member_ids, version_id)
-        return True
 
     def _expire(self, ids: Sequence[bytes], now_s: float) -> None:
         """End the claims on these files that no group will fulfil, and any others that are due."""
@@ -213,5 +251,6 @@ class TrackerGroups:
             del self._claimed[member_id]
 
 
-def _select(ids: Sequence[bytes], mask: int) -> list[bytes]:
+def select(ids: Sequence[bytes], mask: int) -> list[bytes]:
+    """The ids at the places that a mask names."""
     return [ids[place] for place in chunks_in(mask)]

@@ -73,6 +73,7 @@ class Node:
     disks_lost: int = 0
     hung: tuple[str, ...] = ()
     serves_groups: bool = False
+    serves_pack_groups: bool = False
 
     def __str__(self) -> str:
         return f"{self.address.name or 'an unnamed host'} ({self.remote})"

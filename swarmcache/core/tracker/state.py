@@ -28,6 +28,7 @@ from swarmcache.core.tracker.grants import CHUNK_COUNT_MAX, Grants, holder_deadl
 from swarmcache.core.tracker.groups import TrackerGroups
 from swarmcache.core.tracker.handover import LEASE_S, Handover
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
+from swarmcache.core.tracker.pack_groups import TrackerPackGroups
 from swarmcache.core.tracker.replicas import TrackerReplicas
 from swarmcache.core.tracker.scans import TrackerScans
 from swarmcache.core.tracker.statistics import TrackerStatistics
@@ -90,6 +91,7 @@ class TrackerState:
             stall_s=stall_s,
         )
         self._groups = TrackerGroups(self._nodes, self._replicas, self._swarms)
+        self._pack_groups = TrackerPackGroups(self._groups, self._replicas, self._swarms)
         self._writes = TrackerWrites(self._servers.ledger)
         self._scans = TrackerScans(self._replicas.holders, self._nodes.send)
         parts = (self._servers, self._nodes, self._swarms, self._writes, self._scans)
@@ -241,6 +243,13 @@ class TrackerState:
                 own, new = node.address.node, self._handover.holding
                 held_by = self._groups.answer(own, message, now_s, effects, new=new)
                 effects.append(ev.SendMessage(session, held_by))
+            case control.DividePacks():
+                own, new = node.address.node, self._handover.holding
+                divided = self._pack_groups.divide(own, message, now_s, effects, new=new)
+                effects.append(ev.SendMessage(session, divided))
+            case control.PauseReading():
+                swarm = self._swarms.pause_reading(node.address.node, message)
+                self._grants.grant_swarm(swarm, now_s, effects)
 
     # --- nodes ----------------------------------------------------------------------------------
 
@@ -265,6 +274,7 @@ class TrackerState:
         node.life = message.totals.life
         node.version = message.version or ""
         node.serves_groups = message.groups is True
+        node.serves_pack_groups = message.pack_groups is True
         if not self._replace_former(node, now_s, effects):
             return
         self._handover.registered(name, message.stood_in, now_s)
@@ -280,6 +290,7 @@ class TrackerState:
             self._wall_offset_s + now_s,
             slots_max=self._slots_table,
             coordinates_scans=True,
+            pack_groups=True,
         )
         effects.append(ev.SendMessage(session, registered))
         self._grants.grant_all(now_s, effects)

@@ -38,6 +38,7 @@ from swarmcache.protocol.control import (
     Join,
     Joined,
     Missing,
+    PauseReading,
     Peers,
     Query,
     RangeFailed,
@@ -63,7 +64,8 @@ class Member:
     """One node in one swarm.
 
     ``trusted``: no peer has reported a corrupt chunk of this file from it. An untrusted member
-    guards nothing; ``own`` then holds the chunks that it is known to have.
+    guards nothing; ``own`` then holds the chunks that it is known to have. ``reading``: its number
+    of leases. ``paused``: see ``PauseReading``.
     """
 
     can_read: bool
@@ -73,12 +75,17 @@ class Member:
     own: int = 0
     failures: int = 0
     failed_s: float = 0.0
-    reading: bool = False
+    reading: int = 0
+    paused: bool = False
 
-    def read_failed(self, now_s: float) -> None:
-        """Record a lease under which the member read nothing."""
-        self.failures += 1
-        self.failed_s = now_s
+    def lease_ended(self) -> None:
+        self.reading = max(self.reading - 1, 0)  # an adopted lease was never counted
+
+    def read_failed(self, granted_s: float, now_s: float) -> None:
+        """Record a lease under which the member read nothing. Concurrent ones count once."""
+        if not self.failures or granted_s >= self.failed_s:
+            self.failures += 1
+            self.failed_s = now_s
 
 
 @dataclass(slots=True)
@@ -110,7 +117,7 @@ class Swarm:
     ``users``: the users that want it; it is read on the turn of any of them. ``order``: the
     members, next reader first. ``reread``: the chunks that were leased to a stranded member;
     ``reread_s``: when that set last grew. ``deferred``: a group is to bring the file, so it is not
-    read yet; see ``groups.py``.
+    read yet; see ``groups.py``. ``packs``: it is a group of packs.
     """
 
     version_id: bytes
@@ -127,6 +134,7 @@ class Swarm:
     reread: int = 0
     reread_s: float = -math.inf
     deferred: bool = False
+    packs: bool = False
 
     @property
     def needs_slot(self) -> bool:
@@ -227,6 +235,7 @@ class TrackerSwarms:
         neighbourhood = Neighbourhood(self._rng, self._peers_max)
         users = {message.user: None}
         swarm = Swarm(version_id, message.file_server, users, layout, unread, neighbourhood)
+        swarm.packs = message.packs is True
         self._swarms[version_id] = swarm
         chosen = sorted(self._holders(version_id))
         if len(chosen) > self._peers_max // 2:
@@ -245,6 +254,7 @@ class TrackerSwarms:
             member = self._add_member(swarm, name, complete=False)
         swarm.users[message.user] = None
         member.can_read = message.can_read
+        member.paused = False
         swarm.downloading += member.complete
         member.complete = False
         layout = ChunkLayout(message.size_bytes, message.chunk_size_bytes)
@@ -403,9 +413,17 @@ class TrackerSwarms:
         for user in swarm.users:
             put(swarm.version_id, user)
 
+    def pause_reading(self, name: str, message: PauseReading) -> Swarm | None:
+        """Record whether a member takes leases. Returns None if it is not a member."""
+        swarm = self._swarms.get(message.version_id)
+        if swarm is None or name not in swarm.members:
+            return None
+        swarm.members[name].paused = message.paused
+        return swarm
+
     def reading_begins(self, swarm: Swarm, name: str, chunks: int, now_s: float) -> None:
         """A member has a lease for chunks that were unread, or that it cannot get from peers."""
-        swarm.members[name].reading = True
+        swarm.members[name].reading += 1
         if chunks & ~swarm.unread & ~swarm.reread:
             swarm.reread |= chunks
             swarm.reread_s = now_s
@@ -418,7 +436,7 @@ class TrackerSwarms:
         member = swarm.members.get(name)
         read = 0
         if member is not None:
-            member.reading = False
+            member.lease_ended()
             if member.trusted:
                 read = chunks & held
                 member.guarded |= read
@@ -430,14 +448,20 @@ class TrackerSwarms:
         self.reclaim(swarm)
 
     def reading_ran_out(
-        self, swarm: Swarm, name: str, chunks: int, now_s: float, effects: list[TrackerEffect]
+        self,
+        swarm: Swarm,
+        name: str,
+        chunks: int,
+        granted_s: float,
+        now_s: float,
+        effects: list[TrackerEffect],
     ) -> None:
         """A read lease expired. Other members may have fetched some of its chunks."""
         member = swarm.members.get(name)
         likely: list[str] = []
         if member is not None:
-            member.reading = False
-            member.read_failed(now_s)
+            member.lease_ended()
+            member.read_failed(granted_s, now_s)
             likely = self._likely_holders(swarm, name)
         self._take_over(swarm, chunks, likely, now_s, effects)
         self.reclaim(swarm)

@@ -35,6 +35,7 @@ from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS
+from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.disk import User
 from swarmcache.errors import (
@@ -63,11 +64,16 @@ class Directories:
     """What the requests of one daemon share."""
 
     def __init__(
-        self, context: Context, snapshots: SnapshotTransfers, packs: PackTransfers
+        self,
+        context: Context,
+        snapshots: SnapshotTransfers,
+        packs: PackTransfers,
+        pack_groups: PackGroupTransfers,
     ) -> None:
         self.context = context
         self.snapshots = snapshots
         self.packs = packs
+        self.pack_groups = pack_groups
         self.budget = PackBudget()
         self.copies: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
         self.scans = _per_user(SCANS_PER_USER_MAX)
@@ -99,7 +105,7 @@ class RequestDriver:
         self._context = shared.context
         self.machine = DirectoryRequest(goal, shared.budget, self._context.config.get.stall_s)
         self.copy: FinishedCopy | None = None
-        self.downloading: set[bytes] = set()  # the version ids of packs
+        self.downloading: set[bytes] = set()  # the version ids of packs and of their groups
         self._listing = b""
         oldest_age_s = now_s() - goal.called_s + goal.stale_s
         asked_s = time.monotonic()
@@ -205,10 +211,8 @@ class RequestDriver:
                 return await self._load(operation)
             case ev.BeginBuild():
                 return await self._begin(operation)
-            case ev.FillSegment():
-                assert self._filler is not None, "filling without a build"
-                segment = operation.snapshot.segments[operation.index]
-                return await self._filler.fill(operation.index, segment)
+            case ev.FillSegment() | ev.FindGroups() | ev.FillGroup():
+                return await self._fill(operation)
             case ev.GetLargeFiles():
                 task = GetFiles(self._client.next_task(), self._client.threads)
                 reply, _ = await self._client.run(task, encode_segment(list(operation.entries)))
@@ -296,9 +300,23 @@ class RequestDriver:
         segments = {index: effect.snapshot.segments[index] for index in build.segments}
         versions = await packs.choose_versions(self._source, segments)
         request = (server, self._user.name, self._channel, self._in_thread, self.downloading)
-        self._filler = Filler(packs, build, local, versions, *request)
+        self._filler = Filler(packs, self._shared.pack_groups, build, local, versions, *request)
         self._download.plan(large := build.large_files())
-        return ev.Planned(list(build.segments), large)
+        remote = await self._in_thread(self._filler.remote_among, segments)
+        return ev.Planned(list(build.segments), large, remote)
+
+    async def _fill(
+        self, operation: ev.FillSegment | ev.FindGroups | ev.FillGroup
+    ) -> ev.BuildEvent:
+        assert self._filler is not None, "filling without a build"
+        match operation:
+            case ev.FillSegment():
+                segment = operation.snapshot.segments[operation.index]
+                return await self._filler.fill(operation.index, segment)
+            case ev.FindGroups():
+                return await self._filler.find_groups(operation.segments)
+            case ev.FillGroup():
+                return await self._filler.fill_group(operation, self._submit)
 
     # --- the copy; these run in a thread --------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Gets the packs of one build, and unpacks them.
 
-A pack whose files are all on this node is assembled. Any other goes through its swarm, so that the
+A pack whose files are all on this node is assembled. Any other goes through a swarm, so that the
 file server is read once for a crowd whose nodes each have another part. The node that gets the
 lease reads only the files that it lacks.
 """
@@ -8,16 +8,25 @@ lease reads only the files that it lacks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.events import Origin, SegmentFilled
+from swarmcache.core.directories.events import (
+    FillGroup,
+    GroupEnded,
+    GroupsFound,
+    SegmentFilled,
+)
+from swarmcache.core.directories.pack_groups import pack_group, segment_of_span
 from swarmcache.core.directories.snapshot import Segment
+from swarmcache.core.group_layout import Span
 from swarmcache.daemon.directories.channel import Channel
-from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
+from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
 from swarmcache.storage.directories.store import Build
 
@@ -31,6 +40,7 @@ class Filler:
     """``versions``: of the packs, by segment. ``downloading``: gets the ids of those under way."""
 
     packs: PackTransfers
+    groups: PackGroupTransfers
     build: Build
     local: LocalFiles
     versions: Mapping[int, FileVersion]
@@ -43,37 +53,82 @@ class Filler:
     def __post_init__(self) -> None:
         self._unpacking = asyncio.Lock()
 
+    def remote_among(self, segments: Mapping[int, Segment]) -> list[int]:
+        """The segments whose packs this node cannot make by itself. Blocks."""
+        return [
+            index
+            for index, segment in segments.items()
+            if segment.pack_bytes and not self.packs.serves(self.versions[index].version_id)
+            if not self.local.finds_all(segment, self.build.is_replica)
+        ]
+
+    async def find_groups(self, indexes: Sequence[int]) -> GroupsFound:
+        answer = await self.groups.divide([self.versions[index].version_id for index in indexes])
+        return GroupsFound(answer.groups, answer.later)
+
+    async def fill_group(
+        self, effect: FillGroup, on_filled: Callable[[SegmentFilled], None]
+    ) -> GroupEnded:
+        """Get and unpack a group of packs. Raises SourceChanged, NotCached, LocalError."""
+        indexes = effect.segments
+        segments = [effect.snapshot.segments[index] for index in indexes]
+        versions = [self.versions[index] for index in indexes]
+        group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
+
+        async def read(span: Span, lease_id: int) -> tuple[memoryview, int]:
+            return await self._read(segment_of_span(segments[span.member], span), lease_id)
+
+        async def unpack(member: int, received: Received) -> list[bytes]:
+            served = await self._unpack(indexes[member], segments[member], received)
+            on_filled(_filled(indexes[member], received))
+            return served
+
+        reader = None if self.channel is None else read
+        with self._showing(group):
+            await self.groups.get(group, self.file_server, self.user, reader, unpack)
+        return GroupEnded()
+
     async def fill(self, index: int, segment: Segment) -> SegmentFilled:
-        """Raises SourceChanged, NotCached, LocalError."""
+        """Get and unpack a single pack. Raises SourceChanged, NotCached, LocalError."""
         if not segment.pack_bytes:
             await self.in_thread(self.build.unpack, index, b"")
-            return SegmentFilled(index, Origin.THIS_NODE)
-        parallel = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
-        turn = nullcontext() if parallel else self._unpacking
+            return SegmentFilled(index)
+
         if self.local.may_exist:
-            async with turn:
+            async with self._turn(segment):
                 served = await self.in_thread(self._assemble, index, segment)
             if served is not None:
                 self.packs.announce(served)
-                return SegmentFilled(index, Origin.THIS_NODE, segment.pack_bytes)
-        reused_bytes = 0
+                return SegmentFilled(index, reused_bytes=segment.pack_bytes)
 
-        async def read(lease_id: int) -> tuple[memoryview, int]:
-            nonlocal reused_bytes
-            data, read_bytes = await self._read(segment, lease_id)
-            reused_bytes = len(data) - read_bytes
-            return data, read_bytes
+        version = self.versions[index]
+        reader = None if self.channel is None else partial(self._read, segment)
+        with self._showing(version):
+            async with self.packs.get(version, self.file_server, self.user, reader) as received:
+                served = await self._unpack(index, segment, received)
+                self.packs.announce(served if len(served) > 1 else [])  # the swarm knows of one
+        return _filled(index, received)
 
-        version, reader = self.versions[index], None if self.channel is None else read
-        getting = self.packs.get(version, self.file_server, self.user, reader)
+    @contextmanager
+    def _showing(self, version: FileVersion) -> Iterator[None]:
         self.downloading.add(version.version_id)
         try:
-            async with getting as (pack, origin), turn:
-                served = await self.in_thread(self.build.unpack, index, pack.data, pack.digest)
-                self.packs.announce(served if len(served) > 1 else [])  # the swarm knows of one
+            yield
         finally:
             self.downloading.discard(version.version_id)
-        return SegmentFilled(index, origin, reused_bytes)
+
+    def _turn(self, segment: Segment) -> AbstractAsyncContextManager[None]:
+        parallel = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
+        return nullcontext() if parallel else self._unpacking
+
+    async def _unpack(self, index: int, segment: Segment, received: Received) -> list[bytes]:
+        """The result of ``Build.unpack``."""
+        pack = received.pack
+        async with self._turn(segment):
+            served: list[bytes] = await self.in_thread(
+                self.build.unpack, index, pack.data, pack.digest
+            )
+        return served
 
     def _assemble(self, index: int, segment: Segment) -> list[bytes] | None:
         """The result of ``Build.unpack``; None if files are missing. Blocks."""
@@ -91,5 +146,12 @@ class Filler:
         if part is None or not part.verified:
             return await self.channel.read_pack(segment, lease_id), segment.pack_bytes
         rest = Segment.of(list(part.missing.values()))
-        await self.in_thread(part.complete, await self.channel.read_pack(rest, lease_id))
+        if part.missing:
+            await self.in_thread(part.complete, await self.channel.read_pack(rest, lease_id))
         return part.data, rest.pack_bytes
+
+
+def _filled(index: int, received: Received) -> SegmentFilled:
+    return SegmentFilled(
+        index, received.from_peers_bytes, received.from_file_server_bytes, received.reused_bytes
+    )

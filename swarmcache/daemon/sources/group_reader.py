@@ -1,4 +1,4 @@
-"""Reads a leased range of a group from a file server: whole files, into memory.
+"""Reads a leased range of a group from a file server: whole files or parts, into memory.
 
 The pieces of all files share one window (see ``reader.py``), so the server is kept as busy
 as by one large file. The thread that reads the last piece of a file checks that the source is
@@ -29,10 +29,14 @@ from swarmcache.net.buffer_pool import BufferPool
 
 @dataclass(slots=True, eq=False)
 class ReadFile:
-    """A file that is being read. ``ends_chunk``: the chunk of which it is the last file, if any."""
+    """A file that is being read. ``ends_chunk``: the chunk of which it is the last file, if any.
+
+    ``place``: the bytes to read, if not all. Such a part is treated like a file of its own.
+    """
 
     source: Source
     ends_chunk: int | None
+    place: slice | None = None
     data: memoryview = field(init=False)
     digests: bytes = b""
     resources: ExitStack = field(default_factory=ExitStack)
@@ -42,6 +46,14 @@ class ReadFile:
     @property
     def version(self) -> FileVersion:
         return self.source.version
+
+    @property
+    def start_bytes(self) -> int:
+        return 0 if self.place is None else int(self.place.start)
+
+    @property
+    def size_bytes(self) -> int:
+        return self.version.size_bytes if self.place is None else self.place.stop - self.start_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +125,16 @@ class GroupReading:
     def run(self, files: Sequence[ReadFile], *, direct: bool) -> None:
         """Raises SourceChanged, SourceFailed, LeaseExpired, or what ``store`` raises. No thread
         uses the files after the call has ended."""
+        with ExitStack() as flags:
+            if direct:
+                for fd in {file.source.fd for file in files}:
+                    flags.enter_context(direct_io(fd))
+            self._run(files)
+
+    def _run(self, files: Sequence[ReadFile]) -> None:
         try:
             for file in files:
-                self._begin(file, direct)
+                self._begin(file)
             while self._pieces:
                 self._finish_oldest()
         except (LeaseExpired, SourceChanged, SourceFailed):
@@ -129,15 +148,13 @@ class GroupReading:
             wait([self._storing] if self._storing else [])
             _release(files)
 
-    def _begin(self, file: ReadFile, direct: bool) -> None:
+    def _begin(self, file: ReadFile) -> None:
         """Start the reads of a file, each as soon as the window has room for it."""
-        size_bytes, window = file.version.size_bytes, self._window
+        size_bytes, window = file.size_bytes, self._window
         aligned = file.resources.enter_context(
             self._buffers.lend(size_bytes + -size_bytes % mmap.PAGESIZE)
         )
         file.data = aligned[:size_bytes]
-        if direct:
-            file.resources.enter_context(direct_io(file.source.fd))
         os.posix_fadvise(file.source.fd, 0, 0, os.POSIX_FADV_RANDOM)
         offsets = range(0, size_bytes, window.piece_bytes)
         file.unread.update(offsets)
@@ -155,7 +172,7 @@ class GroupReading:
 
     def _read(self, file: ReadFile, offset: int, size_bytes: int, buffer: memoryview) -> float:
         """Runs in a stream thread. Returns how long the read took."""
-        elapsed_s = self._access.read(file.source, offset, size_bytes, buffer)
+        elapsed_s = self._access.read(file.source, file.start_bytes + offset, size_bytes, buffer)
         file.unread.remove(offset)
         if not file.unread and next(file.finishers) == 0:  # two may see the set empty
             self._access.require_unchanged(file.source)
@@ -177,7 +194,7 @@ class GroupReading:
         self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
         if piece.is_last:
             self._finished.append(piece.file)
-            self._finished_bytes += piece.file.version.size_bytes
+            self._finished_bytes += piece.file.size_bytes
             if piece.file.ends_chunk is not None:
                 self._storable = len(self._finished)
                 due_s = time.monotonic() + self._window.commit_interval_s
@@ -212,7 +229,7 @@ class GroupReading:
     def _take_storable(self) -> list[ReadFile]:
         files = self._finished[: self._storable]
         del self._finished[: self._storable]
-        self._finished_bytes = sum(file.version.size_bytes for file in self._finished)
+        self._finished_bytes = sum(file.size_bytes for file in self._finished)
         self._storable, self._store_at_s = 0, math.inf
         return files
 

@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial as bind
 
 from swarmcache.base.clock import now_s
-from swarmcache.chunks import FileVersion, SmallFile, chunk_digests
+from swarmcache.chunks import FileVersion, chunk_digests
+from swarmcache.core.group_layout import GroupLayout, Span
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
 from swarmcache.core.node import events
 from swarmcache.core.node.fetching import Fetching
@@ -26,12 +27,19 @@ from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource, User
 from swarmcache.errors import LocalError, SourceChanged, SourceFailed
 from swarmcache.net.buffer_pool import BufferPool
-from swarmcache.storage.downloads.group_files import GroupFiles, GroupSource, GroupWriter
+from swarmcache.storage.downloads.group_files import (
+    GroupFiles,
+    GroupSource,
+    GroupWriter,
+    HashedSpan,
+)
 
 log = logging.getLogger(__name__)
 
 # Never reached, so that a hung read keeps no other from starting. A reader bounds its own buffers.
 READ_BUFFERS_MAX_BYTES = 1 << 40
+# The parts of a range are read in about this many steps. Each costs a check of the source.
+STEPS_PER_RANGE = 8
 
 
 @dataclass(slots=True)
@@ -147,13 +155,13 @@ class GroupTransfers:
         self,
         download: _Download,
         digests: Mapping[int, bytes],
-        members: Mapping[int, SmallFile],
+        spans: Sequence[HashedSpan],
         *,
         read: bool,
     ) -> None:
         """Runs in a thread. The event loop learns of the files before the event that follows."""
         assert download.writer is not None, "storing without reserved space"
-        if stored := download.writer.store(digests, members):
+        if stored := download.writer.store(digests, spans):
             self._context.loop.call_soon_threadsafe(self._stored, download, stored, read)
 
     def _stored(self, download: _Download, member_ids: list[bytes], read: bool) -> None:
@@ -165,24 +173,20 @@ class GroupTransfers:
 
     def fetch(self, effect: events.FetchChunk) -> None:
         download = self._downloads[effect.version_id]
-        group, layout = download.group, download.group.layout
-        start = layout.offset_bytes(effect.chunk)
-        members: dict[int, SmallFile] = {}
+        spans: list[HashedSpan] = []
         digests: dict[int, bytes] = {}
 
-        def digest_of(data: memoryview) -> bytes:
-            for index in layout.members(effect.chunk, effect.count):
-                part = data[layout.offsets[index] - start : layout.offsets[index + 1] - start]
-                own = chunk_digests(MEMBER_CHUNK_BYTES, part)
-                members[index] = SmallFile(group.member_ids[index], own, part)
-            of_members = {index: file.digest for index, file in members.items()}
-            for chunk in range(effect.chunk, effect.chunk + effect.count):
-                digests[chunk] = layout.digest(chunk, of_members)
+        def digest_of(rest: memoryview) -> bytes:
+            for span in download.group.layout.spans(effect.chunk, effect.count):
+                data = rest[: span.size_bytes]
+                spans.append(HashedSpan(span, data, chunk_digests(MEMBER_CHUNK_BYTES, data)))
+                rest = rest[span.size_bytes :]
+            digests.update(download.files.digests_of(spans))
             return b"".join(digests.values())
 
         def write(_: memoryview) -> None:
-            self._store(download, digests, members, read=False)
-            members.clear()
+            self._store(download, digests, spans, read=False)
+            spans.clear()
 
         self._io.fetch(effect, write, digest_of)
 
@@ -210,29 +214,25 @@ class GroupTransfers:
         """Runs in a thread."""
         group, layout, lent = download.group, download.group.layout, download.lent
         state, lease_id = self._context.state, effect.lease_id
-        indexes: dict[ReadFile, int] = {}
+        spans: dict[ReadFile, Span] = {}
 
         def store(files: Sequence[ReadFile]) -> None:
-            members = {
-                indexes[file]: SmallFile(file.version.version_id, file.digests, file.data)
-                for file in files
-            }
-            of_members = {index: file.digest for index, file in members.items()}
-            chunks = [file.ends_chunk for file in files if file.ends_chunk is not None]
-            digests = {chunk: layout.digest(chunk, of_members) for chunk in chunks}
+            hashed = [HashedSpan(spans[file], file.data, file.digests) for file in files]
+            digests = download.files.digests_of(hashed)
             with self._fences[lease_id].storing():
-                self._store(download, digests, members, read=True)
+                self._store(download, digests, hashed, read=True)
                 self._submit_after_stores(events.ChunksRead(effect.version_id, lease_id, digests))
 
         try:
             direct = self._reader.is_remote(group.members[0].path)
             client = lent.owner.client if direct else None
-            for chunk in range(effect.first, effect.first + effect.count):
-                for index in (members := layout.members(chunk)):
-                    version = group.members[index]
-                    source = Source(lent.fds[version.version_id], version, client)
-                    indexes[ReadFile(source, chunk if index == members[-1] else None)] = index
-            time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in indexes))
+            for span in _spans_to_read(layout, effect.first, effect.count):
+                version = group.members[span.member]
+                source = Source(lent.fds[version.version_id], version, client)
+                last = span.chunks[-1]
+                ends_chunk = last if span.member == layout.members(last)[-1] else None
+                spans[ReadFile(source, ends_chunk, span.in_member)] = span
+            time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in spans))
             began_s = time.monotonic()
             access = SourceAccess(
                 self._reader.threads,
@@ -240,7 +240,7 @@ class GroupTransfers:
                 lambda: state.leases.progressed(lease_id, now_s()),
             )
             window = self._reader.window(fetching.file_server, group.version_id)
-            GroupReading(access, window, self._buffers, store).run(list(indexes), direct=direct)
+            GroupReading(access, window, self._buffers, store).run(list(spans), direct=direct)
             return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
         except SourceFailed as error:
             # One unreadable file must not fail the others. This ends the group on every node.
@@ -294,3 +294,16 @@ class GroupTransfers:
             digests = tuple(digest for _, digest in sorted(files.digests.items()))
             loaded = events.ManifestLoaded(version_id, digests, files.layout.chunk_size_bytes)
         self._submit(loaded)
+
+
+def _spans_to_read(layout: GroupLayout, first: int, count: int) -> list[Span]:
+    """A range takes a fixed time, so a slow reader reads single parts, and a fast one files."""
+    step = max(count // STEPS_PER_RANGE, 1)
+    spans = []
+    for span in layout.spans(first, count):
+        if len(span.chunks) <= step:
+            spans.append(span)
+            continue
+        for chunk in span.chunks[::step]:
+            spans += layout.spans(chunk, min(step, span.chunks.stop - chunk))
+    return spans

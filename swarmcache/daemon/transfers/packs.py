@@ -1,4 +1,4 @@
-"""Moves packs through the ordinary swarm, from memory to memory.
+"""Moves a pack that is in no group (``pack_groups.py``) through a swarm of its own.
 
 To the node's state machine a pack is a file version of one chunk. Its effects are carried out here:
 the "partial file" is a buffer, and under a lease a client reads the pack's files.
@@ -16,7 +16,6 @@ from itertools import islice
 
 from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.events import Origin
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
 from swarmcache.core.node import events
@@ -26,11 +25,21 @@ from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource
 from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX
-from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout
+from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout, read_from_copy
 
 # Has a client read the pack under the lease with this id. Returns the pack, and how much of it came
 # from the file server.
 PackReader = Callable[[int], Awaitable[tuple[memoryview, int]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Received:
+    """A verified pack, and where its bytes came from; see ``SegmentFilled``."""
+
+    pack: Pack
+    from_peers_bytes: int = 0
+    from_file_server_bytes: int = 0
+    reused_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -80,22 +89,20 @@ class PackTransfers:
     @asynccontextmanager
     async def get(
         self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
-    ) -> AsyncIterator[tuple[Pack, Origin]]:
+    ) -> AsyncIterator[Received]:
         """A verified pack, which peers are served from memory until the block has unpacked it.
 
         Raises SourceChanged, NotCached, LocalError.
         """
-        version_id, origin = version.version_id, Origin.THIS_NODE
+        version_id = version.version_id
         with self._memory.holding(version_id):
-            if self._memory.find(version_id) is None and self._memory.is_in_a_copy(version_id):
-                source = await self._context.on_disk(self.open_source, version_id)
-                if source is not None:
-                    source.close()
-            if self._memory.find(version_id) is None:
-                origin = await self._download(version, file_server, user, reader)
             pack = self._memory.find(version_id)
-            assert pack is not None, "a pack that is held has left the memory"
-            yield pack, origin
+            if pack is None and self._memory.is_in_a_copy(version_id):
+                pack = await self._context.on_disk(self.assemble, version_id)
+            if pack is None:
+                yield await self._download(version, file_server, user, reader)
+            else:
+                yield Received(pack)
 
     def announce(self, version_ids: list[bytes]) -> None:
         """Tell the tracker of packs that this node serves without having downloaded them."""
@@ -104,17 +111,17 @@ class PackTransfers:
 
     async def _download(
         self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
-    ) -> Origin:
-        chunk_size_bytes, origin = pack_layout(version.size_bytes).chunk_size_bytes, Origin.PEER
+    ) -> Received:
+        read_bytes: int | None = None
+        chunk_size_bytes = pack_layout(version.size_bytes).chunk_size_bytes
         event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
         event.needs_client = True
 
         async def read(lease_id: int) -> tuple[memoryview, int]:
-            nonlocal origin
+            nonlocal read_bytes
             assert reader is not None
-            result = await reader(lease_id)
-            origin = Origin.FILE_SERVER
-            return result
+            data, read_bytes = await reader(lease_id)
+            return data, read_bytes
 
         if reader is not None:
             event.stall_factor = PACK_STALL_FACTOR if self._context.state.session.connected else 1
@@ -128,7 +135,12 @@ class PackTransfers:
                     del self._readers[version.version_id]
         if isinstance(answer, events.AnswerOriginal):
             raise pack_error(answer)
-        return origin
+
+        pack = self._memory.find(version.version_id)
+        assert pack is not None, "a pack that is held has left the memory"
+        if read_bytes is None:
+            return Received(pack, from_peers_bytes=version.size_bytes)
+        return Received(pack, 0, read_bytes, reused_bytes=version.size_bytes - read_bytes)
 
     # --- serving --------------------------------------------------------------------------------
 
@@ -153,6 +165,26 @@ class PackTransfers:
         elif source is None and promised:  # now, so that a waiting node gets a lease
             loop.call_soon_threadsafe(self._memory.dropped, version_id)
         return source
+
+    def is_in_memory(self, version_id: bytes) -> bool:
+        return self._memory.find(version_id) is not None
+
+    def assemble(self, version_id: bytes) -> Pack | None:
+        """The verified pack, from memory or from a copy. Blocks."""
+        source = self.open_source(version_id)
+        if source is not None:
+            source.close()
+        return source.pack if isinstance(source, PackSource) else None
+
+    def read_unverified(self, version_id: bytes, place: slice) -> memoryview | None:
+        """Some whole files of a pack, from a copy. Blocks. Raises LocalError."""
+        for disk in self._context.cache.trees.disks():
+            found = disk.packs.find(version_id)
+            if found is not None:
+                cached, index = found
+                with disk.visiting(cached.record.user, "read the files of a pack") as files:
+                    return read_from_copy(cached, index, place, files)
+        return None
 
     # --- effects --------------------------------------------------------------------------------
 

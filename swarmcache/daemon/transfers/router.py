@@ -1,6 +1,6 @@
 """The one interface of file, group and pack transfers, and the choice between them.
 
-All three are swarmed as file versions. They differ in where their bytes go: into a
+All are swarmed as file versions. They differ in where their bytes go: into a
 partial file, into the replicas of a group's files, or into memory.
 """
 
@@ -9,9 +9,10 @@ from __future__ import annotations
 from typing import Protocol
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.groups import Group
+from swarmcache.core.groups import Group, PackGroup
 from swarmcache.core.node import events
 from swarmcache.daemon.transfers.groups import GroupTransfers
+from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.disk import ChunkSource
 from swarmcache.storage.directories.packs import is_pack
@@ -37,10 +38,17 @@ class TransferRouter:
     Only a file takes time to publish, so any effect after that is a file's.
     """
 
-    def __init__(self, files: Transfers, groups: GroupTransfers, packs: PackTransfers) -> None:
+    def __init__(
+        self,
+        files: Transfers,
+        groups: GroupTransfers,
+        packs: PackTransfers,
+        pack_groups: PackGroupTransfers,
+    ) -> None:
         self._files = files
         self._groups = groups
         self._packs = packs
+        self._pack_groups = pack_groups
         self._chosen: dict[bytes, Transfers] = {}
 
     def carry_out(self, effect: events.TransferEffect) -> None:
@@ -62,10 +70,14 @@ class TransferRouter:
     def _choose(self, version: FileVersion) -> Transfers:
         if isinstance(version, Group):
             return self._groups
+        if isinstance(version, PackGroup):
+            return self._pack_groups
         return self._packs if is_pack(version) else self._files
 
     def serving(self, version_id: bytes) -> Transfers:
         """Which kind serves a file version. Peers name only its id. Thread-safe."""
         if self._groups.serves(version_id):
             return self._groups
+        if self._pack_groups.serves(version_id):
+            return self._pack_groups
         return self._packs if self._packs.serves(version_id) else self._files

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion, Manifest
-from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory
+from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory, packed_among
 from swarmcache.runtime.buffers import own_buffer
 from swarmcache.storage.directories.records.record import CachedDirectory
 from swarmcache.storage.directories.spare_replicas import SpareReplicas
@@ -113,19 +113,36 @@ class Packs:
         if found is None or manifest is None:
             return None
         cached, index = found
-        record, rest = cached.record, (data := own_buffer(manifest.layout.size_bytes))
-        entries = [entry for entry in cached.listing.segment(index).values() if entry.packed]
-        for entry in entries:
-            content = files.read_entry(record.root, entry, min(entry.size_bytes, len(rest)))
-            if content:
-                rest[: len(content)] = content
-                rest = rest[len(content) :]
-        if not rest and (pack := Pack.of(data)).digest == manifest.digests[0]:
+        record = cached.record
+        data = read_from_copy(cached, index, slice(0, manifest.layout.size_bytes), files)
+        if data is not None and (pack := Pack.of(data)).digest == manifest.digests[0]:
             return PackSource(pack)
+
+        entries = packed_among(cached.listing.segment(index).values())
         if not all(record.is_plain(entry) for entry in entries if entry.size_bytes):
             with self._lock:
                 self._withdraw(cached, record.ids_of_pack(index))
         return None
+
+
+def read_from_copy(
+    cached: CachedDirectory, index: int, place: slice, files: UserFiles
+) -> memoryview | None:
+    """The files that make up this slice of a segment's pack, unverified. Raises OSError.
+
+    None if one is missing or too short.
+    """
+    rest = data = own_buffer(place.stop - place.start)
+    offset = 0
+    for entry in packed_among(cached.listing.segment(index).values()):
+        if entry.size_bytes and place.start <= offset < place.stop:
+            content = files.read_entry(cached.record.root, entry, min(entry.size_bytes, len(rest)))
+            if not content:
+                return None
+            rest[: len(content)] = content
+            rest = rest[len(content) :]
+        offset += entry.size_bytes
+    return None if rest else data
 
 
 def pack_layout(size_bytes: int) -> ChunkLayout:

@@ -7,27 +7,52 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from swarmcache.chunks import Manifest, SmallFile
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES, GroupLayout
+from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.groups import (
+    MEMBER_CHUNK_BYTES,
+    digests_of_files,
+    layout_of_files,
+    own_digests_at,
+)
 from swarmcache.storage.downloads.file_batch import FileBatch
+from swarmcache.storage.downloads.member_buffers import MemberBuffers
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.layout.chunk_sources import BufferedSource, ChunkSource
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
+class HashedSpan:
+    """Bytes of one file, with the concatenated digests of its own chunks in them."""
+
+    span: Span
+    data: memoryview
+    own_digests: bytes
+
+
+@dataclass
 class GroupFiles:
-    """The files of a group, and the digest of each chunk whose files are replicas."""
+    """The files of a group, and the digest of each chunk that is in replicas or ``buffers``."""
 
     member_ids: Sequence[bytes]
     layout: GroupLayout
     digests: dict[int, bytes] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.buffers = MemberBuffers(self.layout)
+
+    def digests_of(self, spans: Sequence[HashedSpan]) -> dict[int, bytes]:
+        """The digests of the chunks that consist of these spans."""
+        return digests_of_files(
+            self.layout, [(hashed.span, hashed.own_digests) for hashed in spans]
+        )
 
     @classmethod
     def of_replicas(
         cls, member_ids: Sequence[bytes], manifest_of: Callable[[bytes], Manifest | None]
     ) -> GroupFiles | None:
         """None if a file is gone, or was stored with a chunk size that gives other digests."""
-        sizes_bytes, of_members = [], {}
-        for index, member_id in enumerate(member_ids):
+        sizes_bytes, own_digests = [], []
+        for member_id in member_ids:
             manifest = manifest_of(member_id)
             if manifest is None or not manifest.digests:
                 return None
@@ -38,50 +63,74 @@ class GroupFiles:
             if min(size_bytes, chunk_size_bytes) != min(size_bytes, MEMBER_CHUNK_BYTES):
                 return None
             sizes_bytes.append(size_bytes)
-            of_members[index] = b"".join(manifest.digests)
-        layout = GroupLayout.of(sizes_bytes)
-        chunks = range(layout.chunk_count)
-        return cls(member_ids, layout, {each: layout.digest(each, of_members) for each in chunks})
+            own_digests.append(b"".join(manifest.digests))
+
+        layout = layout_of_files(sizes_bytes)
+        spans = zip(layout.spans(0, layout.chunk_count), own_digests, strict=True)
+        return cls(member_ids, layout, digests_of_files(layout, spans))
 
 
 class GroupWriter:
-    """Stores each chunk of a group once, into space that ``batches`` have reserved. Thread-safe."""
+    """Stores each file of a group once, into space that ``batches`` have reserved. Thread-safe."""
 
     def __init__(self, files: GroupFiles, batches: Sequence[FileBatch], user: User) -> None:
         self._files = files
         self._batches = batches
         self._user = user
-        self._storing: set[int] = set()
+        self._storing: set[int] = set()  # files, by index
+        self._stored: set[int] = set()
+        self._own_digests: dict[tuple[int, int], bytes] = {}  # by file and chunk
         self._changed = threading.Condition()
 
-    def store(self, digests: Mapping[int, bytes], members: Mapping[int, SmallFile]) -> list[bytes]:
-        """Store verified chunks, given their digests and their files by index.
+    def store(self, digests: Mapping[int, bytes], spans: Sequence[HashedSpan]) -> list[bytes]:
+        """Store verified chunks, given their digests and their spans.
 
-        Returns the files that are new. Raises NoSpace, LocalError.
+        Returns the files that they complete. Raises NoSpace, LocalError.
         """
-        files = self._files
+        members = {hashed.span.member for hashed in spans}
         with self._changed:  # a chunk may be read and received at the same time
-            self._changed.wait_for(lambda: self._storing.isdisjoint(digests))
-            new = {chunk: digests[chunk] for chunk in digests if chunk not in files.digests}
-            self._storing.update(new)
+            self._changed.wait_for(lambda: self._storing.isdisjoint(members))
+            self._storing |= members
         try:
-            stored = [members[index] for chunk in new for index in files.layout.members(chunk)]
-            for batch in self._batches:
-                batch.install(stored, [self._user])
-            files.digests.update(new)
+            complete = self._reassemble(spans)
+            for batch in self._batches if complete else ():
+                batch.install(list(complete.values()), [self._user])
+
+            self._files.digests.update(digests)
+            self._stored.update(complete)
+            for member in complete:
+                self._files.buffers.release(member)
         finally:
             with self._changed:
-                self._storing.difference_update(new)
+                self._storing -= members
                 self._changed.notify_all()
-        return [each.version_id for each in stored]
+        return [file.version_id for file in complete.values()]
+
+    def _reassemble(self, spans: Sequence[HashedSpan]) -> dict[int, SmallFile]:
+        """The files that these spans complete, by index."""
+        layout = self._files.layout
+        complete = {}
+        for hashed in spans:
+            member = hashed.span.member
+            if member in self._stored:
+                continue
+            for chunk, place in layout.cut(hashed.span).items():
+                self._own_digests[member, chunk] = own_digests_at(hashed.own_digests, place)
+
+            data = self._files.buffers.put(hashed.span, hashed.data)
+            if data is not None:
+                own = [self._own_digests[member, chunk] for chunk in layout.chunks_of(member)]
+                complete[member] = SmallFile(self._files.member_ids[member], b"".join(own), data)
+        return complete
 
     def close(self) -> None:
-        """Release the unused space."""
+        """Release the unused space and memory."""
+        self._files.buffers.release_all()
         for batch in self._batches:
             batch.close()
 
 
-class GroupSource(ChunkSource):
+class GroupSource(BufferedSource):
     """Opens each file when its chunk is first asked for. Calls ``on_missing`` if one is gone."""
 
     def __init__(
@@ -95,6 +144,13 @@ class GroupSource(ChunkSource):
         self._open_replica = open_replica
         self._on_missing = on_missing
         self._opened: dict[int, ChunkSource] = {}
+        self._parts: dict[int, memoryview] = {}  # of incomplete files, by chunk
+
+    def view(self, offset_bytes: int) -> memoryview | None:
+        layout = self._files.layout
+        chunk = layout.chunk_at(offset_bytes)
+        part = self._parts.get(chunk)
+        return None if part is None else part[offset_bytes - layout.offset_bytes(chunk) :]
 
     def extent(self, offset_bytes: int) -> tuple[int, int, int]:
         layout = self._files.layout
@@ -102,13 +158,21 @@ class GroupSource(ChunkSource):
         return self._opened[index].extent(offset_bytes - layout.offsets[index])
 
     def close(self) -> None:
+        self._parts.clear()
         while self._opened:
             self._opened.popitem()[1].close()
 
     def _open_chunk(self, chunk: int) -> bool:
         if chunk not in self._files.digests:
             return False
-        for index in self._files.layout.members(chunk):
+        spans = self._files.layout.spans(chunk)
+        part = self._files.buffers.find(spans[0])
+        if part is not None:
+            self._parts[chunk] = part
+            return True
+
+        for span in spans:
+            index = span.member
             member_id = self._files.member_ids[index]
             source = self._opened.get(index) or self._open_replica(member_id)
             if source is not None:

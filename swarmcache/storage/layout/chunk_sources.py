@@ -52,12 +52,23 @@ class ChunkSource:
             on_closed()
 
 
-class MemorySource(ChunkSource):
+class BufferedSource(ChunkSource):
+    """A source that may have chunks in memory. ``extent`` is only for the others."""
+
+    def view(self, offset_bytes: int) -> memoryview | None:
+        """A byte of a chunk that it ``has``, and those that follow it in memory."""
+        raise NotImplementedError
+
+
+class MemorySource(BufferedSource):
     """A single chunk that is in memory. It has no file descriptor."""
 
     def __init__(self, data: memoryview, layout: ChunkLayout) -> None:
         super().__init__(None, layout, lambda chunk: chunk == 0)
         self.data = data
+
+    def view(self, offset_bytes: int) -> memoryview:
+        return self.data[offset_bytes:]
 
 
 @dataclass(slots=True)

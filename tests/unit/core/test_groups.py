@@ -4,7 +4,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, FileVersion, full_mask
-from swarmcache.core.groups import MEMBER_MAX_BYTES, Group, GroupLayout, groupable
+from swarmcache.core.groups import (
+    MEMBER_MAX_BYTES,
+    Group,
+    digests_of_files,
+    groupable,
+    layout_of_files,
+)
 
 KIB, MIB = 1 << 10, 1 << 20
 sizes = st.one_of(st.integers(1, 10), st.integers(1, 600 * KIB), st.integers(1, MEMBER_MAX_BYTES))
@@ -16,7 +22,7 @@ def files(*sizes_bytes):
 
 @given(st.lists(sizes, min_size=2, max_size=192))
 def test_the_chunks_are_whole_files_and_the_tracker_counts_as_many(sizes_bytes):
-    layout = GroupLayout.of(sizes_bytes)
+    layout = layout_of_files(sizes_bytes)
     chunks = range(ChunkLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count)
 
     assert [at for chunk in chunks for at in layout.members(chunk)] == [*range(len(sizes_bytes))]
@@ -32,8 +38,9 @@ def test_ids_chunks_and_digests_are_those_that_other_releases_compute():
     group = Group.of(files(100 * KIB, 200 * KIB, 1, MIB, 5))
 
     assert group.version_id.hex()[:16] == "48774c4800eac4ff"
-    assert group.layout.firsts == (0, 2, 3, 4, 5)
-    assert group.layout.digest(0, {0: b"a" * 32, 1: b"b" * 32}).hex()[:16] == "7f73de639aefb6cf"
+    assert [group.layout.members(chunk).stop for chunk in range(4)] == [2, 3, 4, 5]
+    spans = zip(group.layout.spans(0), [b"a" * 32, b"b" * 32], strict=True)
+    assert digests_of_files(group.layout, spans)[0].hex()[:16] == "7f73de639aefb6cf"
 
 
 def test_the_order_of_a_request_does_not_matter():

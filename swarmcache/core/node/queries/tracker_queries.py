@@ -1,4 +1,4 @@
-"""Queries that local clients send to the tracker: cluster status and holders of files.
+"""Queries that local clients send to the tracker: its status, holders, and groups of packs.
 
 Invariant: unless its client is gone, a query gets exactly one reply: the tracker's, or the reason
 why the tracker is unavailable.
@@ -8,13 +8,22 @@ from __future__ import annotations
 
 from swarmcache.core.node.events import (
     AnswerHolders,
+    AnswerPacks,
     AnswerStatus,
     HoldersWanted,
     NodeEffect,
+    PacksWanted,
     StatusWanted,
 )
 from swarmcache.core.node.session import Session
-from swarmcache.protocol.control import Locate, Located, Status, StatusRequest
+from swarmcache.protocol.control import (
+    DividePacks,
+    Locate,
+    Located,
+    PacksDivided,
+    Status,
+    StatusRequest,
+)
 
 
 class TrackerQueries:
@@ -24,6 +33,7 @@ class TrackerQueries:
         self._session = session
         self._status: set[int] = set()
         self._holders: dict[int, int] = {}  # the number of file versions in each query
+        self._packs: set[int] = set()
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -44,9 +54,18 @@ class TrackerQueries:
             query = Locate(event.request, event.version_ids, event.nodes_max)
             self._session.send(query, effects)
 
+    def want_packs(self, event: PacksWanted, effects: list[NodeEffect]) -> None:
+        """Forward a request for groups, if there is a tracker that forms them."""
+        if self._session.has_pack_groups:
+            self._packs.add(event.request)
+            self._session.send(DividePacks(event.request, event.version_ids), effects)
+        else:
+            effects.append(AnswerPacks(event.request, []))
+
     def gone(self, request: int) -> None:
         """Forget the query of a client that is gone."""
         self._status.discard(request)
+        self._packs.discard(request)
         self._holders.pop(request, None)
 
     # --- the tracker ----------------------------------------------------------------------------
@@ -66,6 +85,12 @@ class TrackerQueries:
             reason = "the tracker's reply has the wrong number of entries"
             effects.append(AnswerHolders(message.request_id, None, reason))
 
+    def packs_divided(self, message: PacksDivided, effects: list[NodeEffect]) -> None:
+        """Pass the tracker's reply to the request."""
+        if message.request_id in self._packs:
+            self._packs.remove(message.request_id)
+            effects.append(AnswerPacks(message.request_id, message.groups, message.later))
+
     def tracker_lost(self, effects: list[NodeEffect]) -> None:
         """Fail all pending queries. Call this after ``Session.end``."""
         reason = self._session.reason
@@ -73,9 +98,11 @@ class TrackerQueries:
         self._status.clear()
         effects.extend(AnswerHolders(request, None, reason) for request in sorted(self._holders))
         self._holders.clear()
+        effects.extend(AnswerPacks(request, []) for request in sorted(self._packs))
+        self._packs.clear()
 
     def check(self) -> None:
         """Assert the invariant."""
-        assert self._session.connected or not (self._status or self._holders), (
+        assert self._session.connected or not (self._status or self._holders or self._packs), (
             "a pending query without a tracker"
         )

@@ -38,6 +38,7 @@ from swarmcache.chunks import (
 )
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.swarming.chunk_picker import ChunkPicker
+from swarmcache.core.node.swarming.open_members import open_members_of
 from swarmcache.core.node.swarming.rack_view import RackView
 from swarmcache.core.node.swarming.runs import (
     RUN_MAX_BYTES,
@@ -152,6 +153,7 @@ class Download:
         self._version_id = version.version_id
         self.layout = layout
         self.chunk_count = layout.chunk_count
+        self.open_members = open_members_of(version)
         self.peers: dict[str, PeerView] = {}
         self._neighbours_most = 0  # the peak, since complete neighbours leave
         self.held = 0
@@ -342,13 +344,15 @@ class Download:
         mask = range_mask(first, count) & self._full & self._missing
         self._missing ^= mask
         self._reading |= mask
+        if self.open_members is not None and self.open_members.unpacks:  # files are read gradually
+            self.open_members.begin(mask)
 
     def read_ends(self, first: int, count: int) -> None:
         """The lease has ended; its unread chunks are missing again."""
         mask = range_mask(first, count) & self._reading
         self._reading ^= mask
         self._missing |= mask
-        self._forget_digests(mask)
+        self._missing_again(mask)
 
     def chunk_read(self, chunk: int, digest: bytes) -> None:
         """A leased chunk is on disk. Its digest overrides what peers have announced."""
@@ -604,6 +608,8 @@ class Download:
         else:
             self._common |= bit
         self._picker.forget(chunk)
+        if self.open_members is not None:
+            self.open_members.arrived(chunk, self.held)
 
     def _is_common(self, chunk: int) -> bool:
         """Whether enough neighbours have the chunk to delay its announcement."""
@@ -624,7 +630,7 @@ class Download:
             self._bringing &= ~lacking
             if lacking := lacking & ~self._reading:
                 self._missing |= lacking
-                self._forget_digests(lacking)
+                self._missing_again(lacking)
         stream = self._stream_of.pop((chunk, node))
         stream.free_since_s = now_s
         del stream.requests[chunk]
@@ -633,6 +639,16 @@ class Download:
             if node in self.peers:
                 self.peers[node].streams -= 1
         return now_s - since_s
+
+    def _missing_again(self, mask: int) -> None:
+        self._forget_digests(mask)
+        if self.open_members is not None:
+            self.open_members.cancel(mask)
+
+    def _wanted(self) -> int:
+        """Mask of the missing chunks that a neighbour offers, and for which there is memory."""
+        offered = self._missing & self._picker.available
+        return offered if self.open_members is None else self.open_members.allowed(offered)
 
     def _run(self, first: int) -> int:
         """Mask of the run that is requested from this chunk on."""
@@ -697,7 +713,7 @@ class Download:
         A peer that has just delivered has a free upload slot; see ``upload_slots.py``. A peer that
         was busy and has not delivered yet ranks below the others.
         """
-        wanted = self._missing & self._picker.available
+        wanted = self._wanted()
         if not wanted:
             return None
         elsewhere = self._wanted_elsewhere(wanted, now_s)
@@ -718,11 +734,11 @@ class Download:
         """Request the peer's rarest chunks until the stream has the peer's depth."""
         if not peer.source or peer.not_before_s > now_s:
             return []
-        wanted = self._missing & peer.mask
+        wanted = self._wanted() & peer.mask
         if wanted and not peer.near:
             wanted = self._wanted_elsewhere(wanted, now_s)
         requests = []
-        while len(stream.requests) < peer.depth and (wanted := wanted & self._missing):
+        while len(stream.requests) < peer.depth and (wanted := wanted & self._wanted()):
             requests.append(self._ask_rarest(peer, wanted, now_s, stream))
         return requests
 
@@ -732,7 +748,10 @@ class Download:
         chunk = self._picker.pick(wanted & peer.mask)
         assert chunk is not None, "the peer has no wanted chunk"
         count = self._run_length_of(peer)
+        members = self.open_members
         if count > 1:
+            if members is not None and members.unpacks:  # the peer may have to assemble each pack
+                wanted &= members.siblings(chunk)
             chunk, count = run_around(chunk, wanted & peer.mask, count)
         for digests in self.older:  # an older copy has all of a run or none of it
             pairs = zip(
@@ -744,6 +763,8 @@ class Download:
         while count > 1 and self.layout.run_bytes(chunk, count) > RUN_MAX_BYTES:
             count -= 1  # the chunks of a group differ in size
         self._missing ^= range_mask(chunk, count)
+        if members is not None:
+            members.begin(range_mask(chunk, count))
         self._run_lengths[chunk] = count
         return self._ask(chunk, peer, now_s, stream)
 
@@ -841,6 +862,8 @@ class Download:
         """Assert the invariant."""
         self._picker.check()
         self._rack.check()
+        if self.open_members is not None:
+            self.open_members.check()
         assert self._flights.keys() == self._run_lengths.keys(), "a request has no length"
         requested = 0
         for chunk in self._flights:

@@ -157,6 +157,10 @@ class LocalFiles:
         """False if no pack can take anything. Does not block."""
         return bool(self._copies or self._disks_with_replicas)
 
+    def finds_all(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> bool:
+        """Whether ``whole`` is expected to succeed. Reads no file."""
+        return self.may_exist and all(map(may_lack, self._locate(segment).not_found.values()))
+
     def whole(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> Assembly | None:
         """A pack that lacks only files that the build does not need; their places are zeros."""
         places = self._locate(segment)

@@ -150,7 +150,7 @@ def test_a_prefetch_leaves_large_files_and_does_not_scan_again():
     staged, failed = (Request(offered=scanned(LARGE)) for _ in range(2))
     staged.plan([LARGE]), failed.plan([LARGE])
 
-    staged.apply(ev.SegmentFilled(0, ev.Origin.PEER))
+    staged.apply(ev.SegmentFilled(0, from_peers_bytes=1))
     failed.apply(ev.Failed(SourceChanged("a later scan has updated the copy")))
 
     assert staged.last == ev.Commit(stage=True)

@@ -192,7 +192,7 @@ def test_no_chunk_is_ever_lost(steps: list[tuple[str, str, int]], peers_max: int
             bench.has_read(name, mask)
         elif step == "ran out" and name in bench.leased:
             chunks = bench.leased.pop(name)
-            bench.swarms.reading_ran_out(swarm, name, chunks, bench.now_s, effects)
+            bench.swarms.reading_ran_out(swarm, name, chunks, bench.now_s, bench.now_s, effects)
         elif step == "missing":
             bench.swarms.missing(name, Missing(FILE, mask_to_bytes(mask)), bench.now_s, effects)
         elif step == "lies":

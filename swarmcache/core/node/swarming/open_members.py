@@ -1,0 +1,118 @@
+"""Flow control for a group whose members pass through memory.
+
+A member is *open* from the request for its first chunk until it is on the disk. A file is stored
+with its last chunk, and a pack when it has been unpacked. At its limit a download requests only the
+rest of its open members, as BitTorrent finishes a piece before it begins another.
+
+A download may always open one member, so it never waits for another, whose file server may hang.
+"""
+
+from __future__ import annotations
+
+from swarmcache.chunks import FileVersion
+from swarmcache.core.group_layout import GroupLayout
+from swarmcache.core.groups import Group, PackGroup
+
+NODE_MAX_BYTES = 128 << 20  # shared equally by the downloads of a node
+# Leases open members whatever the limit. If peers cannot complete them, the group ends at this much
+# above its limit.
+EXCESS_MAX_BYTES = 96 << 20
+
+
+class OpenMembers:
+    """The open members of one download. Sets of chunks are bit masks.
+
+    ``unpacks``: the members are packs.
+    """
+
+    def __init__(self, layout: GroupLayout, *, unpacks: bool) -> None:
+        self.unpacks = unpacks
+        self.limit_bytes = NODE_MAX_BYTES
+        self._layout = layout
+        self._complete = 0
+        self._stored = 0
+        self._open = 0
+        self._open_bytes = 0
+        self._begun = 0
+
+    @property
+    def is_full(self) -> bool:
+        return self._open_bytes >= self.limit_bytes
+
+    @property
+    def overflows(self) -> bool:
+        return self._open_bytes >= self.limit_bytes + EXCESS_MAX_BYTES
+
+    @property
+    def waits_for_disk(self) -> bool:
+        """A member has arrived and is not stored yet."""
+        return bool(self._complete & ~self._stored)
+
+    def allowed(self, chunks: int) -> int:
+        """Those of these chunks that may be requested."""
+        return chunks & self._open if self.is_full else chunks
+
+    def siblings(self, chunk: int) -> int:
+        """All chunks of the member to which a chunk belongs."""
+        return self._layout.mask_of(self._layout.member_at(self._layout.starts[chunk]))
+
+    def begin(self, chunks: int) -> None:
+        """These chunks are on their way into memory."""
+        self._begun |= chunks
+        chunks &= ~self._open & ~self._stored
+        while chunks:
+            member = self.siblings(chunks.bit_length() - 1)
+            self._open |= member
+            self._open_bytes += self._bytes_of(member)
+            chunks &= ~member
+
+    def cancel(self, chunks: int) -> None:
+        """These chunks are missing again."""
+        self._begun &= ~chunks
+        while chunks:
+            member = self.siblings(chunks.bit_length() - 1)
+            if not member & self._begun:
+                self._close(member)
+            chunks &= ~member
+
+    def arrived(self, chunk: int, held: int) -> None:
+        """A chunk has joined those that are ``held``."""
+        self.begin(1 << chunk)
+        member = self.siblings(chunk)
+        if member & ~held:
+            return
+
+        self._complete |= member
+        if not self.unpacks:
+            self._store(member)
+
+    def unpacked(self, member_index: int) -> None:
+        self._store(self._layout.mask_of(member_index))
+
+    def check(self) -> None:
+        """Assert that the open members are counted correctly."""
+        assert self._open_bytes == self._layout.mask_bytes(self._open), "memory is miscounted"
+        assert not self._open & self._stored, "a stored member is open"
+        assert not self._begun & ~self._open & ~self._stored, "a chunk in memory is not counted"
+
+    def _store(self, member: int) -> None:
+        self._stored |= member
+        self._close(member)
+
+    def _close(self, member: int) -> None:
+        if member & self._open:
+            self._open ^= member
+            self._open_bytes -= self._bytes_of(member)
+
+    def _bytes_of(self, member: int) -> int:
+        count = member.bit_count()
+        return self._layout.run_bytes(member.bit_length() - count, count)
+
+
+def open_members_of(version: FileVersion) -> OpenMembers | None:
+    """None for a file version whose chunks go straight to the disk."""
+    if isinstance(version, PackGroup):
+        return OpenMembers(version.layout, unpacks=True)
+    if isinstance(version, Group) and version.split:
+        return OpenMembers(version.layout, unpacks=False)
+    return None

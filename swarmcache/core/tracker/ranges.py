@@ -1,0 +1,72 @@
+"""Chooses the range of chunks that a lease covers."""
+
+from __future__ import annotations
+
+from swarmcache.core.tracker.swarms import Swarm
+
+# The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
+# need more round trips to the tracker.
+RANGE_S = 0.5
+# A lease costs several milliseconds of messages and threads, and its chunks travel in short runs if
+# it has few. Readers may finish this much apart.
+RANGE_MIN_S = 0.1
+RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
+PACK_RANGE_MAX_BYTES = 4 << 20  # it is in its reader's memory until it is unpacked
+
+
+def choose_range(
+    swarm: Swarm, unread: int, bytes_per_s: float, slots: int, downloads: int
+) -> tuple[int, int]:
+    """The first of the ``unread`` chunks, and how many to read from there.
+
+    ``bytes_per_s``: the reader's expected rate, or 0. ``downloads``: how many it has.
+    """
+    first = (unread & -unread).bit_length() - 1
+    gaps = ~(unread >> first)
+    consecutive = (gaps & -gaps).bit_length() - 1
+
+    if swarm.packs:
+        count = _count_of_packs(swarm, unread.bit_count(), bytes_per_s, slots)
+    else:
+        count = _count_of_files(swarm, unread.bit_count(), bytes_per_s, slots, downloads)
+    return first, min(count, consecutive)
+
+
+def _count_of_files(
+    swarm: Swarm, unread_count: int, bytes_per_s: float, slots: int, downloads: int
+) -> int:
+    """As many chunks as take ``RANGE_S`` to read.
+
+    A range is at most half of an equal share of the rest, so that all readers finish together.
+    At the start the share assumes that all slots will be used, since more nodes may be about to
+    join. Later ranges take at least ``RANGE_MIN_S``, unless that is more than one slot's part.
+
+    The node's other downloads count as further work of this size. They keep the slots and the
+    links busy, so the files of a directory need not each be spread over all readers.
+    """
+    layout = swarm.layout
+    wanted_bytes = min(bytes_per_s * RANGE_S or RANGE_FIRST_BYTES, layout.size_bytes)
+    wanted = max(int(wanted_bytes / layout.chunk_size_bytes), 1)
+
+    readers = slots
+    shortest = 1
+    if bytes_per_s and unread_count < layout.chunk_count:
+        shortest_bytes = min(bytes_per_s * RANGE_MIN_S, layout.size_bytes / slots)
+        shortest = int(shortest_bytes / layout.chunk_size_bytes)
+        readers = min(slots, len(swarm.members))
+
+    share = -(-unread_count * downloads // (2 * readers)) if readers > 1 else wanted
+    return min(wanted, max(share, shortest))
+
+
+def _count_of_packs(swarm: Swarm, unread_count: int, bytes_per_s: float, slots: int) -> int:
+    """As many chunks as take ``RANGE_MIN_S`` to read, since peers get none before all are read.
+
+    Ranges double from one chunk at the start, when the first node of a crowd has all slots, and
+    halve towards the end.
+    """
+    wanted_bytes = min(bytes_per_s * RANGE_MIN_S, PACK_RANGE_MAX_BYTES)
+    wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
+
+    from_either_end = min(unread_count, swarm.layout.chunk_count - unread_count)
+    return min(wanted, 1 + from_either_end // slots)

@@ -1,0 +1,270 @@
+"""Carries out the effects for groups of packs (see ``core/directories/pack_groups.py``).
+
+Chunks are reassembled in memory. Each complete pack is handed to the request, which unpacks it.
+
+Invariants: every effect ends in an event, whatever fails; a pack is handed over at most once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial as bind
+
+from blake3 import blake3
+
+from swarmcache.base.clock import now_s
+from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
+from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.groups import PackGroup
+from swarmcache.core.node import events
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
+from swarmcache.daemon.transfers.packs import PackTransfers, Received
+from swarmcache.daemon.transfers.served_packs import PackGroupSource, ServedPacks
+from swarmcache.disk import ChunkSource
+from swarmcache.storage.directories.packs import Pack
+
+# Like ``PackReader``, for a span of a pack.
+SpanReader = Callable[[Span, int], Awaitable[tuple[memoryview, int]]]
+# Unpacks the pack with this index in its group. Returns the ids under which the copy serves it.
+Unpacker = Callable[[int, Received], Awaitable[list[bytes]]]
+
+
+@dataclass(slots=True)
+class _Download:
+    """One group, for one request.
+
+    ``arrivals``: the packs to unpack, by index, and then None. ``ended``: the request takes no
+    more. ``complete``: the packs that have all their chunks. The byte counts are by pack too.
+    """
+
+    served: ServedPacks
+    read: SpanReader | None
+    arrivals: asyncio.Queue[tuple[int, Received] | None] = field(default_factory=asyncio.Queue)
+    ended: bool = False
+    held: set[bytes] = field(default_factory=set)  # in ``PackMemory``
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    complete: set[int] = field(default_factory=set)
+    read_bytes: Counter[int] = field(default_factory=Counter)
+    reused_bytes: Counter[int] = field(default_factory=Counter)
+
+
+class PackGroupTransfers:
+    """The groups of packs of one daemon. Only one request at a time builds a given copy."""
+
+    def __init__(self, context: Context, packs: PackTransfers, io: ChunkIO) -> None:
+        self._context = context
+        self._memory = context.packs
+        self._submit = context.submit
+        self._packs = packs
+        self._io = io
+        self._requested: dict[bytes, _Download] = {}
+        self._downloads: dict[bytes, _Download] = {}  # may outlast their requests
+        self._served: dict[bytes, ServedPacks] = {}
+
+    # --- for requests ---------------------------------------------------------------------------
+
+    async def divide(self, pack_ids: list[bytes]) -> events.AnswerPacks:
+        """Ask the tracker in which groups to get these packs."""
+        answer: events.AnswerPacks = await self._context.pending.ask(
+            lambda number: self._submit(events.PacksWanted(number, pack_ids))
+        )
+        return answer
+
+    async def get(
+        self,
+        group: PackGroup,
+        file_server: str,
+        user: str,
+        read: SpanReader | None,
+        unpack: Unpacker,
+    ) -> None:
+        """Download a group and unpack its packs. It may end before all have arrived.
+
+        Raises SourceChanged, NotCached, or the error of ``unpack``.
+        """
+        download = _Download(ServedPacks(group.member_ids, group.layout), read)
+        wanted = events.FileWanted(0, group, file_server, user, group.layout.chunk_size_bytes)
+        wanted.can_read = read is not None
+        wanted.needs_client = True
+        wanted.stall_factor = PACK_STALL_FACTOR
+
+        self._requested[group.version_id] = download
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._transfer(download, wanted))
+                while arrival := await download.arrivals.get():
+                    tasks.create_task(self._unpack(group, download, unpack, *arrival))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        finally:
+            download.ended = True
+            del self._requested[group.version_id]
+            while download.held:
+                self._memory.release(download.held.pop())
+
+    async def _transfer(self, download: _Download, wanted: events.FileWanted) -> None:
+        answer = await self._context.pending.download(wanted)
+        if isinstance(answer, events.AnswerOriginal) and not answer.regroup:
+            raise pack_error(answer)
+        download.ended = True
+        download.arrivals.put_nowait(None)
+
+    async def _unpack(
+        self,
+        group: PackGroup,
+        download: _Download,
+        unpack: Unpacker,
+        member: int,
+        received: Received,
+    ) -> None:
+        pack_id = group.member_ids[member]
+        served_ids = await unpack(member, received)
+        if aliases := [served_id for served_id in served_ids if served_id != pack_id]:
+            self._submit(events.PacksArrived(aliases))
+
+        download.held.remove(pack_id)
+        self._memory.release(pack_id)
+        self._submit(events.PackUnpacked(group.version_id, member))
+
+    # --- effects --------------------------------------------------------------------------------
+
+    def reserve(self, effect: events.ReserveSpace) -> None:
+        version_id = effect.version.version_id
+        download = self._downloads[version_id] = self._requested[version_id]
+        self._served[version_id] = download.served
+        self._submit(events.SpaceReserved(version_id, effect.chunk_size_bytes))
+        self._submit(events.ChunksRecovered(version_id, {}))
+
+    def fetch(self, effect: events.FetchChunk) -> None:
+        download = self._downloads[effect.version_id]
+        layout = download.served.layout
+        (span,) = layout.spans(effect.chunk, effect.count)
+        digests: dict[int, bytes] = {}
+
+        def digest_of(data: memoryview) -> bytes:
+            digests.update(_digests(layout, span, data))
+            return b"".join(digests.values())
+
+        write = bind(self._store, download, span, digests)
+        self._io.fetch(effect, write, digest_of, keeps=span.whole)
+
+    def read(self, effect: events.ReadRange) -> None:
+        self._context.spawn(self._read(self._downloads[effect.version_id], effect))
+
+    async def _read(self, download: _Download, effect: events.ReadRange) -> None:
+        began_s = now_s()
+        read_bytes = 0
+        try:
+            for span in download.served.layout.spans(effect.first, effect.count):
+                read_bytes += await self._read_span(download, span, effect)
+        except Exception as error:
+            self._submit(read_failure(effect, error))
+            return
+        elapsed_s = now_s() - began_s
+        self._submit(
+            events.RangeReadDone(effect.version_id, effect.lease_id, read_bytes, elapsed_s)
+        )
+
+    async def _read_span(self, download: _Download, span: Span, effect: events.ReadRange) -> int:
+        """Returns how many bytes came from the file server."""
+        assert download.read is not None, "a lease without a client"
+        data, read_bytes = await download.read(span, effect.lease_id)
+        self._context.traffic.read_bytes += read_bytes
+        if download.served.digests.keys().isdisjoint(span.chunks):
+            download.read_bytes[span.member] += read_bytes
+            download.reused_bytes[span.member] += span.size_bytes - read_bytes
+
+        def hash_and_store() -> dict[int, bytes]:
+            digests = _digests(download.served.layout, span, data)
+            self._store(download, span, digests, data)
+            return digests
+
+        digests = await self._context.on_disk(hash_and_store)
+        self._submit(events.ChunksRead(effect.version_id, effect.lease_id, digests))
+        return read_bytes
+
+    def _store(
+        self, download: _Download, span: Span, digests: dict[int, bytes], data: memoryview
+    ) -> None:
+        """Runs in a thread. The event loop learns of a pack before the event of its last chunk."""
+        served = download.served
+        with download.lock:  # a duplicate must not be reported before the original can be served
+            if span.member in download.complete:
+                return
+            whole = served.buffers.put(span, data)
+            served.digests.update(digests)
+            if whole is None:
+                return
+
+            download.complete.add(span.member)
+            is_one_chunk = span.whole and len(digests) == 1
+            pack = Pack(whole, digests[span.chunks[0]]) if is_one_chunk else Pack.of(whole)
+            self._context.loop.call_soon_threadsafe(self._hand_over, download, span.member, pack)
+
+    def _hand_over(self, download: _Download, member: int, pack: Pack) -> None:
+        pack_id = download.served.pack_ids[member]
+        if not download.ended:
+            download.held.add(pack_id)
+            self._memory.hold(pack_id)
+            read_bytes = download.read_bytes[member]
+            reused_bytes = download.reused_bytes[member]
+            from_peers_bytes = len(pack.data) - read_bytes - reused_bytes
+            received = Received(pack, from_peers_bytes, read_bytes, reused_bytes)
+            download.arrivals.put_nowait((member, received))
+
+        self._submit(events.PacksArrived([pack_id]))
+        self._memory.add(pack_id, pack)
+        download.served.buffers.release(member)
+
+    def publish(self, version_id: bytes) -> None:
+        del self._downloads[version_id]
+        self._submit(events.FilePublished(version_id))
+
+    def drop(self, effect: events.DropPartial) -> None:
+        self._downloads.pop(effect.version_id).served.buffers.release_all()
+        self._served.pop(effect.version_id, None)
+
+    # --- serving --------------------------------------------------------------------------------
+
+    def serves(self, version_id: bytes) -> bool:
+        return version_id in self._served
+
+    def keep(self, effect: events.KeepGroup) -> None:
+        """Serve packs of this node as a group, unless one is gone."""
+        manifests = list(filter(None, map(self._memory.manifest, effect.member_ids)))
+        if len(manifests) < len(effect.member_ids):
+            self._submit(events.ReplicaDropped(effect.version_id))
+            return
+
+        sizes_bytes = [manifest.layout.size_bytes for manifest in manifests]
+        digests = {chunk: manifest.digests[0] for chunk, manifest in enumerate(manifests)}
+        layout = GroupLayout.of(sizes_bytes, sizes_bytes)
+        self._served[effect.version_id] = ServedPacks(effect.member_ids, layout, digests)
+
+    def forget(self, effect: events.ForgetGroup) -> None:
+        self._served.pop(effect.version_id, None)
+
+    def load_manifest(self, version_id: bytes) -> None:
+        served = self._served[version_id]
+        digests: tuple[bytes, ...] = ()
+        if version_id not in self._downloads:
+            digests = tuple(served.digests[chunk] for chunk in range(served.layout.chunk_count))
+        self._submit(events.ManifestLoaded(version_id, digests, served.layout.chunk_size_bytes))
+
+    def open_source(self, version_id: bytes) -> ChunkSource | None:
+        served = self._served.get(version_id)
+        if served is None:
+            return None
+        # After the pack's own withdrawal, or the tracker would form the same group again.
+        call_soon = self._context.loop.call_soon_threadsafe
+        broken = bind(call_soon, self._submit, events.ReplicaDropped(version_id))
+        return PackGroupSource(served, self._packs, broken)
+
+
+def _digests(layout: GroupLayout, span: Span, data: memoryview) -> dict[int, bytes]:
+    return {chunk: blake3(data[place]).digest() for chunk, place in layout.cut(span).items()}

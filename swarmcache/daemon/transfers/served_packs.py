@@ -1,0 +1,80 @@
+"""Serves the chunks of a group of packs: from memory, or else from the files of a copy.
+
+Invariant: a chunk that is read from a copy is sent only if it has its digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from blake3 import blake3
+
+from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.storage.downloads.member_buffers import MemberBuffers
+from swarmcache.storage.layout.chunk_sources import BufferedSource
+
+
+@dataclass
+class ServedPacks:
+    """A group, complete or not. ``digests``: of the chunks that this node has."""
+
+    pack_ids: Sequence[bytes]
+    layout: GroupLayout
+    digests: dict[int, bytes] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.buffers = MemberBuffers(self.layout)
+
+
+class PackGroupSource(BufferedSource):
+    """Loads each chunk when it is asked for. Calls ``on_missing`` if its pack is gone.
+
+    A run stays within one pack, so only the chunks of the latest pack are kept.
+    """
+
+    def __init__(
+        self, served: ServedPacks, packs: PackTransfers, on_missing: Callable[[], object]
+    ) -> None:
+        super().__init__(None, served.layout, self._load)
+        self._served = served
+        self._packs = packs
+        self._on_missing = on_missing
+        self._member = -1
+        self._loaded: dict[int, memoryview] = {}
+
+    def view(self, offset_bytes: int) -> memoryview:
+        chunk = self._served.layout.chunk_at(offset_bytes)
+        if chunk not in self._loaded and not self._load(chunk):
+            raise EOFError
+        return self._loaded[chunk][offset_bytes - self.layout.offset_bytes(chunk) :]
+
+    def close(self) -> None:
+        self._loaded.clear()
+
+    def _load(self, chunk: int) -> bool:
+        if chunk not in self._served.digests:
+            return False
+        (span,) = self._served.layout.spans(chunk)
+        if span.member != self._member:
+            self._member = span.member
+            self._loaded.clear()
+
+        data = self._served.buffers.find(span) or self._from_pack(span)
+        if data is None:
+            self._on_missing()
+            return False
+        self._loaded[chunk] = data
+        return True
+
+    def _from_pack(self, span: Span) -> memoryview | None:
+        """Of a pack that has left the memory, a part costs only its own files."""
+        pack_id = self._served.pack_ids[span.member]
+        if not span.whole and not self._packs.is_in_memory(pack_id):
+            part = self._packs.read_unverified(pack_id, span.in_member)
+            if part is not None and blake3(part).digest() == self._served.digests[span.chunks[0]]:
+                return part
+
+        pack = self._packs.assemble(pack_id)  # which also withdraws a pack that has changed
+        return None if pack is None else pack.data[span.in_member]

@@ -1,0 +1,63 @@
+"""Reassembles the members of a split group in memory, and serves their parts meanwhile.
+
+``core/node/swarming/open_members.py`` limits how many there are.
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+
+from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.runtime.buffers import own_buffer
+
+
+@dataclass(slots=True)
+class _Buffer:
+    data: memoryview
+    missing: set[int]  # chunks
+
+
+class MemberBuffers:
+    """The incomplete members of one group. Thread-safe."""
+
+    def __init__(self, layout: GroupLayout) -> None:
+        self._layout = layout
+        self._lock = threading.Lock()
+        self._buffers: dict[int, _Buffer] = {}
+
+    def put(self, span: Span, data: memoryview) -> memoryview | None:
+        """Add verified bytes, and return their member if it is complete. Raises OSError.
+
+        A whole member is returned without a copy.
+        """
+        if span.whole:
+            return data
+
+        with self._lock:
+            buffer = self._buffers.get(span.member)
+            if buffer is None:
+                empty = own_buffer(self._layout.member_bytes(span.member))
+                buffer = _Buffer(empty, set(self._layout.chunks_of(span.member)))
+                self._buffers[span.member] = buffer
+
+            buffer.data[span.in_member] = data
+            buffer.missing.difference_update(span.chunks)
+            return None if buffer.missing else buffer.data
+
+    def find(self, span: Span) -> memoryview | None:
+        """The bytes of a span, if they have been put and not released."""
+        with self._lock:
+            buffer = self._buffers.get(span.member)
+            if buffer is None or not buffer.missing.isdisjoint(span.chunks):
+                return None
+            return buffer.data[span.in_member]
+
+    def release(self, member: int) -> None:
+        """A member is served from elsewhere now."""
+        with self._lock:
+            self._buffers.pop(member, None)
+
+    def release_all(self) -> None:
+        with self._lock:
+            self._buffers.clear()
