@@ -16,7 +16,13 @@ from simulations.campaign import planted_bugs
 from simulations.engine.event_queue import SimulationFailed
 from simulations.gossip import command as gossip_command
 from simulations.model.settings import POLICIES
-from simulations.options import add_cluster_options, add_run_options, cluster_settings, quantity
+from simulations.options import (
+    add_cluster_options,
+    add_run_options,
+    cluster_settings,
+    cost_factor,
+    quantity,
+)
 from simulations.progress import progress
 from simulations.scenarios import compare, plots
 from simulations.scenarios.basic import Result
@@ -47,7 +53,11 @@ def main(arguments: list[str] | None = None) -> int:
     if asked.plot is not None and (problem := plots.problem_with(asked.plot)):
         parser.error(f"--plot {asked.plot}: {problem}")
     settings = cluster_settings(
-        asked, asked.nodes, check_every=asked.check_every, policy=asked.policy
+        asked,
+        asked.nodes,
+        check_every=asked.check_every,
+        cpu_cost=asked.cpu_cost,
+        policy=asked.policy,
     )
     began_s = time.perf_counter()
     try:
@@ -89,6 +99,12 @@ def _parser() -> argparse.ArgumentParser:
     option("--nodes", type=quantity(parse_count), default=100, help="number of nodes")
     add_cluster_options(parser)
     option("--policy", choices=list(POLICIES), default="cluster", help="eviction policy")
+    option(
+        "--cpu-cost",
+        type=cost_factor,
+        default=0.0,
+        help="charge this multiple of the measured CPU time per message, request and file",
+    )
     add_run_options(parser)
     return parser
 
@@ -120,6 +136,10 @@ def _describe(result: Result) -> str:
         ("events", f"{result.machine_events} state machine, {result.engine_events} engine"),
         ("trace digest", result.trace_digest),
     ]
+    if result.daemon_cpu_s:
+        kinds = [f"{kind} {used_s:.3f} s" for kind, used_s in sorted(result.daemon_cpu_s.items())]
+        rows.append(("busiest daemon", ", ".join(kinds)))
+        rows.append(("tracker's CPU", f"{result.tracker_cpu_s:.3f} s"))
     if result.meeting_operations:
         meeting = f"{result.meeting_operations:.1f} operations a job, {result.elections} elections"
         rows.append(("meeting place", meeting))

@@ -23,7 +23,7 @@ def quantity(parse: Callable[[object], float]) -> Callable[[str], float]:
     return convert
 
 
-def reader_cost(text: str) -> float:
+def cost_factor(text: str) -> float:
     """An argparse type for a finite, non-negative number."""
     try:
         cost = float(text)
@@ -51,7 +51,7 @@ def add_cluster_options(parser: argparse.ArgumentParser) -> None:
     option("--latency", type=quantity(parse_duration), default="0.2ms", help="one-way latency")
     option(
         "--reader-cost",
-        type=reader_cost,
+        type=cost_factor,
         default=0.0,
         help="C: n readers together get 1 / (1 + C * (n - 1)) of the file server's rate",
     )
@@ -71,7 +71,12 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
 
 
 def cluster_settings(
-    asked: argparse.Namespace, nodes: int, *, check_every: int = 10_000, policy: str = "cluster"
+    asked: argparse.Namespace,
+    nodes: int,
+    *,
+    check_every: int = 10_000,
+    policy: str = "cluster",
+    cpu_cost: float = 0.0,
 ) -> ClusterSettings:
     """Convert parsed options to settings."""
     return ClusterSettings(
@@ -84,5 +89,6 @@ def cluster_settings(
         chunk_size_bytes=asked.chunk_size,
         reader_cost=asked.reader_cost,
         policy=policy,
+        cpu_cost=cpu_cost,
         check_every=check_every,
     )

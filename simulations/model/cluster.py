@@ -5,9 +5,9 @@ It has one tracker, one file server and equal nodes, and stands in for ``swarmca
 that models it, and serves local clients.
 
 What takes time: chunk bytes (``engine/network.py``), ``latency_s`` per message, a round trip per
-chunk request and per new connection, and ``publish_s``. Computation, hashing and disk I/O take
-none. Messages are counted at their encoded size but use no bandwidth: they are a few thousandths of
-the traffic with chunks of 256 KiB or more.
+chunk request and per new connection, ``publish_s``, and computation if ``cpu_cost`` is set
+(``cpus.py``). Messages are counted at their encoded size but use no bandwidth: they are a few
+thousandths of the traffic with chunks of 256 KiB or more.
 
 ``faults.py`` injects faults from outside. Unless ``settings.originals`` is set, an effect that only
 a fault can cause raises ``SimulationFailed``.
@@ -221,6 +221,7 @@ class Cluster(Runtime):
             for event, receivers, _ in delivery:
                 assert type(event) is PeerMessage
                 self.trace.message(node.name, encode(event.message), len(receivers))
+                self.cpus[node.name].charge("messages", len(receivers))
             self.engine.at(self.engine.now_s + self.settings.latency_s, control.deliver, delivery)
 
     def _carry_out_one(self, node: Node, effect: NodeEffect) -> None:
@@ -244,6 +245,8 @@ class Cluster(Runtime):
             case SendToTracker():
                 self.control.send_to_tracker(node, effect.message)
             case DialPeer():
+                self.cpus[node.name].charge("connections")
+                self.cpus[effect.address.node].charge("connections")
                 self.control.dial(node, effect)
             case HangUp():
                 self.control.hang_up(node, self.nodes[effect.node])

@@ -76,19 +76,28 @@ class ControlPlane:
 
     def deliver(self, delivery: Delivery) -> None:
         post, dispatch = self._runtime.post, self._runtime.dispatch
+        costs_time = self._runtime.settings.cpu_cost > 0
         for event, receivers, session in delivery:
             if type(event) is PeerMessage:
                 sender = event.node
                 for node in receivers:
                     # Messages in flight on a closed connection are lost.
                     if sender in node.connected:
-                        if node.stopped or not node.alive:
+                        if costs_time:
+                            cpu = self._runtime.cpus[node.name]
+                            cpu.run("messages", self._peer_message_decoded, (node, event))
+                        elif node.stopped or not node.alive:
                             post(node, event)
                         else:
                             dispatch(node, event)
             else:
                 for node in receivers:
                     self._message_from_tracker_arrives((node, session, event))
+
+    def _peer_message_decoded(self, decoded: tuple[Node, PeerMessage]) -> None:
+        node, event = decoded
+        if event.node in node.connected:
+            self._runtime.post(node, event)
 
     def send_to_peer(self, node: Node, other: Node, message: BetweenNodes) -> None:
         """Send one message to a peer, subject to faults."""
@@ -115,6 +124,7 @@ class ControlPlane:
         session = node.session
         data = encode(message)
         self._trace.message(node.name, data, 1)
+        self._runtime.cpus[node.name].charge("messages")
         if session is None:
             return
         if self._runtime.strict:
@@ -141,6 +151,10 @@ class ControlPlane:
                 raise SimulationFailed(f"{node.name} registered without a lease that it uses")
 
     def _message_to_tracker_arrives(self, arrived: tuple[Host, MessageReceived]) -> None:
+        cpu = self._runtime.cpus[arrived[0].name]
+        cpu.run("messages", self._message_to_tracker_decoded, arrived)
+
+    def _message_to_tracker_decoded(self, arrived: tuple[Host, MessageReceived]) -> None:
         host, sent = arrived
         if sent.session in host.sessions:
             self._runtime.dispatch_tracker(host, sent)
@@ -150,6 +164,7 @@ class ControlPlane:
     ) -> None:
         data = encode(message)
         self._trace.message(host.name, data, 1)
+        self._runtime.cpus[host.name].charge("messages")
         node = host.sessions.get(session)
         if node is None:
             return
@@ -169,6 +184,10 @@ class ControlPlane:
         self._wires.send(host.name, node.name, self._message_from_tracker_arrives, arriving)
 
     def _message_from_tracker_arrives(self, arrived: tuple[Node, int | None, NodeEvent]) -> None:
+        cpu = self._runtime.cpus[arrived[0].name]
+        cpu.run("messages", self._message_from_tracker_decoded, arrived)
+
+    def _message_from_tracker_decoded(self, arrived: tuple[Node, int | None, NodeEvent]) -> None:
         node, session, sent = arrived
         if node.session == session:
             if isinstance(sent, TrackerMessage) and isinstance(sent.message, Renewed):

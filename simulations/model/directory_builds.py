@@ -297,7 +297,9 @@ class Build:
         if download is not None:
             download.unpacking += 1
             at_s = self._runtime.engine.now_s + self._builds.unpack_s
-            self._runtime.engine.at(at_s, partial(self._pack_unpacked, download), member)
+            cpu = self._runtime.cpus[self._node.name]
+            unpack = partial(cpu.unpack, download.segments[member].pack_files)
+            self._runtime.engine.at(at_s, unpack, partial(self._pack_unpacked, download, member))
 
     def _pack_unpacked(self, download: _Download, member: int) -> None:
         if not self._is_running:

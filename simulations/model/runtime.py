@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from simulations.engine.event_queue import Engine, SimulationFailed
 from simulations.engine.network import Network
+from simulations.model.cpus import Cpu
 from simulations.model.disks import content_digests
 from simulations.model.file_server import FileServer, FileServerSettings
 from simulations.model.nodes import Node
@@ -58,6 +59,8 @@ class Runtime:
         ]
         self.nodes = {node.name: node for node in self.node_list}
         self.tracker = TrackerHost(settings)
+        hosts = [*self.nodes, self.tracker.name]
+        self.cpus = {name: Cpu(self.engine, settings.cpu_cost) for name in hosts}
         self.versions: dict[bytes, FileVersion] = {}
         self.wires = Wires(self.engine, settings.latency_s)
         self._until_check = settings.check_every

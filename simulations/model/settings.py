@@ -31,6 +31,7 @@ class ClusterSettings:
     * ``rack_nodes``, ``rack_rate``: nodes per rack (0 for no racks), and the rate of its links.
     * ``rack_labels``: daemons know their rack.
     * ``stall_s``: the setting ``get.stall``.
+    * ``cpu_cost``: the factor for the CPU times in ``cpus.py``; 0 for none.
     """
 
     nodes: int
@@ -56,6 +57,7 @@ class ClusterSettings:
     rack_rate: float = math.inf
     rack_labels: bool = True
     stall_s: float = 5.0
+    cpu_cost: float = 0.0
 
     def chunk_size_for(self, size_bytes: int) -> int:
         """The chunk size for a file of this size."""

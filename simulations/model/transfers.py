@@ -283,7 +283,10 @@ class Transfers:
         now_s = self._engine.now_s
         fetch.deadline_s += now_s - fetch.requested_s
         self.fetches[fetch.node][fetch] = None
-        self._engine.at(max(now_s, fetch.requested_s + self.round_trip_s), self.begins, fetch)
+        self._engine.at(max(now_s, fetch.requested_s + self.round_trip_s), self._reaches, fetch)
+
+    def _reaches(self, fetch: Transfer) -> None:
+        self.runtime.cpus[fetch.source.name].run("requests", self.begins, fetch)
 
     def begins(self, fetch: Transfer) -> None:
         """The request has reached its source, and the first byte is due at the receiver."""
@@ -456,7 +459,8 @@ class Transfers:
         if isinstance(fetch, Fetch) and delay_s:
             self.runtime.after(delay_s, node, *events, version_id=version_ids[0])
         elif isinstance(fetch, Fetch):
-            self.runtime.complete((node, fetch.incarnation, version_ids[0], events))
+            completion = (node, fetch.incarnation, version_ids[0], events)
+            self.runtime.cpus[node.name].run("requests", self.runtime.complete, completion)
         else:
             ended = (node, fetch.incarnation, version_ids, events[0])
             self._engine.at(self._engine.now_s + delay_s, self._files_ended, ended)

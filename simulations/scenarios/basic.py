@@ -6,7 +6,7 @@ A scenario builds a cluster, runs it and measures it. Its result depends only on
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from random import Random
 from typing import TypeAlias
 
@@ -87,6 +87,8 @@ class Result:
     observed: Observed
     elections: int = 0
     meeting_operations: float = 0.0
+    daemon_cpu_s: dict[str, float] = field(default_factory=dict)
+    tracker_cpu_s: float = 0.0
 
     def as_json(self) -> dict[str, object]:
         """Plain data for ``--json``."""
@@ -254,6 +256,7 @@ class Crowd:
         observed = self._observe(counted)
         times_s = observed.answered_s
         copied_s = [each.done_s for each in cluster.writers.copied if each.done_s is not None]
+        busiest = max((cluster.cpus[name] for name in cluster.nodes), key=lambda cpu: cpu.total_s)
         return Result(
             scenario=self.scenario,
             seed=settings.seed,
@@ -284,4 +287,6 @@ class Crowd:
             into_racks=self._into_racks(),
             last_copy_s=max((each - CROWD_AT_S for each in copied_s), default=0.0),
             observed=observed,
+            daemon_cpu_s={kind: used_s for kind, used_s in busiest.used_s.items() if used_s},
+            tracker_cpu_s=cluster.cpus[cluster.tracker.name].total_s,
         )
