@@ -126,7 +126,7 @@ BUGS = (
     PlantedBug(
         "rare chunks are not announced",
         "core.node.swarming.download:Download._hold",
-        "self._fresh |= bit",
+        "self._announcer.add(bit, urgent=is_only_holder)",
         "pass",
     ),
     PlantedBug(

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, chunks_in, range_mask
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, chunks_in, mask_of, range_mask
 
 # Eight simulated nodes reach 0.82 of the link rate with 40 chunks, and 0.94 with 160. A file has
 # more, but a part costs a copy in memory and a check of the source.
@@ -103,6 +103,10 @@ class GroupLayout(ChunkLayout):
         """``chunks_of`` as a bit mask."""
         chunks = self.chunks_of(member)
         return range_mask(chunks.start, len(chunks))
+
+    def last_chunks(self) -> int:
+        """The mask of the chunks in which a member ends."""
+        return mask_of(self.chunk_at(end - 1) for end in self.offsets[1:])
 
     def spans(self, first: int, count: int = 1) -> list[Span]:
         """The bytes of ``count`` chunks from ``first`` on, member by member."""

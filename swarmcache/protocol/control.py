@@ -244,7 +244,8 @@ class Join(Message, tag="join"):
     """The node wants this file version, and already has the chunks ``held``.
 
     ``can_read``: it has an open file descriptor of the source. ``chunk_size_bytes`` is a proposal:
-    the first member decides, and ``Joined`` has the result. ``packs``: it is a group of packs.
+    the first member decides, and ``Joined`` has the result. ``pack_ends``: if it is a group of
+    packs, the last chunk of each.
     """
 
     version_id: VersionId
@@ -254,7 +255,7 @@ class Join(Message, tag="join"):
     chunk_size_bytes: Positive
     held: Mask = b""
     can_read: bool = True
-    packs: bool | msgspec.UnsetType = msgspec.UNSET
+    pack_ends: Mask | msgspec.UnsetType = msgspec.UNSET
 
 
 class Leave(Message, tag="leave"):
@@ -275,12 +276,16 @@ class Replicas(Message, tag="replicas"):
 
 
 class RangeRead(Message, tag="range_read"):
-    """The leased range was read and hashed, and is being served. Ends the lease."""
+    """The leased range was read and hashed, and is being served. Ends the lease.
+
+    ``run_bytes``: the shortest run that is worth a request on the node's link, if several chunks.
+    """
 
     lease_id: Count
     version_id: VersionId
     read_bytes: Count
     elapsed_s: float
+    run_bytes: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 class RangeFailed(Message, tag="range_failed"):

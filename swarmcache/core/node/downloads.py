@@ -9,8 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from msgspec import UNSET
-
 from swarmcache.chunks import mask_to_bytes
 from swarmcache.core.groups import BaseGroup, PackGroup, nominal_size_bytes
 from swarmcache.core.node import events as ev
@@ -192,7 +190,7 @@ class Downloads:
         self, version_id: bytes, download: Download, now_s: float, effects: list[NodeEffect]
     ) -> None:
         layout = download.layout
-        download.set_rate(self.flights.rate.bytes_per_s)
+        download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted))
         buffer_bytes = min(download.run_length * layout.chunk_size_bytes, layout.size_bytes)
         capacity = self.flights.capacity(buffer_bytes)
         requests = download.requests(now_s, capacity)
@@ -345,8 +343,9 @@ class Downloads:
                 fetching.chunk_size_bytes,
                 mask_to_bytes(fetching.download.held),
                 self.can_read(fetching),
-                packs=isinstance(fetching.version, PackGroup) or UNSET,
             )
+            if isinstance(fetching.version, PackGroup):
+                join.pack_ends = mask_to_bytes(fetching.version.layout.last_chunks())
             self._session.send(join, effects)
 
     def join_again(self, version_id: bytes, effects: list[NodeEffect]) -> None:

@@ -11,6 +11,7 @@ from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.small_files import SmallFiles
+from swarmcache.core.node.swarming.runs import shortest_run_bytes
 from swarmcache.core.node.swarms import Swarms
 from swarmcache.core.node.writes import Writes
 from swarmcache.protocol import control
@@ -113,6 +114,9 @@ class LeasedReads:
                 self._session.send(cancelled, effects)
             elif isinstance(event, ev.RangeReadDone):
                 done = control.RangeRead(lease_id, version_id, event.read_bytes, event.elapsed_s)
+                run_bytes = shortest_run_bytes(self._downloads.flights.rate.bytes_per_s)
+                if fetching is not None and run_bytes >= 2 * fetching.chunk_size_bytes:
+                    done.run_bytes = run_bytes
                 self._session.send(done, effects)
             else:
                 held = b"" if event.source_changed else self._held_of(lease)

@@ -247,7 +247,7 @@ class Grants:
                 last_resort.append(name)
         if not others_read:
             yield from last_resort
-        elif swarm.packs and not any_idle:
+        elif swarm.pack_ends and not any_idle:
             yield from sorted(busy, key=lambda name: swarm.members[name].reading)
 
     def _can_read(self, member: Member, name: str, now_s: float) -> bool:
@@ -287,6 +287,7 @@ class Grants:
         name = node.address.node
         if swarm is not None and name in swarm.members:
             swarm.members[name].failures = 0
+            swarm.run_bytes = message.run_bytes or swarm.run_bytes
             if fast:
                 swarm.order.remove(name)
                 swarm.order.insert(0, name)

@@ -3,7 +3,7 @@
 A small swarm is a full mesh. In a large one a new member gets random neighbours. If its rack is
 known, most are in that rack and a few in others: biased neighbour selection keeps swarms as fast
 and most traffic local (Bindal et al., ICDCS 2006). A member without a rack label is alone in its
-rack.
+rack. It uses only a part of its limit, and keeps the rest in reserve for when it stalls.
 
 Invariants: the neighbour relation is symmetric and irreflexive; ``racks`` lists each labelled
 member under its label.
@@ -11,15 +11,20 @@ member under its label.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from itertools import chain
 from random import Random
 
 # A new member gets ``peers_max / FAR_PART`` neighbours in other racks. Four simulated racks of 16
 # nodes did equally well with 2, 4 and 8 of 40: efficiency 0.81, 0.81 and 0.80, and 1.03 copies into
 # each rack. A larger number tolerates more failures.
 FAR_PART = 10
+# The part of ``peers_max`` that a member without a rack label uses. With 24 instead of 40, a crowd
+# of 32 has 40 % fewer connections and finishes 1 % later. A rack needs the rest for its full mesh.
+ACTIVE_PART = 0.6
 
 
 @dataclass(slots=True)
@@ -37,6 +42,7 @@ class Neighbourhood:
     def __init__(self, rng: Random, peers_max: int) -> None:
         self._rng = rng
         self._peers_max = peers_max
+        self._active_max = math.ceil(ACTIVE_PART * peers_max)
         self._some = -(-peers_max // 4)
         self._few = -(-peers_max // FAR_PART)
         self._positions: dict[str, Position] = {}
@@ -86,27 +92,31 @@ class Neighbourhood:
     def lacks(self, name: str) -> bool:
         """Whether a member of a large swarm has too few neighbours, in total or in other racks."""
         position = self._positions[name]
-        some = self._peers_max // 4
+        some = self._limit(position) // 4
         if len(self._positions) <= some:
             return False
         few_far = position.far < min(self._few, len(self._positions) - self._rack_size(position))
         return len(position.neighbours) < some or few_far
 
-    def choose(self, name: str, members: Sequence[str]) -> list[str]:
+    def choose(self, name: str, members: Sequence[str], familiar: Iterable[str] = ()) -> list[str]:
         """Choose new neighbours for ``name`` among ``members``, the whole swarm.
+
+        The ``familiar`` nodes come first, because it probably has connections to them.
 
         Existing members must keep spare capacity for later ones, or the graph would split into
         components. With a quarter of the limit per new member, a member is full only when the swarm
         has grown twentyfold (e cubed) since it joined.
         """
         position = self._positions[name]
-        if len(members) - 1 <= self._peers_max // 2:
-            return self._pick(name, members, self._peers_max - len(position.neighbours))
+        limit = self._limit(position)
+        if len(members) - 1 <= limit // 2:
+            return self._pick(name, members, limit - len(position.neighbours))
         near = self._choose_near(name, position)
-        far = self._some - len(position.neighbours) - len(near)
+        far = -(-limit // 4) - len(position.neighbours) - len(near)
         if position.rack in self._racks and len(self._racks[position.rack]) > 1:
             far = max(far, self._few - position.far)
-        drawn = self._drawn(members, 8 * self._peers_max)
+        present = (other for other in familiar if other in self._positions)
+        drawn = chain(present, self._drawn(members, 8 * self._peers_max))
         others = (other for other in drawn if self._are_far(position, self._positions[other]))
         return near + self._pick(name, others, max(far, 0))
 
@@ -139,11 +149,15 @@ class Neighbourhood:
         """A member with a rack label reserves capacity both for its own rack and for others."""
         known = len(position.neighbours)
         if not position.rack or known >= self._peers_max:
-            return known < self._peers_max
+            return known < self._limit(position)
         if not self._are_far(position, other):
             return known - position.far < self._peers_max - self._few
         alone = self._rack_size(position) == 1
         return position.far < self._peers_max - (self._some if alone else self._peers_max // 2)
+
+    def _limit(self, position: Position) -> int:
+        """The most neighbours of a member that has not stalled."""
+        return self._peers_max if position.rack else self._active_max
 
     def _rack_size(self, position: Position) -> int:
         return len(self._racks[position.rack]) if position.rack else 1

@@ -74,6 +74,7 @@ class Node:
     hung: tuple[str, ...] = ()
     serves_groups: bool = False
     serves_pack_groups: bool = False
+    familiar: dict[str, None] = field(default_factory=dict)  # its neighbours, the latest last
 
     def __str__(self) -> str:
         return f"{self.address.name or 'an unnamed host'} ({self.remote})"
@@ -83,6 +84,13 @@ class Node:
         progress = self.progress or {}
         reports_all = self.version and len(progress) < PROGRESS_MAX
         return progress.get(version_id, 0 if reports_all else None)
+
+    def met(self, other: str, remembered_max: int) -> None:
+        """It has been introduced to another node, in any swarm."""
+        self.familiar.pop(other, None)
+        self.familiar[other] = None
+        if len(self.familiar) > remembered_max:
+            del self.familiar[next(iter(self.familiar))]
 
     def is_back(self, former: Node) -> bool:
         """Take over the history of ``former``. Returns whether this incarnation was registered

@@ -68,7 +68,7 @@ class TrackerPackGroups:
     ) -> PacksDivided:
         """The groups in which the node ``own`` gets these packs.
 
-        ``new``: the tracker is in its grace period, in which holders may still announce them.
+        ``new``: the tracker has just started, so holders may still announce them.
         """
         self._expire(now_s)
         places = {pack_id: place for place, pack_id in enumerate(message.version_ids)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarmcache.chunks import full_mask
 from swarmcache.core.tracker.swarms import Swarm
 
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
@@ -10,6 +11,7 @@ RANGE_S = 0.5
 # A lease costs several milliseconds of messages and threads, and its chunks travel in short runs if
 # it has few. Readers may finish this much apart.
 RANGE_MIN_S = 0.1
+RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a run
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
 PACK_RANGE_MAX_BYTES = 4 << 20  # it is in its reader's memory until it is unpacked
 
@@ -25,11 +27,19 @@ def choose_range(
     gaps = ~(unread >> first)
     consecutive = (gaps & -gaps).bit_length() - 1
 
-    if swarm.packs:
+    if swarm.pack_ends:
         count = _count_of_packs(swarm, unread.bit_count(), bytes_per_s, slots)
     else:
         count = _count_of_files(swarm, unread.bit_count(), bytes_per_s, slots, downloads)
-    return first, min(count, consecutive)
+
+    # What is read in small ranges travels in short runs through the whole swarm, which costs every
+    # node. That happens where the links are much faster than the readers.
+    run_bytes = min(swarm.run_bytes, bytes_per_s * RANGE_MAX_S)
+    count = max(count, int(run_bytes / swarm.layout.chunk_size_bytes))
+    count = min(count, consecutive)
+
+    up_to_a_pack_end = (swarm.pack_ends >> first & full_mask(count)).bit_length()
+    return first, up_to_a_pack_end or count
 
 
 def _count_of_files(

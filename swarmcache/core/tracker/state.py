@@ -92,6 +92,8 @@ class TrackerState:
         )
         self._groups = TrackerGroups(self._nodes, self._replicas, self._swarms)
         self._pack_groups = TrackerPackGroups(self._groups, self._replicas, self._swarms)
+        # After a restart, the holders need this long to reconnect and announce their packs.
+        self._holders_known_s = now_s if away_s is None else now_s + LEASE_S
         self._writes = TrackerWrites(self._servers.ledger)
         self._scans = TrackerScans(self._replicas.holders, self._nodes.send)
         parts = (self._servers, self._nodes, self._swarms, self._writes, self._scans)
@@ -244,8 +246,10 @@ class TrackerState:
                 held_by = self._groups.answer(own, message, now_s, effects, new=new)
                 effects.append(ev.SendMessage(session, held_by))
             case control.DividePacks():
-                own, new = node.address.node, self._handover.holding
-                divided = self._pack_groups.divide(own, message, now_s, effects, new=new)
+                new = self._handover.holding or now_s < self._holders_known_s
+                divided = self._pack_groups.divide(
+                    node.address.node, message, now_s, effects, new=new
+                )
                 effects.append(ev.SendMessage(session, divided))
             case control.PauseReading():
                 swarm = self._swarms.pause_reading(node.address.node, message)

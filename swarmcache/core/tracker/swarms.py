@@ -117,7 +117,8 @@ class Swarm:
     ``users``: the users that want it; it is read on the turn of any of them. ``order``: the
     members, next reader first. ``reread``: the chunks that were leased to a stranded member;
     ``reread_s``: when that set last grew. ``deferred``: a group is to bring the file, so it is not
-    read yet; see ``groups.py``. ``packs``: it is a group of packs.
+    read yet; see ``groups.py``. ``pack_ends``: see ``Join``. ``run_bytes``: from the last
+    ``RangeRead`` that had it.
     """
 
     version_id: bytes
@@ -134,7 +135,8 @@ class Swarm:
     reread: int = 0
     reread_s: float = -math.inf
     deferred: bool = False
-    packs: bool = False
+    pack_ends: int = 0
+    run_bytes: int = 0
 
     @property
     def needs_slot(self) -> bool:
@@ -235,7 +237,7 @@ class TrackerSwarms:
         neighbourhood = Neighbourhood(self._rng, self._peers_max)
         users = {message.user: None}
         swarm = Swarm(version_id, message.file_server, users, layout, unread, neighbourhood)
-        swarm.packs = message.packs is True
+        swarm.pack_ends = mask_from_bytes(message.pack_ends or b"")
         self._swarms[version_id] = swarm
         chosen = sorted(self._holders(version_id))
         if len(chosen) > self._peers_max // 2:
@@ -315,7 +317,8 @@ class TrackerSwarms:
     ) -> None:
         """Give a member new neighbours, and notify both sides of each pair, new or existing."""
         known = [] if only_new else sorted(swarm.neighbourhood.of(name))
-        chosen = known + swarm.neighbourhood.choose(name, swarm.order)
+        familiar = reversed(self._nodes[name].familiar)
+        chosen = known + swarm.neighbourhood.choose(name, swarm.order, familiar)
         for other in chosen:
             self._link(swarm, name, other, effects)
         addresses = [self._nodes[other].address for other in chosen]
@@ -327,6 +330,8 @@ class TrackerSwarms:
     def _link(self, swarm: Swarm, name: str, other: str, effects: list[TrackerEffect]) -> None:
         """Make two members neighbours, and notify ``other``."""
         swarm.neighbourhood.link(name, other)
+        self._nodes[name].met(other, self._peers_max)
+        self._nodes[other].met(name, self._peers_max)
         address = self._nodes[name].address
         peers = Peers(swarm.version_id, [address], swarm.layout.chunk_size_bytes)
         self._nodes.send(other, peers, effects)

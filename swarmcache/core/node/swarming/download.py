@@ -1,6 +1,7 @@
 """BitTorrent-style chunk scheduling for one download: requests to peers, and announcements.
 
 ``downloads.py`` feeds in the events and returns the resulting messages as effects.
+``announcer.py`` times the announcements.
 
 A chunk is missing, in flight (requested from one or more peers), being read (in a range leased to
 this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a run of
@@ -8,8 +9,7 @@ chunks (``runs.py``), is named by the first of them, and succeeds or fails as a 
 
 If racks are configured, each chunk should enter a rack once. Peers in other racks are asked only
 for chunks that no neighbour in this rack has or is fetching (``rack_view.py``); these are the
-rarest, so they come first. A new chunk is first announced to one peer of each other rack,
-round-robin, so that the peers there need not agree on which of them fetches it.
+rarest, so they come first.
 
 A *retry* is a request to a peer whose last one failed, and will probably time out too. So that it
 does not delay the other peers, they get one more stream meanwhile, and it may be hedged at once.
@@ -25,7 +25,6 @@ import heapq
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from random import Random
 
 from swarmcache.chunks import (
@@ -37,13 +36,16 @@ from swarmcache.chunks import (
     range_mask,
 )
 from swarmcache.core.node.events import FetchChunk, SendToPeer
+from swarmcache.core.node.swarming.announcer import Announcer
 from swarmcache.core.node.swarming.chunk_picker import ChunkPicker
 from swarmcache.core.node.swarming.open_members import open_members_of
+from swarmcache.core.node.swarming.peer_view import ALL, PeerView
 from swarmcache.core.node.swarming.rack_view import RackView
 from swarmcache.core.node.swarming.runs import (
     RUN_MAX_BYTES,
     RUN_MAX_S,
     run_around,
+    run_bytes,
     run_length,
     smooth,
 )
@@ -52,22 +54,6 @@ from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
 # The peer that has just delivered is preferred, unless it is this many times slower than average.
 SLOW_FACTOR = 2.0
-# Announcements are batched for up to this long, which limits a download to 200 messages per second
-# and neighbour.
-ANNOUNCE_INTERVAL_S = 0.005
-# A chunk that this many neighbours have is *common*, and its announcement is delayed: one more
-# source matters little, and many neighbours soon have it and need no announcement. This saves half
-# of the messages in a large swarm. The last of 300 simulated nodes finishes 1 % later (3 % with a
-# delay of 0.5 s).
-COMMON_HOLDERS = 3
-# With this few neighbours, one holder makes a chunk common, since it can serve them all. Measured
-# with eight nodes at 200 Mbit/s: 30 % fewer messages and 14 % less CPU time in the daemons.
-FEW_NEIGHBOURS_MAX = 8
-# A common chunk is announced with the next urgent one, or after this many typical chunk times, up
-# to the limit. A fixed 0.1 s is three times the transfer time of a 4 MiB file: with it, the last of
-# eight nodes at 1 Gbit/s finishes after 150 ms instead of 94 ms.
-COMMON_FACTOR = 1.5
-COMMON_INTERVAL_S = 0.1
 # Hedged requests: when nothing else is left to request, a request that has taken this many typical
 # chunk times is repeated at another peer.
 HEDGE_FACTOR = 3.0
@@ -88,50 +74,6 @@ FAILURE_BACKOFF_S = 1.0
 FAILURE_BACKOFF_MAX_S = 30.0
 # The digest of a chunk that no neighbour has announced.
 UNKNOWN = b""
-ALL = -1  # the mask of all chunks
-
-
-@dataclass(slots=True)
-class PeerView:
-    """A download's view of one neighbour.
-
-    * ``mask``: the chunks that it has announced. ``complete``: it has all. ``runs``: it serves
-      runs, which daemons up to 0.3.0 do not.
-    * ``announced``: the chunks announced to it. ``turns``: the chunks that are announced to it
-      without delay; the peers of another rack share them round-robin.
-    * ``source``: it is not distrusted. ``near``: it is in this node's rack.
-    * ``busy``: it had no free upload slot when it was added. ``busy_backoff_s``: the current
-      backoff from a busy peer; 0 once it delivers.
-    * ``streams``: the streams to it, each with up to ``depth`` requests. ``service_s``: a stream's
-      smoothed time per chunk. ``turnaround_s``: smoothed too; see ``streams.py``.
-    * ``responsive``: it replied to the last request that ended. ``error``: why requests have been
-      failing since ``failing_since_s``; empty if they are not.
-    """
-
-    address: NodeAddress
-    mask: int = 0
-    announced: int = 0
-    complete: bool = False
-    runs: bool = False
-    source: bool = True
-    busy: bool = False
-    streams: int = 0
-    depth: int = 1
-    turnaround_s: float = 0.0
-    near: bool = False
-    turns: int = ALL
-    service_s: float = 0.0
-    failures: int = 0
-    busy_backoff_s: float = 0.0
-    not_before_s: float = 0.0
-    responsive: bool = False
-    error: str = ""
-    failing_since_s: float = 0.0
-
-    def replied(self) -> None:
-        """The peer has replied to a chunk request, with or without the chunk."""
-        self.responsive = True
-        self.error = ""
 
 
 class Download:
@@ -181,13 +123,7 @@ class Download:
         self._rack = RackView(rack)
         self._bringing = 0  # requested from other racks, not yet announced in this one
         self._claimed = 0
-        self._fresh = 0
-        self._late = 0
-        self._late_due_s = math.inf
-        self._turns_taken = False
-        self._common = 0
-        self._announced_s = -math.inf
-        self._common_since_s = math.inf
+        self._announcer = Announcer(self.peers, rng)
         self._service_s = 0.0  # a stream's time per chunk
         self._request_s = 0.0  # and per request
         self._backoff_ends_s: list[float] = []
@@ -243,7 +179,7 @@ class Download:
             )
             self._take_turns(address.rack)
             self._neighbours_most = max(self._neighbours_most, len(self.peers))
-        self.peers[address.node].announced = told = self.held & ~self._fresh
+        self.peers[address.node].announced = told = self.held & ~self._announcer.fresh
         haves = self._haves(told)
         haves[0].again, haves[0].first = again, is_new
         return [SendToPeer(address.node, have) for have in haves]
@@ -451,10 +387,14 @@ class Download:
 
     # --- scheduling -------------------------------------------------------------------------------
 
-    def set_rate(self, bytes_per_s: float) -> None:
-        """Size the following runs for the rate at which this node receives."""
-        size_bytes = self.layout.chunk_size_bytes
-        self.run_length = run_length(bytes_per_s, size_bytes, small_swarm=self._is_small)
+    def set_rate(self, bytes_per_s: float, downloads: int) -> None:
+        """Size the following runs for the rate at which this node receives.
+
+        Its other ``downloads`` count as further work of this size.
+        """
+        work_bytes = self.layout.size_bytes * downloads
+        size_bytes = run_bytes(bytes_per_s, work_bytes, self._neighbours_most)
+        self.run_length = run_length(size_bytes, self.layout.chunk_size_bytes)
 
     def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
         """The requests to send now: the first of up to ``streams_max`` new streams, then those that
@@ -472,60 +412,24 @@ class Download:
         return requests
 
     def announcements(self, now_s: float) -> list[SendToPeer]:
-        """Announce the chunks that have arrived since the last call to the neighbours that lack
-        them."""
-        if self._common and now_s >= self._common_due_s(now_s):
-            self._fresh |= self._common
-            self._common = 0
-            self._common_since_s = math.inf
+        """The announcements to send now. At an infinite time, all that are left."""
         messages = self._claims() if self._bringing != self._claimed else []
-        fresh, late = self._due(now_s)
-        if not fresh | late:
+        announcer = self._announcer
+        if now_s < announcer.wake_at_s():
             return messages
-        haves: dict[int, list[Have]] = {}
-        random = self._rng.random
-        # Random order, or the oldest neighbours would fill each other's upload slots.
-        lacking = []
-        for node, peer in self.peers.items():
-            unknown = ~(peer.mask | peer.announced)
-            mask = (fresh & peer.turns | (0 if peer.near else late)) & unknown
-            if mask:  # delayed chunks can ride along in this message
-                mask |= self._common & peer.turns & unknown
-                peer.announced |= mask
-                lacking.append((random(), node, mask))
-        lacking.sort()
-        for _, node, mask in lacking:
-            if mask not in haves:
-                haves[mask] = self._haves(mask)
-            for have in haves[mask]:
-                messages.append(SendToPeer(node, have))
-        return messages
 
-    def _due(self, now_s: float) -> tuple[int, int]:
-        """The chunks to announce now: new ones, and those not yet announced to every peer in other
-        racks."""
-        late_is_due = self._late and now_s >= self._late_due_s
-        if not (self._fresh or late_is_due) or now_s < self._announced_s + ANNOUNCE_INTERVAL_S:
-            return 0, 0
-        self._announced_s = now_s
-        fresh, self._fresh = self._fresh, 0
-        self._bringing &= ~fresh  # announced chunks are no longer incoming
-        self._claimed &= ~fresh
-        if self._turns_taken:
-            if not self._late:
-                self._late_due_s = now_s + COMMON_INTERVAL_S
-            self._late |= fresh
-        late = self._late if now_s >= self._late_due_s else 0
-        self._late ^= late
-        return fresh, late
+        self._bringing &= ~announcer.fresh  # announced chunks are no longer incoming
+        self._claimed &= ~announcer.fresh
+        haves: dict[int, list[Have]] = {}
+        for peer, chunks in announcer.take_round(self.held, self._request_s, now_s):
+            if chunks not in haves:
+                haves[chunks] = self._haves(chunks)
+            messages += [SendToPeer(peer.address.node, have) for have in haves[chunks]]
+        return messages
 
     def wake_at_s(self, now_s: float) -> float | None:
         """When ``requests`` or ``announcements`` may have something new without any event."""
-        at_s = self._common_due_s(now_s) if self._common else math.inf
-        if self._late:
-            at_s = min(at_s, max(self._late_due_s, self._announced_s + ANNOUNCE_INTERVAL_S))
-        if self._fresh:
-            at_s = min(at_s, self._announced_s + ANNOUNCE_INTERVAL_S)
+        at_s = self._announcer.wake_at_s()
         if self._rack:
             self._rack.coming(now_s)
             at_s = min(at_s, self._rack.wake_at_s() or math.inf)
@@ -544,11 +448,6 @@ class Download:
         return None if at_s == math.inf else at_s
 
     # --- internals --------------------------------------------------------------------------------
-
-    @property
-    def _is_small(self) -> bool:
-        """Whether the swarm has had few neighbours throughout."""
-        return self._neighbours_most <= FEW_NEIGHBOURS_MAX
 
     @property
     def _streams_max(self) -> int:
@@ -575,24 +474,8 @@ class Download:
         return [SendToPeer(node, have) for node, peer in self.peers.items() if peer.near]
 
     def _take_turns(self, rack: str) -> None:
-        """Divide the chunks among the neighbours in another rack, so that only one of them fetches
-        each. The others get the announcement a little later, in case it does not."""
-        if not rack or rack == self._rack.label:
-            return
-        others = sorted(node for node, peer in self.peers.items() if peer.address.rack == rack)
-        # One bit in every group of len(others) bits: all ones, divided by one group of ones.
-        groups = -(-self.chunk_count // max(len(others), 1))
-        every = ((1 << len(others) * groups) - 1) // ((1 << len(others)) - 1) if others else 0
-        for turn, node in enumerate(others):
-            self.peers[node].turns = every << turn if len(others) > 1 else ALL
-        self._turns_taken = any(peer.turns != ALL for peer in self.peers.values())
-
-    def _common_due_s(self, now_s: float) -> float:
-        """When the common chunks are due to be announced, counted from the first of them."""
-        if self._common_since_s == math.inf:
-            self._common_since_s = now_s
-        usual_s = COMMON_FACTOR * self._request_s or COMMON_INTERVAL_S
-        return self._common_since_s + min(max(usual_s, ANNOUNCE_INTERVAL_S), COMMON_INTERVAL_S)
+        if rack and rack != self._rack.label:
+            self._announcer.take_turns(rack, self.chunk_count)
 
     def _hold(self, chunk: int) -> None:
         bit = 1 << chunk
@@ -603,18 +486,12 @@ class Download:
         self._reading &= ~bit
         if not self.peers:
             self._bringing &= ~bit  # a new neighbour gets the full list anyway
-        elif self._bringing & bit or not self._is_common(chunk):
-            self._fresh |= bit
         else:
-            self._common |= bit
+            is_only_holder = bool(self._bringing & bit) or not self._picker.holders(chunk)
+            self._announcer.add(bit, urgent=is_only_holder)
         self._picker.forget(chunk)
         if self.open_members is not None:
             self.open_members.arrived(chunk, self.held)
-
-    def _is_common(self, chunk: int) -> bool:
-        """Whether enough neighbours have the chunk to delay its announcement."""
-        enough = 1 if self._is_small else COMMON_HOLDERS
-        return self._picker.holders(chunk) >= enough
 
     def _end_request(self, chunk: int, node: str, now_s: float) -> float:
         """End a request and return its duration. Its chunks are missing again unless they are
@@ -772,13 +649,13 @@ class Download:
         """A slow peer gets shorter runs. One that has failed may have missed a run's deadline.
 
         A short run takes longer per chunk, so a peer that was unlucky once would keep looking
-        slow. Only a large swarm, which many late runs delay, therefore compares its peers.
+        slow. So it may also take its share of ``RUN_MAX_S``, which is less in a large swarm.
         """
         count = self.run_length if peer.runs and not peer.failures else 1
         if count > 1 and peer.service_s:
-            if not self._is_small and peer.service_s > SLOW_FACTOR * self._service_s:
-                count = int(count * self._service_s / peer.service_s)
-            count = min(count, int(RUN_MAX_S / peer.service_s))
+            usual_s = count * self._service_s
+            allowed_s = max(SLOW_FACTOR * usual_s, RUN_MAX_S / self._neighbours_most**2)
+            count = min(count, int(min(allowed_s, RUN_MAX_S) / peer.service_s))
         return max(count, 1)
 
     def _next_hedge(self, now_s: float) -> FetchChunk | None:
@@ -870,7 +747,7 @@ class Download:
             assert not requested & self._run(chunk), "two runs overlap"
             requested |= self._run(chunk)
         assert not self._retried & ~requested, "a retry has no request"
-        known = requested | self._fresh
+        known = requested | self._announcer.fresh
         assert not self._bringing & ~known, (
             "an incoming chunk is neither in flight nor waiting to be announced"
         )

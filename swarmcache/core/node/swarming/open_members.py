@@ -14,6 +14,7 @@ from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import Group, PackGroup
 
 NODE_MAX_BYTES = 128 << 20  # shared equally by the downloads of a node
+UNPACKING_MAX_BYTES = 32 << 20  # of complete packs; enough to keep the disk busy
 # Leases open members whatever the limit. If peers cannot complete them, the group ends at this much
 # above its limit.
 EXCESS_MAX_BYTES = 96 << 20
@@ -33,11 +34,12 @@ class OpenMembers:
         self._stored = 0
         self._open = 0
         self._open_bytes = 0
+        self._unpacking_bytes = 0
         self._begun = 0
 
     @property
     def is_full(self) -> bool:
-        return self._open_bytes >= self.limit_bytes
+        return self._open_bytes >= self.limit_bytes or self._unpacking_bytes >= UNPACKING_MAX_BYTES
 
     @property
     def overflows(self) -> bool:
@@ -46,7 +48,7 @@ class OpenMembers:
     @property
     def waits_for_disk(self) -> bool:
         """A member has arrived and is not stored yet."""
-        return bool(self._complete & ~self._stored)
+        return self._unpacking_bytes > 0
 
     def allowed(self, chunks: int) -> int:
         """Those of these chunks that may be requested."""
@@ -83,6 +85,8 @@ class OpenMembers:
             return
 
         self._complete |= member
+        if not member & self._stored:  # its event may have overtaken that of a chunk
+            self._unpacking_bytes += self._bytes_of(member)
         if not self.unpacks:
             self._store(member)
 
@@ -92,10 +96,14 @@ class OpenMembers:
     def check(self) -> None:
         """Assert that the open members are counted correctly."""
         assert self._open_bytes == self._layout.mask_bytes(self._open), "memory is miscounted"
+        unpacking = self._complete & ~self._stored
+        assert self._unpacking_bytes == self._layout.mask_bytes(unpacking), "packs are miscounted"
         assert not self._open & self._stored, "a stored member is open"
         assert not self._begun & ~self._open & ~self._stored, "a chunk in memory is not counted"
 
     def _store(self, member: int) -> None:
+        if member & self._complete & ~self._stored:
+            self._unpacking_bytes -= self._bytes_of(member)
         self._stored |= member
         self._close(member)
 

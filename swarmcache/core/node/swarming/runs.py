@@ -8,12 +8,16 @@ more the larger it is. On a slow link a run is one chunk.
 
 from __future__ import annotations
 
+from collections import deque
+
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, range_mask
 
-# The time in which the node's link delivers a run. The last node of a large swarm finishes about 70
-# runs after the first, and that of a small one about 5.
-RUN_S = 0.004
-SMALL_SWARM_RUN_S = 0.05
+# The time in which the node's link delivers a run. The shortest bounds the requests per second.
+RUN_SHORT_S = 0.004
+RUN_LONG_S = 0.05
+# In between, a download with n neighbours has this many runs, times n squared. The last node of a
+# swarm finishes about 5 runs after the first with 7 neighbours, and 70 with 25, which is then 3 %.
+RUNS_FACTOR = 4
 # Each stream has a buffer of this size. Python then costs less than hashing.
 RUN_MAX_BYTES = 8 << 20
 # For a peer that is much slower than the link. A stream of a node that is short of CPU time must
@@ -25,6 +29,7 @@ RUN_CHUNKS_MAX = 255  # the count of a request has one byte
 # The throughput is sampled whenever requests have been outstanding for this long.
 SAMPLE_S = 0.01
 BURST_RATE_FIRST_BYTES_PER_S = 25e6  # a slow link, until more is known
+BURST_SAMPLES = 15
 
 
 class RateMeter:
@@ -32,13 +37,14 @@ class RateMeter:
 
     The *throughput* is that from all peers while requests are outstanding. A node that is short of
     CPU time has a low one, and short runs would keep it low. The *burst rate* is that from the
-    first to the last byte of a response. It is averaged geometrically, since a response that was
-    waiting in the socket seems to arrive at any rate.
+    first to the last byte of a response. It is the median of the latest ones, since a response that
+    was waiting in the socket seems to arrive at any rate, and a preempted thread seems slow.
     """
 
     def __init__(self) -> None:
         self._throughput = 0.0
         self._burst_rate = 0.0
+        self._burst_rates = deque([BURST_RATE_FIRST_BYTES_PER_S], BURST_SAMPLES)
         self._busy_since_s = 0.0
         self._busy_s = 0.0
         self._received_bytes = 0
@@ -61,15 +67,30 @@ class RateMeter:
             self._throughput = smooth(self._throughput, self._received_bytes / self._busy_s)
             self._busy_s, self._received_bytes = 0.0, 0
         if received_bytes >= CHUNK_SIZE_MIN_BYTES and receive_s > 0:
-            before = self._burst_rate or BURST_RATE_FIRST_BYTES_PER_S
-            self._burst_rate = before**0.75 * (received_bytes / receive_s) ** 0.25
+            self._burst_rates.append(received_bytes / receive_s)
+            self._burst_rate = sorted(self._burst_rates)[(len(self._burst_rates) - 1) // 2]
 
 
-def run_length(bytes_per_s: float, chunk_size_bytes: int, *, small_swarm: bool) -> int:
-    """The most chunks of a run, for a node that receives at this rate."""
-    run_s = SMALL_SWARM_RUN_S if small_swarm else RUN_S
-    count = int(min(bytes_per_s * run_s, RUN_MAX_BYTES)) // chunk_size_bytes
-    return min(max(count, 1), RUN_CHUNKS_MAX)
+def shortest_run_bytes(bytes_per_s: float) -> int:
+    """The size of a run in a swarm of any size, on a link of this rate."""
+    return int(min(bytes_per_s * RUN_SHORT_S, RUN_MAX_BYTES))
+
+
+def run_bytes(bytes_per_s: float, work_bytes: int, neighbours: int) -> int:
+    """The size of a run, for a node that receives ``work_bytes`` in all at this rate."""
+    harmless_bytes = work_bytes / (RUNS_FACTOR * max(neighbours, 1) ** 2)
+    size_bytes = max(harmless_bytes, shortest_run_bytes(bytes_per_s))
+    return int(min(size_bytes, bytes_per_s * RUN_LONG_S, RUN_MAX_BYTES))
+
+
+def run_length(size_bytes: int, chunk_size_bytes: int) -> int:
+    """The chunks in a run of at most this size.
+
+    A run that one node has cut stays cut for the nodes behind it. With powers of two, nodes of
+    similar rates agree, and the others leave no odd remainders.
+    """
+    count = min(max(size_bytes // chunk_size_bytes, 1), RUN_CHUNKS_MAX)
+    return 1 << (count.bit_length() - 1)
 
 
 def commit_interval_s(peak_bytes_per_s: float) -> float:

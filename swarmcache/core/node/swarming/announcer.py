@@ -1,0 +1,117 @@
+"""Decides when a download announces which chunks to which neighbours.
+
+A node can upload to only a few neighbours at a time. So each run that arrives starts a *round*, in
+which the ``FANOUT`` neighbours that have waited longest hear of everything that is new to them. The
+messages per run thus do not grow with the neighbours. A chunk that no neighbour has is *urgent*,
+and goes to all at once; that happens about once per chunk in the whole swarm.
+
+The neighbours in another rack divide the chunks among them, so that they need not agree on which of
+them fetches one. Each hears of the others' chunks a little later, in case that one does not.
+
+Invariant: a neighbour that lacks a held chunk hears of it within ``DELAY_MAX_S``, or in another
+rack ``OTHER_TURNS_S`` later.
+"""
+
+from __future__ import annotations
+
+import math
+from random import Random
+
+from swarmcache.core.node.swarming.peer_view import ALL, PeerView
+
+FANOUT = 4
+# The least time between two rounds. Runs that arrive meanwhile share the next.
+ANNOUNCE_INTERVAL_S = 0.005
+# Without new runs, rounds go on at this fraction of a request's time: half of their usual rate.
+IDLE_ROUND_FRACTION = 0.5
+DELAY_MAX_S = 0.3  # well below the second after which a neighbour reports chunks as missing
+OTHER_TURNS_S = 0.1
+
+
+class Announcer:
+    """The announcements of one download to its ``peers``. Sets of chunks are bit masks.
+
+    ``fresh``: the chunks that have arrived since the last round.
+    """
+
+    def __init__(self, peers: dict[str, PeerView], rng: Random) -> None:
+        self.fresh = 0
+        self._peers = peers
+        self._rng = rng
+        self._urgent = 0
+        self._round_s = -math.inf
+        self._next_round_s = math.inf  # for the neighbours that the last round has left out
+        self._takes_turns = False
+        self._in_turns = 0  # the chunks of which only one neighbour per other rack hears
+        self._turns_end_s = math.inf
+
+    def add(self, chunks: int, *, urgent: bool) -> None:
+        """These chunks have arrived."""
+        self.fresh |= chunks
+        if urgent:
+            self._urgent |= chunks
+
+    def take_turns(self, rack: str, chunk_count: int) -> None:
+        """Divide the chunks among the neighbours in another rack, round-robin."""
+        others = sorted(node for node, peer in self._peers.items() if peer.address.rack == rack)
+        # One bit in every group of len(others) bits: all ones, divided by one group of ones.
+        groups = -(-chunk_count // max(len(others), 1))
+        every = ((1 << len(others) * groups) - 1) // ((1 << len(others)) - 1) if others else 0
+        for turn, node in enumerate(others):
+            self._peers[node].turns = every << turn if len(others) > 1 else ALL
+        self._takes_turns = any(peer.turns != ALL for peer in self._peers.values())
+
+    def wake_at_s(self) -> float:
+        """When the next round is due; infinite if all neighbours are up to date."""
+        earliest_s = self._round_s + ANNOUNCE_INTERVAL_S
+        if self.fresh:
+            return earliest_s
+        return max(earliest_s, min(self._next_round_s, self._turns_end_s))
+
+    def take_round(self, held: int, request_s: float, now_s: float) -> list[tuple[PeerView, int]]:
+        """The neighbours to tell now, each with its chunks. At an infinite time, all of them.
+
+        ``request_s``: how long a request of this download takes, or 0.
+        """
+        self._advance_turns(now_s)
+        self._round_s = now_s
+        self._next_round_s = math.inf
+
+        chosen: list[tuple[PeerView, int]] = []
+        for since_s, _, peer, chunks in self._waiting(held, now_s):
+            deadline_s = since_s + DELAY_MAX_S
+            if len(chosen) < FANOUT or chunks & self._urgent or now_s >= deadline_s:
+                peer.announced |= chunks
+                peer.waiting_since_s = math.inf
+                chosen.append((peer, chunks))
+            elif self._next_round_s == math.inf:
+                self._next_round_s = min(deadline_s, now_s + IDLE_ROUND_FRACTION * request_s)
+
+        self.fresh = self._urgent = 0
+        return chosen
+
+    def _advance_turns(self, now_s: float) -> None:
+        if self._takes_turns and self.fresh:
+            self._in_turns |= self.fresh
+            self._turns_end_s = min(self._turns_end_s, now_s + OTHER_TURNS_S)
+        if now_s >= self._turns_end_s:
+            self._in_turns = 0
+            self._turns_end_s = math.inf
+
+    def _waiting(self, held: int, now_s: float) -> list[tuple[float, float, PeerView, int]]:
+        """The neighbours that have chunks to hear of, by the time since which they wait.
+
+        Ties are broken at random, or the oldest neighbours would fill each other's upload slots.
+        """
+        waiting = []
+        for peer in self._peers.values():
+            chunks = held & ~(peer.mask | peer.announced)
+            if self._in_turns:
+                chunks &= peer.turns | ~self._in_turns
+            if chunks:
+                peer.waiting_since_s = min(peer.waiting_since_s, now_s)
+                waiting.append((peer.waiting_since_s, self._rng.random(), peer, chunks))
+            else:
+                peer.waiting_since_s = math.inf
+        waiting.sort(key=lambda entry: entry[:2])
+        return waiting
