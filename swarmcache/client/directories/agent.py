@@ -175,6 +175,7 @@ class Agent:
 
         trees = dict.fromkeys(paths, self._root.path)
         exchanges = Exchanges(self._connections, paths, None, on_progress, trees)
+        exchanges.use_full_batches()
         with closing(exchanges):
             for entry, answer in zip(entries, exchanges.run(), strict=True):
                 if not answer.cached:

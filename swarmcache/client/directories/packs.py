@@ -28,6 +28,7 @@ from swarmcache.runtime.buffers import own_buffer
 from swarmcache.runtime.server_stat import refresh_attributes
 
 FILES_PER_TASK = 8
+TASKS_MIN = 8  # a part of a pack may have only a few files, which must not be read in turn
 # A check by listing costs about four calls, and one more per 200 entries of the directory.
 LISTED_FILES_MIN = 6
 LISTED_ENTRIES_PER_FILE_MAX = 16
@@ -67,7 +68,8 @@ def read_pack(
     """
     _wait_until_settled(list(pack.unread.values()))
     group = TaskGroup(workers)
-    for offsets in workers.batches(list(pack.unread), FILES_PER_TASK):
+    files_per_task = min(max(len(pack.unread) // TASKS_MIN, 1), FILES_PER_TASK)
+    for offsets in workers.batches(list(pack.unread), files_per_task):
         group.submit(_read_files, root, pack, offsets, gate, step)
     group.wait()
     _check_unchecked(root, pack, group, gate, step)

@@ -156,6 +156,10 @@ class Exchanges:
         self._busy_since_s: float | None = None  # since when the daemon has refused all requests
         self._resume_at_s: float | None = None  # the end of the pause after such a refusal
 
+    def use_full_batches(self) -> None:
+        """No answer is needed early, so even the first files form one large group."""
+        self._backlog.adapt(scarce=False)
+
     def close(self) -> None:
         """Cancel the requests in flight and close all sources, and report the fallbacks."""
         for each in self._unanswered():  # not ``_forget``: a signal may have interrupted it
