@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 
 from simulations.model.cluster import Cluster
@@ -14,6 +15,9 @@ EVERY = 3  # one seed in so many has this phase
 DURATION_S = 12.0
 # Clients are suspended for less than a grant, until they count as silent, and as hung.
 STALLS_S = (0.0, 0.0, 0.7, 3.3, 4.0, 12.0)
+SECOND_CROWD_AT = 0.7  # of the duration
+UNPACK_TIMES_S = (0.0, 0.02, 1.5)
+DEATHS = ("daemon killed", "power cut")
 FAULT_KINDS = (
     "cut from tracker",
     "cut to tracker",
@@ -71,4 +75,35 @@ def begin(cluster: Cluster, seed: int) -> Faults:
         node, at_s = rng.randrange(len(nodes)), now_s + rng.random()
         cluster.directories.begin_at(at_s, DirectoryJob(nodes[node], 0.01, stall_s=4.0))
         faults.append(Fault(at_s + 0.1, "cut to tracker", node, node, 4.0, 0.0))
+    faults += _add_second_crowd(cluster, rng)
+    cluster.directories.builds.unpack_s = rng.choice(UNPACK_TIMES_S)
     return Faults(cluster, faults)
+
+
+def _add_second_crowd(cluster: Cluster, rng: Random) -> list[Fault]:
+    """Change some packs, and start a job on every node. Returns the deaths during this crowd.
+
+    By then some nodes hold an older version, and others nothing. Half of the jobs come late.
+    """
+    source = cluster.directories.source
+    settings = cluster.settings
+    start_s = cluster.engine.now_s + SECOND_CROWD_AT * DURATION_S
+    transfer_s = min(source.size_bytes / min(settings.file_server_rate, settings.node_rate), 2.0)
+
+    for name in rng.choices(source.names, k=rng.choice((0, 1, 6))):
+        cluster.engine.at(start_s, partial(source.change, name), start_s)
+    for node in cluster.node_list:
+        late_s = rng.choice((0.0, rng.random() * transfer_s))
+        cluster.directories.begin_at(start_s + late_s, DirectoryJob(node, scan_s=0.01))
+
+    victims = rng.sample(range(settings.nodes), rng.choice((0, 1, 2)))
+    return [
+        Fault(
+            start_s + rng.random() * transfer_s,
+            rng.choice(DEATHS),
+            victim,
+            duration_s=1.0,
+            amount=rng.random(),
+        )
+        for victim in victims
+    ]
