@@ -287,7 +287,9 @@ class Build:
         download.ended = True
         if not isinstance(download.version, PackGroup):
             self._runtime.check_replica(self._node, download.version)
-            self._filled(download.indexes[0], download.segments[0])
+            (segment,) = download.segments
+            filled = partial(self._filled, download.indexes[0], segment)
+            self._runtime.cpus[self._node.name].unpack(segment.pack_files, filled)
         elif not download.unpacking:
             self._post(ev.GroupEnded())
 
@@ -313,7 +315,8 @@ class Build:
 
     def _filled(self, index: int, segment: Segment) -> None:
         self._unpacked.add(segment.pack_digest)
-        self._post(ev.SegmentFilled(index))
+        if self._is_running:
+            self._post(ev.SegmentFilled(index))
 
     # --- large files ------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import mmap
 import os
 import re
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.directories import agent, packs
-from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX
+from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
 from swarmcache.errors import SourceChanged
 from tests.integration.directories.test_directories import contents, put
 from tests.support.box import wait_until
@@ -76,8 +77,9 @@ def cluster(tmp_path_factory):
             daemons.start_daemon("a", settings, command=command),
             daemons.start_daemon("b", settings + SMALL_NODE),
         )
+        third = daemons.start_daemon("c", settings)
         with Client(nodes[0].socket) as a, Client(nodes[1].socket) as b:
-            yield SimpleNamespace(top=top, a=a, b=b, nodes=nodes)
+            yield SimpleNamespace(top=top, a=a, b=b, nodes=nodes, third=third)
 
 
 @pytest.fixture
@@ -147,6 +149,46 @@ def test_a_pack_whose_writable_file_was_changed_comes_from_the_file_server(clust
 
     assert (other.from_file_server_bytes, contents(other)) == (8, contents(tree))
     assert cluster.a.get(tree, strict=True).hit
+
+
+def test_a_changed_writable_file_costs_only_its_own_pack_of_a_group(cluster, tree):
+    for number in range(20):
+        put(tree / str(number), MIB)
+    put(tree / "data.mdb", b"data"), put(tree / "lock.mdb", b"lock")
+    Path(cluster.a.get(tree, strict=True), "lock.mdb").write_bytes(b"used")
+
+    with Client(cluster.third.socket) as client:
+        other = client.get(tree, strict=True)
+
+    assert contents(other) == contents(tree)
+    assert 0 < other.from_file_server_bytes <= PACK_MAX_BYTES
+
+
+def test_a_late_node_gets_the_parts_of_a_group_from_a_copy(cluster, tree, monkeypatch):
+    for number in range(40):
+        put(tree / f"{number:02}", 300_000)
+    may_finish, read_file = threading.Event(), packs._read_file
+
+    def read_the_last_late(root, entry, *rest):
+        assert entry.name != b"39" or may_finish.wait(60)
+        return read_file(root, entry, *rest)
+
+    def has_unpacked(node):
+        return Path(f"{node.cache_dir}/{getpass.getuser()}{tree}/00").exists()
+
+    monkeypatch.setattr(packs, "_read_file", read_the_last_late)
+    with ThreadPoolExecutor() as threads, Client(cluster.third.socket) as client:
+        try:
+            first = threads.submit(cluster.a.get, tree, strict=True)
+            wait_until(lambda: has_unpacked(cluster.nodes[0]), 60, "the first pack")
+            late = threads.submit(client.get, tree, strict=True)
+            wait_until(lambda: has_unpacked(cluster.third), 60, "that pack on the late node")
+        finally:
+            may_finish.set()
+        copies = [first.result(), late.result()]
+
+    assert [contents(copy) for copy in copies] == [contents(tree)] * 2
+    assert sum(copy.from_file_server_bytes for copy in copies) == 40 * 300_000
 
 
 def test_a_prefetch_unpacks_the_small_files_also_beside_a_writable_one(cluster, tree):

@@ -1,10 +1,11 @@
 """The layout and the id of a group, on which all nodes must agree."""
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, FileVersion, full_mask
 from swarmcache.core.groups import (
+    MEMBER_CHUNK_BYTES,
     MEMBER_MAX_BYTES,
     Group,
     digests_of_files,
@@ -32,6 +33,18 @@ def test_the_chunks_are_whole_files_and_the_tracker_counts_as_many(sizes_bytes):
         assert layout.length_bytes(chunk) == sum(sizes_bytes[at] for at in members)
         assert layout.length_bytes(chunk) <= CHUNK_SIZE_MAX_BYTES
         assert layout.member_at(layout.offset_bytes(chunk)) == members[0]
+
+
+@settings(max_examples=20)
+@given(st.lists(sizes, min_size=2, max_size=12))
+def test_a_part_of_a_file_is_a_chunk_by_itself_and_fits_the_manifest(sizes_bytes):
+    layout = layout_of_files(sizes_bytes, split=True)
+
+    for chunk in range(layout.chunk_count):
+        spans = layout.spans(chunk)
+        assert 0 < sum(span.size_bytes for span in spans) == layout.length_bytes(chunk) <= 2 * MIB
+        assert len(spans) == 1 or all(span.whole for span in spans)
+        assert spans[0].start_bytes % MEMBER_CHUNK_BYTES == 0
 
 
 def test_ids_chunks_and_digests_are_those_that_other_releases_compute():

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.tracker.neighbourhood import FAR_PART, Neighbourhood
+from swarmcache.core.tracker.neighbourhood import ACTIVE_PART, FAR_PART, Neighbourhood
 
 PEERS_MAX = 40
-# The largest swarm that is a full mesh.
+# The largest swarm that is a full mesh with rack labels.
 SMALL = PEERS_MAX // 2 + 1
 
 LAYOUTS: dict[str, Callable[[int], str]] = {
@@ -78,7 +78,19 @@ def test_graph_is_connected_for_any_rack_layout(layout: str, count: int) -> None
 
     assert bench.reached() == count
     known = [len(bench.neighbourhood.of(name)) for name in bench.members]
-    assert max(known) <= PEERS_MAX and min(known) >= min(count - 1, PEERS_MAX // 4)
+    for name, degree in zip(bench.members, known, strict=True):
+        limit = PEERS_MAX if bench.neighbourhood.rack_of(name) else ACTIVE_PART * PEERS_MAX
+        assert min(count - 1, limit // 4) <= degree <= limit
+
+
+def test_a_member_gets_the_neighbours_that_it_has_in_other_swarms() -> None:
+    bench = Bench()
+    for number in range(100):
+        bench.come(f"n{number:03}", "")
+    bench.neighbourhood.add("new", "")
+    familiar = bench.members[-6:]
+
+    assert bench.neighbourhood.choose("new", bench.members, ["absent", *familiar]) == familiar
 
 
 @pytest.mark.parametrize("layout", ["racks of sixteen", "racks of sixty", "by turns"])

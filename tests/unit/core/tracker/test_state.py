@@ -1106,7 +1106,7 @@ def test_every_member_of_a_big_swarm_is_connected_and_has_many_neighbours() -> N
     edges = graph(bench)
 
     assert connected(edges) == 180
-    assert min(len(others) for others in edges.values()) >= 10
+    assert min(len(others) for others in edges.values()) >= 6
     assert max(len(others) for others in edges.values()) <= 40
 
 

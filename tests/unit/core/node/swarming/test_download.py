@@ -13,9 +13,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from swarmcache.chunks import ChunkLayout, FileVersion, chunks_in, full_mask
 from swarmcache.core.node.events import FetchChunk, SendToPeer
+from swarmcache.core.node.swarming.announcer import ANNOUNCE_INTERVAL_S, OTHER_TURNS_S
 from swarmcache.core.node.swarming.download import (
-    ANNOUNCE_INTERVAL_S,
-    COMMON_INTERVAL_S,
     Download,
 )
 from swarmcache.core.node.swarming.rack_view import COMING_S
@@ -640,54 +639,6 @@ def test_announcements_are_batched_and_skip_peers_that_have_the_chunk() -> None:
     assert len(sent) == len(peers)
 
 
-@pytest.mark.parametrize(("neighbours", "holders"), [(8, 1), (9, 3)])
-def test_the_announcement_of_a_common_chunk_is_delayed(neighbours: int, holders: int) -> None:
-    peers = "abcdefghi"[:neighbours]
-    download = fresh(2, peers=peers)
-    for peer in peers[: holders - 1]:
-        announce(download, peer, 0)
-    for peer in peers[:holders]:
-        announce(download, peer, 1)
-    for peer in peers[6:]:
-        download.remove_peer(peer)  # it still counts towards the peak
-    download.read_begins(0, 2)
-
-    download.chunk_read(0, right(0))
-    assert {chunk for _, chunk in told_chunks(download.announcements(1.0))} == {0}
-    download.chunk_read(1, right(1))
-    assert download.announcements(2.0) == []
-    wake_at_s = download.wake_at_s(2.0)
-    assert wake_at_s == 2.0 + COMMON_INTERVAL_S
-    later = told_chunks(download.announcements(wake_at_s))
-    assert later == Counter((peer, 1) for peer in peers[holders:6])
-
-
-def test_a_delayed_chunk_is_announced_once_with_the_next_urgent_one() -> None:
-    download = fresh(2, peers="abc")
-    announce(download, "a", 0)
-    download.read_begins(0, 2)
-    download.chunk_read(0, right(0))
-    assert download.announcements(1.0) == []
-
-    download.chunk_read(1, right(1))
-
-    sent = download.announcements(1.01)
-    assert told_chunks(sent) == Counter([("a", 1), *((peer, i) for peer in "bc" for i in (0, 1))])
-    assert len(sent) == 3
-    assert download.announcements(2.0) == []
-
-
-def test_the_announcement_delay_shrinks_with_the_chunk_time() -> None:
-    download = fresh(1, peers="abc")
-    announce(download, "a", 0)
-    assert asked(download, 0.0) == [(0, "a")]
-
-    download.chunk_arrived(0, "a", 0.02)
-
-    assert download.announcements(0.04) == []  # the delay starts with the first call
-    assert told_chunks(download.announcements(0.071)) == Counter([("b", 0), ("c", 0)])
-
-
 def test_each_chunk_is_announced_to_a_new_peer_exactly_once() -> None:
     download = fresh(3, peers="a")
     download.read_begins(0, 3)
@@ -832,7 +783,7 @@ def test_one_node_of_another_rack_gets_an_announcement_before_the_others() -> No
     assert Counter(node for node, _ in at_once) == dict(a=12, o=12, x=4, y=4, z=4)
     assert len({chunk for node, chunk in at_once if node in "xyz"}) == 12
     wake_at_s = download.wake_at_s(0.0)
-    assert wake_at_s == COMMON_INTERVAL_S
+    assert wake_at_s == OTHER_TURNS_S
     later = told_chunks(download.announcements(wake_at_s))
     assert {(node, chunk) for node in "xyz" for chunk in range(12)} <= at_once.keys() | later.keys()
     assert not any(node == "a" for node, _ in later)

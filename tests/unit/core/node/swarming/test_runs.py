@@ -14,6 +14,7 @@ from swarmcache.core.node.swarming.runs import (
     RateMeter,
     commit_interval_s,
     run_around,
+    run_bytes,
     run_length,
 )
 from swarmcache.net.chunk_connections import Timeout
@@ -44,12 +45,13 @@ def test_a_run_has_the_chosen_chunk_and_only_candidates(candidates, count_max, d
 
 def test_runs_follow_the_link_and_the_size_of_the_swarm():
     def lengths(bytes_per_s, chunk_size_bytes=CHUNK_SIZE_MIN_BYTES):
-        return [run_length(bytes_per_s, chunk_size_bytes, small_swarm=it) for it in (False, True)]
+        sizes_bytes = [run_bytes(bytes_per_s, 256 << 20, neighbours) for neighbours in (24, 9, 3)]
+        return [run_length(size_bytes, chunk_size_bytes) for size_bytes in sizes_bytes]
 
-    assert lengths(0) == lengths(10e6) == [1, 1]
-    assert lengths(125e6) == [1, 23]
-    assert lengths(12e9) == [RUN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 2
-    assert lengths(12e9, CHUNK_SIZE_MAX_BYTES) == [1, 1]
+    assert lengths(0) == lengths(10e6) == [1, 1, 1]
+    assert lengths(125e6) == [1, 2, 16]
+    assert lengths(12e9) == [RUN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 3
+    assert lengths(12e9, CHUNK_SIZE_MAX_BYTES) == [1, 1, 1]
 
 
 def test_idle_time_does_not_lower_the_rate():
@@ -75,6 +77,14 @@ def test_one_response_that_waited_in_the_socket_hardly_raises_the_rate():
         meter.request_ended(10**6, receive_s, second)
 
     assert meter.bytes_per_s < 4e7
+
+
+def test_a_few_preempted_responses_do_not_lower_the_rate():
+    meter = RateMeter()
+    for second, receive_s in enumerate([0.001] * 10 + [0.5] * 3, 1):
+        meter.request_ended(10**6, receive_s, second)
+
+    assert meter.bytes_per_s == 1e9
 
 
 def test_a_file_arrives_in_whole_runs():
@@ -186,8 +196,8 @@ def test_a_peer_that_has_failed_is_asked_for_single_chunks():
     assert {each.count for each in download.requests(60.0, WINDOW)} == {1}
 
 
-@pytest.mark.parametrize(("neighbours", "count"), [(8, 32), (9, 8)])
-def test_only_a_large_swarm_shortens_the_runs_of_a_slower_peer(neighbours, count):
+@pytest.mark.parametrize(("neighbours", "count"), [(2, 25), (9, 16)])
+def test_a_large_swarm_shortens_the_runs_of_a_slower_peer_more(neighbours, count):
     download = with_runs(200, 1, peers="abcdefghi"[:neighbours])
     for chunk, node, elapsed_s in ((0, "a", 0.0001), (1, "b", 0.02)):
         offer(download, node, [chunk])

@@ -1,0 +1,167 @@
+"""Directories in small simulated clusters. The model checks its invariants."""
+
+import pytest
+
+from simulations.model.directories import DirectoryJob
+from simulations.model.settings import ClusterSettings
+from simulations.model.source_directory import FILES_PER_PACK, SourceDirectory
+from simulations.scenarios.workloads import mixed_directory
+from swarmcache.core.directories import pack_queue
+from swarmcache.core.groups import PackGroup
+from swarmcache.core.node import downloads
+from swarmcache.core.node.swarming import open_members
+from swarmcache.core.tracker.grants import PACK_LEASES_PER_NODE_MAX
+from tests.simulation.test_swarm import MIB, Site
+
+PACKS = 12
+PACK_BYTES = MIB
+
+
+class Directory(Site):
+    """A cluster with one directory, whose packs have two parts each."""
+
+    def __init__(self, nodes, **options):
+        super().__init__(nodes, **options)
+        self.model = self.cluster.directories
+        self.model.source = SourceDirectory.of_equal_packs(PACKS, PACK_BYTES // FILES_PER_PACK)
+        self.run_for(0.1)
+
+    def get(self, *nodes):
+        for node in nodes:
+            self.model.begin_at(self.cluster.engine.now_s, DirectoryJob(node, scan_s=0.001))
+
+    def finish(self, *nodes):
+        self.get(*nodes)
+        self.run_until(lambda: not self.model.pending, 60.0)
+        assert not self.model.failures
+
+    def change_pack(self, index):
+        source = self.model.source
+        source.change(source.names[index * FILES_PER_PACK], self.cluster.engine.now_s)
+        self.run_for(0.01)
+
+    @property
+    def packs_read(self):
+        return self.read_bytes / PACK_BYTES
+
+    @property
+    def swarms(self):
+        """The number of packs in each swarm so far."""
+        versions = map(self.cluster.versions.get, self.model.builds.packs)
+        return sorted(
+            len(version.members) if isinstance(version, PackGroup) else 1 for version in versions
+        )
+
+
+def test_a_crowd_and_a_late_node_share_one_swarm():
+    site = Directory(4, rate=5e6)
+    site.get(*site.nodes[:3])
+    site.run_until(lambda: site.packs_read > PACKS - 3)
+
+    site.finish(site.nodes[3])
+
+    assert (site.swarms, site.packs_read) == ([PACKS], PACKS)
+
+
+def test_a_lone_node_uses_several_slots():
+    site = Directory(1, slots_max=20)
+
+    site.finish(*site.nodes)
+
+    assert site.cluster.file_server.readers_peak == PACK_LEASES_PER_NODE_MAX
+
+
+def test_a_large_directory_is_a_few_swarms_in_turn(monkeypatch):
+    monkeypatch.setattr(pack_queue, "PAGE_SEGMENTS", 5)
+    site = Directory(2)
+
+    site.finish(*site.nodes)
+
+    assert (site.swarms, site.packs_read) == ([2, 5, 5], PACKS)
+
+
+def test_an_idle_node_with_an_older_version_seeds_the_unchanged_packs():
+    site = Directory(3)
+    site.finish(site.nodes[0])
+    site.change_pack(3)
+
+    site.finish(*site.nodes[1:])
+
+    assert (site.swarms, site.packs_read) == ([1, PACKS - 1, PACKS], PACKS + 1)
+
+
+def test_two_versions_at_the_same_time_read_their_common_packs_once():
+    site = Directory(2)
+    site.get(site.nodes[0])
+    site.run_until(lambda: site.packs_read > 3)
+    site.change_pack(0)
+
+    site.finish(site.nodes[1])
+
+    assert site.packs_read == PACKS + 1
+
+
+@pytest.mark.parametrize("lost_packs", [0, 1], ids=["tracker restarts", "seed loses a pack"])
+def test_a_group_that_loses_its_seed_reads_only_what_no_node_has(lost_packs):
+    site = Directory(2, rate=2e6)
+    seed, other = site.nodes
+    site.finish(seed)
+    site.get(other)
+    site.run_until(lambda: other.down.carried_bytes > 0)
+
+    if lost_packs:
+        (fetching,) = other.machine.downloads()
+        site.cluster.disks.lose(seed, fetching.version.member_ids[-1])
+    else:
+        site.processes.stop(seed)
+        site.processes.kill_tracker()
+        site.processes.start_tracker()
+        site.run_for(2.0)
+        site.processes.resume(seed)
+    site.finish()
+
+    assert site.packs_read <= PACKS + lost_packs
+
+
+def test_without_a_tracker_that_forms_groups_each_pack_is_a_swarm():
+    site = Directory(2)
+    for node in site.nodes:
+        node.machine.session.has_pack_groups = False
+
+    site.finish(*site.nodes)
+
+    assert (site.swarms, site.packs_read) == ([1] * PACKS, PACKS)
+
+
+def test_a_node_that_unpacks_slowly_stops_reading_and_frees_its_slots(monkeypatch):
+    monkeypatch.setattr(open_members, "UNPACKING_MAX_BYTES", 2 * PACK_BYTES)
+    site = Directory(1)
+    site.model.builds.unpack_s = 3.0
+    site.get(*site.nodes)
+
+    site.run_for(2.0)
+
+    assert site.packs_read <= 5
+    assert not site.cluster.tracker.journal
+    site.finish()
+
+
+@pytest.mark.parametrize("excess_bytes", [0, 96 * MIB])
+def test_a_crowd_finishes_with_memory_for_one_pack(monkeypatch, excess_bytes):
+    monkeypatch.setattr(downloads, "NODE_MAX_BYTES", 1)
+    monkeypatch.setattr(open_members, "EXCESS_MAX_BYTES", excess_bytes)
+    site = Directory(3)
+
+    site.finish(*site.nodes)
+
+    assert (site.swarms == [PACKS]) == (excess_bytes > 0)
+
+
+def test_cpu_time_delays_a_directory_of_mixed_sizes_only_when_it_is_charged():
+    free = mixed_directory(ClusterSettings(3, seed=1), 8 * MIB)
+    charged = mixed_directory(ClusterSettings(3, seed=1, cpu_cost=30), 8 * MIB)
+
+    assert free.amplification == charged.amplification == 1
+    assert (free.daemon_cpu_s, free.tracker_cpu_s) == ({}, 0)
+    assert charged.daemon_cpu_s.keys() == {"messages", "requests", "connections", "files"}
+    assert charged.last_node_s > 2 * free.last_node_s
