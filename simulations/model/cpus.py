@@ -11,11 +11,11 @@ from typing import Any
 
 from simulations.engine.event_queue import Engine
 
-# Seconds for each kind of work; docs/internals/simulator.md says how they were measured.
+# Seconds for each kind of work; docs/internals/simulator.md says where they come from.
 COSTS_S = {
-    "messages": 60e-6,  # at the sender and at the receiver
-    "requests": 250e-6,  # for a run, at the client and at the server
-    "connections": 2e-3,  # at both ends
+    "messages": 100e-6,  # at the sender and at the receiver
+    "requests": 500e-6,  # for a run, at the client and at the server
+    "connections": 3e-3,  # at both ends
     "files": 60e-6,  # to unpack one
 }
 FILES_PER_TURN = 8  # other work goes on while a pack is unpacked
