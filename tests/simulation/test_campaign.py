@@ -23,6 +23,7 @@ from simulations.campaign.plans import (
     ONLY_HUNG_MOUNTS,
     THEMES,
     WITHOUT_TRACKER,
+    Plan,
     draw,
 )
 from simulations.campaign.planted_bugs import BUGS, PlantedBug, find, planted
@@ -39,6 +40,12 @@ from swarmcache.core.node.swarming.download import Download
 from tests.support.found_plans import FOUND
 
 REPOSITORY = Path(__file__).parents[2]
+
+
+def with_other_choices(seed: int, machines_seed: int) -> Plan:
+    """A seed's jobs and faults, with other random choices of the state machines."""
+    plan = draw(seed)
+    return replace(plan, settings=replace(plan.settings, seed=machines_seed))
 
 
 @pytest.mark.slow
@@ -74,19 +81,22 @@ def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
         "it waits", "core.node.swarming.download:Download._ask", "if peer.error:", "if False:"
     )
 
-    assert run_seed(700333).failure is None
+    plan = with_other_choices(700333, 14)
+
+    assert run_plan(plan).failure is None
     with planted(bug):
-        assert "reads chunks that a peer holds" in (run_seed(700333).failure or "")
+        assert "reads chunks that a peer holds" in (run_plan(plan).failure or "")
 
 
 @pytest.mark.slow
 def test_two_trackers_have_their_own_slots_until_shortly_after_a_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert run_seed(810403).failure is None
+    plan = with_other_choices(810403, 10)
+    assert run_plan(plan).failure is None
 
     monkeypatch.setattr("simulations.model.control_plane.HANDOVER_S", 0.0)
-    assert "all slots were in use" in (run_seed(810403).failure or "")
+    assert "all slots were in use" in (run_plan(plan).failure or "")
 
 
 @pytest.mark.slow
