@@ -91,7 +91,7 @@ class PackGroupTransfers:
         wanted = events.FileWanted(0, group, file_server, user, group.layout.chunk_size_bytes)
         wanted.can_read = read is not None
         wanted.needs_client = True
-        wanted.stall_factor = PACK_STALL_FACTOR
+        wanted.stall_factor = PACK_STALL_FACTOR if wanted.can_read else 1
 
         self._requested[group.version_id] = download
         try:
