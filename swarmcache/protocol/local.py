@@ -415,13 +415,14 @@ class Found(Struct, tag_field="answer", tag="found", omit_defaults=True):
 
     None means no copy; a ``get`` gives the cause. ``fetched``: the indexes of the copies that this
     request fetched. The other fields are only for a request with ``group``. ``read``: those of
-    ``fetched`` that came from the file server. ``timed_out``: the files for which to use the
-    original path, for ``reason``.
+    ``fetched`` that came from the file server, and ``read_bytes`` how much of each, unless all came
+    whole. ``timed_out``: the files for which to use the original path, for ``reason``.
     """
 
     paths: list[bytes | None]
     fetched: list[int] = []
     read: list[int] = []
+    read_bytes: list[int] = []
     timed_out: list[int] = []
     reason: str = ""
     reason_code: str = ""

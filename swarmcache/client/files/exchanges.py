@@ -393,23 +393,24 @@ class Exchanges:
                 answer = Answer(exchange.asked, copy, cached=True, hit=True, size_bytes=size_bytes)
                 self._settle(exchange, answer)
             elif is_same(exchange.asked, exchange.source):  # the fetch may have taken long
-                self._settle_fetched(exchange, copy, read=place in found.read)
+                whole_bytes = exchange.source.size_bytes if place in found.read else 0
+                self._settle_fetched(exchange, copy, found.read_bytes.get(place, whole_bytes))
             else:
                 self._missed.append(exchange)
 
-    def _settle_fetched(self, exchange: Exchange, copy: bytes, *, read: bool) -> None:
+    def _settle_fetched(self, exchange: Exchange, copy: bytes, read_bytes: int) -> None:
         size_bytes = exchange.source.size_bytes
         answer = Answer(
             exchange.asked,
             copy,
             cached=True,
             size_bytes=size_bytes,
-            from_peers_bytes=0 if read else size_bytes,
-            from_file_server_bytes=size_bytes if read else 0,
+            from_peers_bytes=size_bytes - read_bytes,
+            from_file_server_bytes=read_bytes,
         )
         if self._on_progress is not None:  # ``_settle`` fills in the bytes
             counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
-            come = {**dict.fromkeys(counts, 0), "peers": int(not read)}
+            come = {**dict.fromkeys(counts, 0), "peers": int(read_bytes < size_bytes)}
             exchange.progress = Progress(exchange.index, exchange.asked, come)
         self._settle(exchange, answer)
 

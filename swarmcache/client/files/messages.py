@@ -131,13 +131,15 @@ class LookUp:
 class Found:
     """The reply to a lookup; see ``protocol/local.py``."""
 
-    __slots__ = ("copies", "fetched", "read", "reason", "reason_code", "timed_out")
+    __slots__ = ("copies", "fetched", "read", "read_bytes", "reason", "reason_code", "timed_out")
 
     def __init__(self, line: bytes, count: int) -> None:
         """Raises BadMessage, TypeError."""
         self.copies, fields = parse_found(line, count)
         self.fetched = set(fields.get("fetched", ()))
         self.read = set(fields.get("read", ()))
+        places = fields.get("read", ())
+        self.read_bytes = dict(zip(places, fields.get("read_bytes", ()), strict=False))
         self.timed_out = set(fields.get("timed_out", ()))
         self.reason = str(fields.get("reason", ""))
         self.reason_code = str(fields.get("reason_code", ReasonCode.OTHER))
@@ -189,7 +191,8 @@ def parse_found(line: bytes, count: int) -> tuple[list[bytes | None], dict[str, 
     if len(items) != count:
         raise BadMessage(f"{len(items)} copies of {count} files")
     fields: dict[str, Any] = {}
-    for name in ("fetched", "read"):  # without ``json``, whose import needs file descriptors
+    # Without ``json``, whose import needs file descriptors.
+    for name in ("fetched", "read", "read_bytes"):
         start = b',"%s":[' % name.encode()
         if rest.startswith(start):
             numbers, _, rest = rest.removeprefix(start).partition(b"]")

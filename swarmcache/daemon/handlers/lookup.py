@@ -230,7 +230,8 @@ class Lookup:
         for index in [index for index, each in unreported.items() if each.version_id in arrived]:
             version = unreported.pop(index)
             size_bytes = version.size_bytes
-            origins = (0, size_bytes) if arrived[version.version_id] else (size_bytes, 0)
+            read_bytes = arrived[version.version_id]
+            origins = (size_bytes - read_bytes, read_bytes)
             lines.append(Progress(size_bytes, *origins, 0, 0, waiting_for_slot=False, index=index))
         for index, version in unreported.items():
             lines.append(progress_of(self._context.state, version))
@@ -281,6 +282,10 @@ class Lookup:
         copies = self._hits | fetched
         found = Found([copies.get(index) for index in range(len(self._fds))], list(fetched))
         found.read = [it for it in fetched if self._lent.arrived.get(self._missing[it].version_id)]
+        read = [self._missing[index] for index in found.read]
+        read_bytes = [self._lent.arrived[version.version_id] for version in read]
+        if read_bytes != [version.size_bytes for version in read]:
+            found.read_bytes = read_bytes
         for answer in self._answers:
             if answer.timed_out:
                 found.timed_out = sorted(self._timed_out())

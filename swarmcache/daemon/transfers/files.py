@@ -313,7 +313,7 @@ class FileTransfers:
 
     def fetch_batch(self, effect: events.FetchFiles) -> None:
         def stored(version_ids: Sequence[bytes]) -> None:
-            self.files_arrived(version_ids)
+            self.files_arrived(dict.fromkeys(version_ids, 0))
             self.sync_files(version_ids)
 
         self._io.fetch_files(effect, stored)
@@ -322,16 +322,16 @@ class FileTransfers:
         """Carry out ``AddReplica``. ``make`` creates the replica or raises LocalError."""
         self._enqueue(version_id, self._add_replica(version_id, make), events.ReplicaNotAdded)
 
-    def files_arrived(self, version_ids: Sequence[bytes], *, read: bool = False) -> None:
+    def files_arrived(self, read_bytes: dict[bytes, int]) -> None:
         """Files of a batch or a group are stored, and the state machine knows it.
 
-        ``read``: they came from the file server.
+        ``read_bytes``: how much of each came from the file server, by version id.
         """
-        for version_id in version_ids:
+        for version_id, from_server_bytes in read_bytes.items():
             self._recent[version_id] = None  # now, because a miss may be handled before the sync
             if (transfer := self._transfers.get(version_id)) is not None:
-                transfer.from_peers_bytes = 0 if read else transfer.size_bytes
-                transfer.from_file_server_bytes = transfer.size_bytes if read else 0
+                transfer.from_peers_bytes = transfer.size_bytes - from_server_bytes
+                transfer.from_file_server_bytes = from_server_bytes
 
     def sync_files(self, version_ids: Sequence[bytes]) -> None:
         """Make files that have arrived durable."""

@@ -46,13 +46,13 @@ STEPS_PER_RANGE = 8
 class LentFiles:
     """The open sources of one lookup, by version id. ``owner`` counts the references to all.
 
-    ``arrived``: those that groups have brought so far, and whether each was read here.
+    ``arrived``: those that groups have brought so far, and how many bytes of each were read here.
     """
 
     user: User
     owner: ClientFile
     fds: Mapping[bytes, int]
-    arrived: dict[bytes, bool] = field(default_factory=dict)
+    arrived: dict[bytes, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -161,13 +161,13 @@ class GroupTransfers:
     ) -> None:
         """Runs in a thread. The event loop learns of the files before the event that follows."""
         assert download.writer is not None, "storing without reserved space"
-        if stored := download.writer.store(digests, spans):
-            self._context.loop.call_soon_threadsafe(self._stored, download, stored, read)
+        if stored := download.writer.store(digests, spans, read=read):
+            self._context.loop.call_soon_threadsafe(self._stored, download, stored)
 
-    def _stored(self, download: _Download, member_ids: list[bytes], read: bool) -> None:
-        download.stored += member_ids
-        download.lent.arrived |= dict.fromkeys(member_ids, read)
-        self._transfers.files_arrived(member_ids, read=read)
+    def _stored(self, download: _Download, read_bytes: dict[bytes, int]) -> None:
+        download.stored += read_bytes.keys()
+        download.lent.arrived |= read_bytes
+        self._transfers.files_arrived(read_bytes)
 
     # --- from peers -------------------------------------------------------------------------------
 

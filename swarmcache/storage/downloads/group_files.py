@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -80,19 +81,23 @@ class GroupWriter:
         self._storing: set[int] = set()  # files, by index
         self._stored: set[int] = set()
         self._own_digests: dict[tuple[int, int], bytes] = {}  # by file and chunk
+        self._read_bytes: Counter[int] = Counter()  # by file
         self._changed = threading.Condition()
 
-    def store(self, digests: Mapping[int, bytes], spans: Sequence[HashedSpan]) -> list[bytes]:
-        """Store verified chunks, given their digests and their spans.
+    def store(
+        self, digests: Mapping[int, bytes], spans: Sequence[HashedSpan], *, read: bool
+    ) -> dict[bytes, int]:
+        """Store verified chunks, given their digests and their spans. ``read``: from the source.
 
-        Returns the files that they complete. Raises NoSpace, LocalError.
+        Returns the files that they complete, each with its bytes that were read.
+        Raises NoSpace, LocalError.
         """
         members = {hashed.span.member for hashed in spans}
         with self._changed:  # a chunk may be read and received at the same time
             self._changed.wait_for(lambda: self._storing.isdisjoint(members))
             self._storing |= members
         try:
-            complete = self._reassemble(spans)
+            complete = self._reassemble(spans, read)
             for batch in self._batches if complete else ():
                 batch.install(list(complete.values()), [self._user])
 
@@ -104,9 +109,9 @@ class GroupWriter:
             with self._changed:
                 self._storing -= members
                 self._changed.notify_all()
-        return [file.version_id for file in complete.values()]
+        return {file.version_id: self._read_bytes[member] for member, file in complete.items()}
 
-    def _reassemble(self, spans: Sequence[HashedSpan]) -> dict[int, SmallFile]:
+    def _reassemble(self, spans: Sequence[HashedSpan], read: bool) -> dict[int, SmallFile]:
         """The files that these spans complete, by index."""
         layout = self._files.layout
         complete = {}
@@ -115,6 +120,8 @@ class GroupWriter:
             if member in self._stored:
                 continue
             for chunk, place in layout.cut(hashed.span).items():
+                if read and (member, chunk) not in self._own_digests:
+                    self._read_bytes[member] += place.stop - place.start
                 self._own_digests[member, chunk] = own_digests_at(hashed.own_digests, place)
 
             data = self._files.buffers.put(hashed.span, hashed.data)
