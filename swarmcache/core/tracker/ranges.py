@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from swarmcache.chunks import full_mask
+from swarmcache.core.directories.snapshot import PACK_MAX_BYTES
 from swarmcache.core.tracker.swarms import Swarm
 
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
@@ -13,7 +14,6 @@ RANGE_S = 0.5
 RANGE_MIN_S = 0.1
 RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a run
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
-PACK_RANGE_MAX_BYTES = 4 << 20  # it is in its reader's memory until it is unpacked
 
 
 def choose_range(
@@ -73,10 +73,13 @@ def _count_of_packs(swarm: Swarm, unread_count: int, bytes_per_s: float, slots: 
     """As many chunks as take ``RANGE_MIN_S`` to read, since peers get none before all are read.
 
     Ranges double from one chunk at the start, when the first node of a crowd has all slots, and
-    halve towards the end.
+    halve towards the end. No peer waits for a lone node, so it gets whole packs, which cost less.
     """
-    wanted_bytes = min(bytes_per_s * RANGE_MIN_S, PACK_RANGE_MAX_BYTES)
+    is_alone = len(swarm.members) == 1
+    range_s = RANGE_S if is_alone else RANGE_MIN_S
+    wanted_bytes = min(bytes_per_s * range_s, PACK_MAX_BYTES)  # it is read into memory
     wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
 
-    from_either_end = min(unread_count, swarm.layout.chunk_count - unread_count)
-    return min(wanted, 1 + from_either_end // slots)
+    leased_count = swarm.layout.chunk_count - unread_count
+    ramp = leased_count if is_alone else min(leased_count, unread_count)
+    return min(wanted, 1 + ramp // slots)
