@@ -81,8 +81,9 @@ def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
         "it waits", "core.node.swarming.download:Download._ask", "if peer.error:", "if False:"
     )
 
-    plan = with_other_choices(700333, 14)
+    assert run_seed(700333).failure is None
 
+    plan = with_other_choices(700333, 14)
     assert run_plan(plan).failure is None
     with planted(bug):
         assert "reads chunks that a peer holds" in (run_plan(plan).failure or "")
@@ -92,6 +93,8 @@ def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
 def test_two_trackers_have_their_own_slots_until_shortly_after_a_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    assert run_seed(810403).failure is None
+
     plan = with_other_choices(810403, 10)
     assert run_plan(plan).failure is None
 
