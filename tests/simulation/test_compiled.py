@@ -22,6 +22,8 @@ from simulations.scenarios.catalogue import SCENARIOS
 SOME_MODULES = (
     "swarmcache/core/node/swarming/chunk_picker.py",
     "swarmcache/chunks.py",
+    "swarmcache/core/group_layout.py",  # these two have subclasses of its classes
+    "swarmcache/core/groups.py",
     "swarmcache/core/node/swarming/download.py",
     "swarmcache/core/timers.py",
     "swarmcache/core/node/swarming/upload_slots.py",
