@@ -170,7 +170,9 @@ def test_the_command_inherits_what_it_does_without_mounts(tmp_path):
     )
 
     assert mounted.returncode == plain.returncode == -signal.SIGUSR1
-    assert sorted(mounted.stdout.splitlines()) == sorted(plain.stdout.splitlines())
+    has_user_namespace = os.geteuid() != 0
+    added = ["APPTAINER_USERNS=1", "SINGULARITY_USERNS=1"] if has_user_namespace else []
+    assert sorted(mounted.stdout.splitlines()) == sorted(plain.stdout.splitlines() + added)
 
 
 @pytest.mark.parametrize(("program", "code"), [("false", 1), ("absent", 127), ("/etc/passwd", 126)])
