@@ -89,6 +89,7 @@ RUN: Options = {
     "--mount": ("mount", str),
     "--exclude": ("exclude", str),
     "--no-wait": ("no_wait", True),
+    "--verbose": ("verbose", True),
     "--env": ("env", str),
     "--data": ("data", str),
     "--extract": ("extract", str),

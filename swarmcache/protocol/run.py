@@ -2,8 +2,9 @@
 
 The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
 all tasks, so all agents get the same lines. A node sends ``Hello``, ``Linked``, any ``Probed``,
-``Chosen``, ``Serving``, many ``Fetching``, ``Ready``, many ``Alive`` and finally ``Totals``, amid
-many ``Leaving``. Its output may be mixed with other text, such as a login banner or a traceback.
+``Chosen``, ``Serving``, many ``Fetching``, ``Timed``, ``Ready``, many ``Alive`` and finally
+``Totals``, amid many ``Leaving``. Its output may be mixed with other text, such as a login banner
+or a traceback.
 """
 
 from __future__ import annotations
@@ -321,6 +322,17 @@ class Unfit(Message):
     text: str
 
 
+class Timed(Message):
+    """How long the node's phases have taken, which may overlap. None: it has not had that one.
+
+    A fetcher sends it before ``Ready``. It may send it again after late copies, with new totals.
+    """
+
+    scan_s: float | None = None
+    copy_s: float | None = None
+    mount_s: float | None = None
+
+
 class Ready(Message):
     """The node has finished fetching the inputs."""
 
@@ -388,7 +400,7 @@ Order = Join | Activate | Started | Heartbeat | Stop
 _StartReport = Hello | Probed | Chosen | Serving
 _InputReport = Linked | Storing | Fetching | Cached | Repeated | Mounted | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
-Report = _StartReport | _InputReport | Ready | Reply | Alive | Problem | _EndReport
+Report = _StartReport | _InputReport | Timed | Ready | Reply | Alive | Problem | _EndReport
 
 
 def encode(message: Message) -> bytes:

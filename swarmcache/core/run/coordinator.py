@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from swarmcache.core.run import events, handover
 from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
 from swarmcache.core.run.lifetime import HEARTBEAT_S
+from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.core.run.problems import Problems, choices, isolated, summary
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
@@ -99,15 +100,22 @@ class Coordinator:
     """All launchers must be ``Launched`` before time passes. ``advice`` ends the summary.
 
     ``terminated``: an agent has received SIGTERM. ``lost_files``: one could not save what the job
-    had written.
+    had written. With ``times``, the user is told how long the phases took.
     """
 
-    def __init__(self, plan: messages.Plan, silence_max_s: float, advice: str = "") -> None:
+    def __init__(
+        self,
+        plan: messages.Plan,
+        silence_max_s: float,
+        advice: str = "",
+        times: PhaseTimes | None = None,
+    ) -> None:
         self.phase = Phase.STARTING
         self.terminated = self.lost_files = False
         self._plan, self._silence_max_s, self._advice = plan, silence_max_s, advice
         self._launchers: dict[int, _Launcher] = {}
         self._problems = Problems()
+        self._times = times
         self._has_tracker = self._fetching = self._at_once = self._told_choices = False
         self._trial: Trial | None = None
         self._ending: list[int] = []  # the launchers that must exit
@@ -126,7 +134,9 @@ class Coordinator:
                 return self._on_launched(event, now_s)
             case events.Heard():
                 launcher = self._launchers[event.launcher]
-                return self._on_line(launcher, launcher.nodes[event.index], event.line, now_s)
+                node = launcher.nodes[event.index]
+                self._note_times(node, event.line, now_s)
+                return self._on_line(launcher, node, event.line, now_s)
             case events.LauncherEnded():
                 return self._on_ended(event, now_s)
             case events.ActivationWanted():
@@ -236,7 +246,8 @@ class Coordinator:
                 self._problems.add(node.name, f"{_NO_DAEMON}: {node.failure or silence}")
         self.phase, self._phase_ends_s = Phase.RUNNING, math.inf
         is_early = not hopeless and not all(node.ready or node.exited for node in self._nodes)
-        return [*(self._to_all(messages.Started()) if is_early else ()), *self._tell()]
+        orders = self._to_all(messages.Started()) if is_early else []
+        return [*orders, *self._tell(), *self._tell_times()]
 
     def _end(self, now_s: float) -> list[Effect]:
         """End the launchers that hang. An agent that still waits for the job cleans up alone."""
@@ -256,9 +267,10 @@ class Coordinator:
                 self._problems.add(node.name, _VANISHED)
         for name in isolated({node.name: node.totals for node in nodes if node.totals}):
             self._problems.add(name, _ISOLATED)
+        effects = [*self._tell(), *self._tell_times()]
         if not (total := summary([node.totals for node in nodes if node.totals], len(nodes))):
-            return self._tell()
-        return [*self._tell(), Tell(f"{total}; {self._advice}" if self._advice else total)]
+            return effects
+        return [*effects, Tell(f"{total}; {self._advice}" if self._advice else total)]
 
     def _beat(self, now_s: float) -> list[Effect]:
         if now_s < self._heartbeat_s:
@@ -282,6 +294,9 @@ class Coordinator:
     def _tell(self) -> list[Effect]:
         self._tell_s = math.inf
         return [Tell(line) for line in self._problems.take()]
+
+    def _tell_times(self) -> list[Effect]:
+        return [Tell(line) for line in self._times.take()] if self._times else []
 
     def _to_all(self, message: messages.Order | None) -> list[Effect]:
         return [Send(number, message) for number, it in self._launchers.items() if not it.ended]
@@ -335,6 +350,14 @@ class Coordinator:
         for node in launcher.nodes:
             self._exited(node, node.output or event.output)
         return self._advance(now_s) if self.phase is Phase.ENDING else []
+
+    def _note_times(self, node: _Node, message: messages.Report | str, now_s: float) -> None:
+        if self._times is None:
+            return
+        if isinstance(message, messages.Serving):
+            self._times.note_start(node.name, now_s)
+        elif isinstance(message, messages.Timed):
+            self._times.note(node.name, message)
 
     def _on_line(
         self, launcher: _Launcher, node: _Node, message: messages.Report | str, now_s: float

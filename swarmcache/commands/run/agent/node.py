@@ -136,6 +136,8 @@ class Node:
         self._watch_daemon()
         starting = self.server is not None and self.has_daemon and not self.server.is_ready()
         if not (starting or self.fetcher.started):
+            if self.server is None and self.has_daemon:  # a server says that itself
+                send(messages.Serving())
             plan = self._plan
             order = messages.Fetch(
                 plan.options, self._links, plan.editable, self.has_daemon, self._cache_users

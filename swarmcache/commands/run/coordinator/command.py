@@ -111,6 +111,12 @@ NoWaitOption = Annotated[
         " --extract and --env are waited for.",
     ),
 ]
+VerboseOption = Annotated[
+    bool,
+    typer.Option(
+        "--verbose", help="Print how long each phase before COMMAND took: start, scan, copy, mount."
+    ),
+]
 EnvOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -158,6 +164,7 @@ def run(
     keep_cache: KeepCacheOption = False,
     interface: InterfaceOption = None,
     start_timeout: StartTimeoutOption = START_TIMEOUT_S,
+    verbose: VerboseOption = False,
 ) -> None:
     """Run a job with its data on the nodes' own disks.
 

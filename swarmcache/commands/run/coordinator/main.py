@@ -22,7 +22,7 @@ from swarmcache.base.locations import (
 from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_FOUND, BadOption, report
 from swarmcache.commands.run import job
-from swarmcache.commands.run.coordinator import background, slurm
+from swarmcache.commands.run.coordinator import BEGAN_S, background, slurm
 from swarmcache.commands.run.coordinator.containers import bind_variables
 from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
@@ -47,6 +47,7 @@ from swarmcache.commands.run.workspace.links import CACHE_LINK
 from swarmcache.commands.run.workspace.places import socket_places
 from swarmcache.core.run import handover
 from swarmcache.core.run.coordinator import Coordinator
+from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.protocol.run import Input, Kind, Options, Plan
 
 START_TIMEOUT_S = 60.0
@@ -76,6 +77,7 @@ def prepare_run(
     keep_cache: bool = False,
     interface: str | None = None,
     start_timeout: float = START_TIMEOUT_S,
+    verbose: bool = False,
 ) -> Callable[[], int]:
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
@@ -98,7 +100,7 @@ def prepare_run(
         options.extract_limit_bytes = extract_limit_bytes(extract_limit)
         if given := directory_options(max_stale, writable):
             options.max_stale_s, options.writable = given.max_stale_s or 0.0, given.writable
-    return lambda: _run(command, hosts, options, start_timeout)
+    return lambda: _run(command, hosts, options, start_timeout, verbose=verbose)
 
 
 def prepare_start(
@@ -122,7 +124,14 @@ def prepare_stop() -> Callable[[], int]:
     return _stop
 
 
-def _run(command: list[str], hosts: str | None, options: Options, start_timeout_s: float) -> int:
+def _run(
+    command: list[str],
+    hosts: str | None,
+    options: Options,
+    start_timeout_s: float,
+    *,
+    verbose: bool,
+) -> int:
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return EXIT_NOT_FOUND
@@ -143,7 +152,8 @@ def _run(command: list[str], hosts: str | None, options: Options, start_timeout_
             "--writable: with a permanent daemon your jobs on a node share these files, and one"
             " without this option discards the changes"
         )
-    swarm = Swarm(_coordinator(plan, start_timeout_s), launchers)
+    times = PhaseTimes(BEGAN_S) if verbose else None
+    swarm = Swarm(_coordinator(plan, start_timeout_s, times), launchers)
     ending = job.Ending(EXIT_FAILED)
     context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})
     with ExitStack() as stack:
@@ -295,13 +305,15 @@ def _options(
     return Options(inputs, base, keep_cache, interface, checked_name(share), encrypt)
 
 
-def _coordinator(plan: Plan, start_timeout_s: float) -> Coordinator:
+def _coordinator(
+    plan: Plan, start_timeout_s: float, times: PhaseTimes | None = None
+) -> Coordinator:
     """A daemon that is running already shares with all its peers, with or without ``--share``."""
     if plan.options.share is None:
-        return Coordinator(plan, start_timeout_s, advice_to_array(os.environ))
+        return Coordinator(plan, start_timeout_s, advice_to_array(os.environ), times)
     if plan.daemons:
         plan = shared(plan, plan.options.share, os.environ, start_timeout_s)
-    return Coordinator(plan, start_timeout_s)
+    return Coordinator(plan, start_timeout_s, times=times)
 
 
 def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:

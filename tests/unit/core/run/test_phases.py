@@ -1,0 +1,36 @@
+"""What `run --verbose` says of the phases."""
+
+from swarmcache.core.run import events
+from swarmcache.core.run.coordinator import Coordinator
+from swarmcache.core.run.phases import PhaseTimes
+from swarmcache.protocol import run as messages
+from tests.unit.core.run.test_coordinator import PLAN
+
+
+def told(state, now_s, *happenings):
+    effects = [effect for event in happenings for effect in state.handle(event, now_s)]
+    return [effect.line for effect in effects if isinstance(effect, events.Tell)]
+
+
+def heard(index, *reports):
+    lines = map(messages.encode, reports)
+    return [events.Heard(0, index, messages.decode_report(line)) for line in lines]
+
+
+def test_each_phase_is_told_once_with_its_slowest_node_and_late_ones_in_the_end():
+    state = Coordinator(PLAN, 60, times=PhaseTimes(began_s=10))
+    told(state, 10.5, events.Launched(0, ["a", "b"]))
+    told(state, 11, *heard(0, messages.Serving()))
+    told(state, 12, *heard(1, messages.Serving()))
+    told(state, 13, *heard(0, messages.Serving(), messages.Timed(3, 1), messages.Ready()))
+
+    before = told(state, 14, *heard(1, messages.Timed(2, 4), messages.Ready()), events.TimePassed())
+    told(state, 15, *heard(0, messages.Timed(3, 1, 0.5)), events.StopWanted(True, True))
+    after = told(state, 16, events.LauncherEnded(0, ""), events.TimePassed())
+
+    assert before == [
+        "start took 2.00 s on b, the slowest of 2 nodes",
+        "scan took 3.00 s on a, the slowest of 2 nodes",
+        "copy took 4.00 s on b, the slowest of 2 nodes",
+    ]
+    assert [line for line in after if " took " in line] == ["mount took 0.50 s"]
