@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmcache.base.globs import Globs
-from swarmcache.core.run.mount_policy import is_among_packages
+from swarmcache.core.directories.layout import is_among_packages
 
 
 def is_unneeded(globs: Globs, root: bytes, name: bytes) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from swarmcache.commands.run.mounts.tree import Tree
-from swarmcache.core.run.mount_policy import is_among_packages
+from swarmcache.core.directories.layout import is_among_packages
 from swarmcache.protocol.run import Mount
 
 _MOVED_BEFORE_PACKAGES = (b"/etc/", b"/include/")  # pip proceeds in alphabetical order

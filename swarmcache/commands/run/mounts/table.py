@@ -5,7 +5,8 @@ from __future__ import annotations
 from swarmcache.commands.run.mounts.anchors import anchors_in
 from swarmcache.commands.run.mounts.copy_check import is_noexec, needs_exec
 from swarmcache.commands.run.mounts.tree import Tree, file_mount
-from swarmcache.core.run.mount_policy import Candidate, Layout, Project, Verdict, decide
+from swarmcache.core.directories.layout import Layout
+from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.core.run.mounts import MOUNTS_MAX, Directory, fit
 from swarmcache.protocol.run import Mount
 

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from swarmcache.base.copies import user_directory_of
 from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, needs_exec
+from swarmcache.core.directories.layout import layout_of
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
-from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, layout_of
+from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.core.run.mounts import Directory
 from swarmcache.protocol.run import Mount
 
