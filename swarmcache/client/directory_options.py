@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from swarmcache.errors import SwarmcacheError
-    from swarmcache.protocol.directories import Open
+    from swarmcache.protocol.directories import Open, Quota
 
 WRITABLE_MAX = 64  # as in ``protocol/directories.py``, which is slow to import
 
@@ -35,6 +35,7 @@ class DirectoryOptions:
         self.writable = [os.fsencode(pattern) for pattern in writable]
         self.unneeded: list[bytes] = []  # see ``Open``
         self.excluded: dict[bytes, list[bytes]] = {}  # likewise, for each requested path
+        self.quota: Quota | None = None  # likewise, the same for each requested path
         self.with_snapshot = False  # the answer for a directory has its snapshot
         self.began_s = now_s()
         # A daemon that has failed is not tried again during the call.

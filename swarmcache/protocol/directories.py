@@ -27,6 +27,7 @@ UNNEEDED_MAX = 16
 UNREADABLE = (errno.EACCES, errno.EPERM, errno.EIO)
 
 Seconds = Annotated[float, Meta(ge=0)]
+Count = Annotated[int, Meta(ge=0)]
 
 
 class EntryUnreadable(SourceChanged):
@@ -40,12 +41,26 @@ class Message(Struct, tag=True, omit_defaults=True):
 # --- client -> daemon ----------------------------------------------------------------------------
 
 
+class Quota(Struct, frozen=True, omit_defaults=True):
+    """The room that the copy of a directory may take.
+
+    The whole is tried unless it needs more than ``whole_max_bytes``. Otherwise, or if it does not
+    fit, a portion (``core/directories/portion.py``) gets ``portion_bytes``, in which it has at most
+    ``pieces_max`` files and whole subdirectories.
+    """
+
+    whole_max_bytes: Count | None = None
+    portion_bytes: Count = 0
+    pieces_max: Count = 0
+
+
 class Open(Message):
     """``elapsed_s``: since the call began. ``wait_s``: its remaining timeout.
 
     ``selection``: see ``DirectorySource``. ``writable``: globs of files that get a private copy.
     ``unneeded``: subdirectories that may be links to the original, unless they are cached already.
     ``excluded``: globs of further such entries, which daemons up to 0.5.0 copy nevertheless.
+    Those daemons also ignore a ``quota``.
     """
 
     clock_s: float
@@ -58,6 +73,7 @@ class Open(Message):
     copy: bool = True  # if false, the snapshot is all that is wanted
     unneeded: Annotated[list[bytes], Meta(max_length=UNNEEDED_MAX)] = []
     excluded: list[bytes] = []
+    quota: Quota | None = None
 
 
 class Alive(Message):
@@ -140,6 +156,7 @@ class Done(Message):
     """The copy is complete. ``originals``: entries that link to the source, with the reasons.
 
     For a selection the payload is the snapshot, which lists the files that were cached.
+    ``left_out_bytes``: the files that a portion lacks. ``scan_s``: the wait for the snapshot.
     """
 
     path: bytes
@@ -149,14 +166,21 @@ class Done(Message):
     hit: bool = True
     from_peers_bytes: int = 0
     from_file_server_bytes: int = 0
+    left_out_bytes: int = 0
+    scan_s: float = 0.0
 
 
 class Fallback(Message):
-    """There is no copy. ``per_file``: the files may still be requested one by one."""
+    """There is no copy. ``per_file``: the files may still be requested one by one.
+
+    ``left_out_bytes``: the size of the directory, if its quota has room for none of it.
+    """
 
     reason: str
     per_file: bool = False
     reason_code: str = ReasonCode.OTHER
+    left_out_bytes: int = 0
+    scan_s: float = 0.0
 
 
 FromClient = Open | Alive | Reply

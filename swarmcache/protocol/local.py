@@ -273,6 +273,15 @@ class RoomFor(Request, tag="room"):
         return self.count
 
 
+class SpaceAt(Request, tag="space"):
+    """Ask how much the user could cache of the sources with these real paths.
+
+    Nothing is reserved or evicted. Replies: ``Space``, ``End``.
+    """
+
+    paths: list[Path]
+
+
 class WriteSlot(Request, tag="write_slot"):
     """Request a slot for writing into the attached directory, until the connection closes.
 
@@ -623,6 +632,13 @@ class Room(Struct, tag_field="answer", tag="room"):
     room_bytes: int
 
 
+class Space(Struct, tag_field="answer", tag="space"):
+    """The most that eviction could make available, and what the paths' copies hold besides."""
+
+    free_bytes: int
+    held_bytes: int
+
+
 class Slot(Struct, tag_field="answer", tag="slot"):
     """Not final: the client may write until ``until_s`` (CLOCK_BOOTTIME). None: still queued.
 
@@ -674,10 +690,11 @@ AnyRequest = (
     | AboutWriting
     | AboutNodes
     | PrefetchTo
+    | SpaceAt
     | AboutDirectories
 )
 OfFiles = Cached | Found | Original | Progress | NodeStatus
-OfPlaces = Notice | Locations | CopyPath | Room | Working | End | Failed
+OfPlaces = Notice | Locations | CopyPath | Room | Space | Working | End | Failed
 OfWriting = Slot | NoSlot | Working | End | Failed
 OfNodes = NodeReplicas | NodeForgot | NodeSilent | Working | End | Failed
 OfPrefetch = Placed | NodeSilent | Notice | Transferred | Working | End | Failed
@@ -741,7 +758,8 @@ def encode_request(
     | AboutNodes
     | OfferReplica
     | PrefetchTo
-    | SlotHeard,
+    | SlotHeard
+    | SpaceAt,
 ) -> bytes:
     return _encoder.encode(request) + b"\n"
 

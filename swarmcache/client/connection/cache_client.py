@@ -1,4 +1,4 @@
-"""The client side of the ls, rm, pin, unpin and verify requests."""
+"""The client side of the ls, rm, pin, unpin, verify and space requests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from swarmcache.protocol.local import (
     AboutCache,
     AboutFile,
     Rm,
+    Space,
+    SpaceAt,
     decode_cache_answer,
+    decode_place_answer,
     encode_request,
 )
 
@@ -67,6 +70,18 @@ def remove_denied(
     except (DaemonRefused, BadMessage):  # for example, an older daemon: the copies remain
         pass
     return None
+
+
+def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
+    """See ``SpaceAt``. Raises DaemonUnavailable, DaemonRefused, BadMessage."""
+    total = Space(0, 0)
+    for batch in _batches(paths):
+        request = encode_request(SpaceAt(batch))
+        for answer in reply_stream.ask(connections, request, decode_place_answer, LINE_MAX_BYTES):
+            if not isinstance(answer, Space):
+                raise BadMessage("the daemon's reply does not state the free space")
+            total = Space(answer.free_bytes, total.held_bytes + answer.held_bytes)
+    return total
 
 
 def _batches(paths: Sequence[bytes]) -> Iterator[list[bytes]]:

@@ -29,13 +29,18 @@ _GLOB_HEADER_BYTES = 3  # in msgpack
 
 
 class DirectoryAnswer(Answer):
-    """The answer for a directory. ``originals``: the entries that link to the source, and why."""
+    """The answer for a directory. ``originals``: the entries that link to the source, and why.
 
-    __slots__ = ("file_count", "originals", "snapshot")
+    It is not ``cached`` if a quota has room for none of the directory.
+    """
+
+    __slots__ = ("file_count", "left_out_bytes", "originals", "scan_s", "snapshot")
 
     file_count: int
     originals: list[tuple[bytes, str]]
     snapshot: bytes  # empty unless it was requested
+    left_out_bytes: int  # because of a quota
+    scan_s: float  # how long the request waited for its snapshot
 
     def complaints(self) -> list[str]:
         lines = [
@@ -70,6 +75,7 @@ def get_tree(request: Request) -> Answer | None:
             opening = options.request(request.left_s())
             opening.excluded = _as_many_as_fit(options.excluded.get(asked, []))
             opening.listing = options.with_snapshot
+            opening.quota = options.quota
             result, snapshot = Session(connections, root, ()).run(opening, progress)
         except SourceUnreadable as error:
             if is_denied(error) and not options.daemon_fault:
@@ -86,6 +92,8 @@ def get_tree(request: Request) -> Answer | None:
         elif isinstance(result, Fallback):
             if result.per_file:
                 return None
+            if result.left_out_bytes:
+                return _over_quota(asked, root.path, result)
             return original(root.path, result.reason, result.reason_code)
         elif os.access(result.path, os.R_OK | os.X_OK):
             return _answer(asked, result, snapshot)
@@ -126,4 +134,15 @@ def _answer(asked: bytes, done: Done, snapshot: bytes) -> Answer:
     assert isinstance(answer, DirectoryAnswer)
     answer.file_count, answer.originals = done.files, done.originals
     answer.snapshot = snapshot
+    answer.left_out_bytes, answer.scan_s = done.left_out_bytes, done.scan_s
+    return answer
+
+
+def _over_quota(asked: bytes, original: bytes, fallback: Fallback) -> Answer:
+    answer = DirectoryAnswer(
+        asked, original, reason=fallback.reason, reason_code=fallback.reason_code
+    )
+    assert isinstance(answer, DirectoryAnswer)
+    answer.file_count, answer.originals, answer.snapshot = 0, [], b""
+    answer.left_out_bytes, answer.scan_s = fallback.left_out_bytes, fallback.scan_s
     return answer

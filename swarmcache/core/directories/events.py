@@ -228,6 +228,7 @@ class BeginBuild:
 
     snapshot: Snapshot
     began_s: float
+    is_portion: bool = False
 
 
 @dataclass(slots=True)

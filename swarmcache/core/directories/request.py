@@ -20,16 +20,18 @@ from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.events import RequestEffect, RequestEvent, Scanned
 from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.pack_queue import PackQueue
-from swarmcache.core.directories.revision import Revised, Revision
+from swarmcache.core.directories.revision import OverQuota, Ration, Revised, Revision
 from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
 from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Snapshot
 from swarmcache.core.node.events import AnswerOriginal
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
-from swarmcache.protocol.directories import Done, EntryUnreadable, Tick
+from swarmcache.protocol.directories import Done, EntryUnreadable, Quota, Tick
 
 # A pack is one large chunk, so its transfer from a peer shows no progress until it is complete.
 PACK_STALL_FACTOR = 4
+# A portion's size is an estimate, and knows no limit on inodes. Each refusal halves it.
+PORTIONS_MAX = 4
 
 
 class Phase(Enum):
@@ -73,7 +75,7 @@ class Goal:
     ``stale_s``: how long before ``called_s`` the scan may have begun. Nothing is built after
     ``build_until_s``, but until ``until_s`` a complete copy is still found. ``copy``: if false, the
     snapshot is all that is wanted. ``selection``: of a list of files. ``offered``: the snapshot of
-    a prefetch.
+    a prefetch. ``ration``: the room for the copy, if a portion of the directory will do.
     """
 
     called_s: float
@@ -83,6 +85,7 @@ class Goal:
     copy: bool = True
     selection: bool = False
     offered: Scanned | None = None
+    ration: Ration | None = None
 
 
 class DirectoryRequest:
@@ -102,6 +105,7 @@ class DirectoryRequest:
         self._revised: Revised | None = None
         self._outcome: ev.Answer | None = None  # once no further attempt follows
         # The scan:
+        self._started_s = goal.called_s
         self._has_turn = self._scan_runs = False
         self._advanced_s = -math.inf
         # What failed attempts have taught:
@@ -111,6 +115,8 @@ class DirectoryRequest:
         self._failed_digest = b""
         self._previous: Snapshot | None = None
         self._no_room: NoSpace | None = None
+        self._ration = goal.ration
+        self._portions = 0  # that were refused
         # The build:
         self._packs: PackQueue | None = None
         self._large: list[Entry] = []  # the first ``SEGMENT_ENTRIES_MAX`` have been asked for
@@ -124,6 +130,7 @@ class DirectoryRequest:
             return self._handle_releasing(event, now_s)
         match event:
             case ev.Started():
+                self._started_s = now_s
                 return self._start()
             case ev.CopyReady():
                 return self._finish(None)
@@ -134,6 +141,7 @@ class DirectoryRequest:
             case ev.TurnGranted() | ev.ScanBegun() | ev.ClientAdvanced():
                 return self._handle_scan(event, now_s)
             case ev.SnapshotFound():
+                self.totals.scan_s = self.totals.scan_s or now_s - self._started_s
                 return self._snapshot_found(event.scanned)
             case ev.SnapshotPublished():
                 self._has_turn = False
@@ -211,6 +219,7 @@ class DirectoryRequest:
         if not self.goal.copy:
             return self._load()
         self.phase = Phase.LOOKING_UP
+        self.totals.left_out_bytes = 0
         return [ev.LookUp(self._scanned)]
 
     def _load(self) -> list[RequestEffect]:
@@ -218,7 +227,12 @@ class DirectoryRequest:
         self.phase = Phase.LOADING
         originals = self._revised.originals if self._revised else {}
         revision = Revision(
-            originals, self.goal.selection, self._previous, self._failures, bool(self._no_room)
+            originals,
+            self.goal.selection,
+            self._previous,
+            self._failures,
+            bool(self._no_room),
+            self._ration,
         )
         return [ev.LoadSnapshot(self._scanned, revision)]
 
@@ -233,7 +247,9 @@ class DirectoryRequest:
         self._revised, self._previous = revised, revised.scanned
         self._scanned = replace(self._scanned, data=revised.scanned.data)
         self.phase = Phase.PLANNING
-        return [ev.BeginBuild(revised.snapshot, self._scanned.began_s)]
+        if revised.is_portion:
+            self.totals.left_out_bytes = revised.scanned.size_bytes - revised.snapshot.size_bytes
+        return [ev.BeginBuild(revised.snapshot, self._scanned.began_s, revised.is_portion)]
 
     def _handle_build(self, event: ev.BuildEvent, now_s: float) -> list[RequestEffect]:
         assert self._revised is not None
@@ -295,12 +311,29 @@ class DirectoryRequest:
             if isinstance(error, SourceChanged):
                 error = SourceChanged(f"the directory has changed since it was scanned: {error}")
             return self._finish(error)
-        if isinstance(error, NoSpace) and not self._no_room and self.phase is not Phase.LOADING:
-            self._no_room = error
-            return self._release()
+        if isinstance(error, NoSpace) and self.phase is not Phase.LOADING:
+            return self._try_less(error)
         if isinstance(error, NotCached) and self.phase is Phase.LOADING:
             error = SourceChanged(f"no peer sent its snapshot: {error}")
         return self._scan_again(error) if isinstance(error, SourceChanged) else self._finish(error)
+
+    def _try_less(self, error: NoSpace) -> list[RequestEffect]:
+        if self._ration is None or self._revised is None:
+            if self._no_room:
+                return self._finish(error)
+            self._no_room = error
+            return self._release()
+
+        quota = self._ration.quota
+        has_tried_portion = quota.whole_max_bytes == 0
+        self._portions += has_tried_portion
+        if self._portions == PORTIONS_MAX or not quota.portion_bytes:
+            size_bytes = self._revised.scanned.size_bytes
+            return self._finish(OverQuota(size_bytes) if size_bytes else error)
+
+        portion_bytes = quota.portion_bytes // 2 if has_tried_portion else quota.portion_bytes
+        self._ration = replace(self._ration, quota=Quota(0, portion_bytes, quota.pieces_max))
+        return self._release()
 
     def _scan_again(self, error: SourceChanged) -> list[RequestEffect]:
         scanned, self._scanned, self._no_room = self._scanned, None, None

@@ -3,19 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
+from swarmcache.core.directories import portion
 from swarmcache.core.directories.snapshot import Kind, Snapshot, changed_files, with_originals
-from swarmcache.errors import SourceChanged
+from swarmcache.errors import NoSpace, SourceChanged
+from swarmcache.protocol.directories import Quota
+
+_NO_ROOM = "the cache has no room for it"
+
+
+class OverQuota(NoSpace):
+    """A request's quota has room for nothing of a directory of ``size_bytes``."""
+
+    def __init__(self, size_bytes: int) -> None:
+        super().__init__(_NO_ROOM)
+        self.size_bytes = size_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Revised:
-    """``snapshot`` is ``scanned`` with the ``originals``, which are reasons by name."""
+    """``snapshot`` is ``scanned`` with the ``originals``, which are reasons by name.
+
+    If it ``is_portion``, it has further links to originals, which a later attempt chooses anew.
+    """
 
     scanned: Snapshot
     snapshot: Snapshot
     originals: Mapping[bytes, str]
+    is_portion: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Ration:
+    """A quota for the directory ``root``, in which the ``cached`` names have copies already."""
+
+    quota: Quota
+    root: bytes
+    cached: AbstractSet[bytes] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +51,7 @@ class Revision:
     ``originals``: the entries that were given up so far. ``omit``: they are left out, not linked.
     ``previous``: the snapshot of the attempt that has failed, and ``failures`` how many have.
     ``no_room``: the copy did not fit, so the directories behind links out of it are given up.
+    ``ration``: of a request that gives up a part of the directory instead.
     """
 
     originals: Mapping[bytes, str]
@@ -32,9 +59,10 @@ class Revision:
     previous: Snapshot | None
     failures: int
     no_room: bool
+    ration: Ration | None = None
 
     def apply(self, data: bytes, digest: bytes) -> Revised:
-        """Decode and revise a snapshot. Slow. Raises BadMessage, SourceChanged.
+        """Decode and revise a snapshot. Slow. Raises BadMessage, SourceChanged, OverQuota.
 
         A growing file is given up at once, any other when the second attempt has failed too.
         """
@@ -49,4 +77,29 @@ class Revision:
             if entry.kind is Kind.DIRECTORY and entry.source:
                 originals[entry.name] = "the cache has no room for its target"
         revised = with_originals(scanned, originals, omit=self.omit) if originals else scanned
-        return Revised(scanned, revised, originals)
+
+        part = _portion_of(revised, self.ration) if self.ration else None
+        return Revised(scanned, part or revised, originals, is_portion=part is not None)
+
+
+def _portion_of(snapshot: Snapshot, ration: Ration) -> Snapshot | None:
+    """The part of a snapshot that a quota allows; None for all of it. Raises OverQuota."""
+    quota = ration.quota
+    if quota.whole_max_bytes is None or portion.whole_bytes(snapshot) <= quota.whole_max_bytes:
+        return None
+    if not snapshot.size_bytes:
+        return None
+    if not quota.portion_bytes:
+        raise OverQuota(snapshot.size_bytes)
+
+    mtimes_ns = portion.left_out(snapshot, ration.root, quota, ration.cached)
+    if mtimes_ns is None:
+        raise OverQuota(snapshot.size_bytes)
+    if not mtimes_ns:
+        return None
+
+    reasons = dict.fromkeys(mtimes_ns, _NO_ROOM)
+    part = with_originals(snapshot, reasons, omit=False, mtimes_ns=mtimes_ns)
+    if not part.size_bytes:
+        raise OverQuota(snapshot.size_bytes)
+    return part

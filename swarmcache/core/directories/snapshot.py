@@ -74,6 +74,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     """One name in a tree, relative to its root.
 
     Only a FILE has a size and change marks. A DIRECTORY or SYMLINK has an mtime, unless it is 0.
+    An ORIGINAL that a portion leaves out has the latest mtime at or below it.
     ``source`` is the real path of a FILE or DIRECTORY that was reached through a symbolic link out
     of the tree, and is empty otherwise. ``inode`` is 0 where nodes may number inodes differently.
     ``mode`` has the permission bits of a FILE. It is 0 in scans by 0.5.0, which ignores it.
@@ -213,7 +214,8 @@ class DirectorySource:
     list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
     other nodes may know the same directory by another ``identity``. ``mtime_ns`` is 0 if unknown.
     ``unneeded``: globs of entries that its scans skip, and that its copy links to. It is the same
-    copy as that of the whole directory.
+    copy as that of the whole directory. So is the copy of a portion (``portion.py``), which
+    ``is_portion`` keeps from answering a request for the whole.
     """
 
     root: bytes
@@ -224,12 +226,13 @@ class DirectorySource:
     aliased: bool = False
     mtime_ns: int = field(default=0, compare=False)
     unneeded: tuple[bytes, ...] = ()
+    is_portion: bool = False
 
     @cached_property
     def key(self) -> bytes:
         """The 32 bytes under which the tracker coordinates scans."""
         parts = (self.root, self._origin, self.identity, self.selection, *self.unneeded)
-        return blake3(_encode(parts)).digest()
+        return blake3(_encode((*parts, True) if self.is_portion else parts)).digest()
 
     def snapshot_version(self, digest: bytes, size_bytes: int) -> FileVersion:
         return self._version(b"snapshot", digest, size_bytes)
@@ -404,7 +407,13 @@ def changed_files(old: Snapshot, new: Snapshot) -> Iterator[tuple[Entry | None, 
             yield (before if before is not None and before.name == entry.name else None), entry
 
 
-def with_originals(snapshot: Snapshot, reasons: Mapping[bytes, str], *, omit: bool) -> Snapshot:
+def with_originals(
+    snapshot: Snapshot,
+    reasons: Mapping[bytes, str],
+    *,
+    omit: bool,
+    mtimes_ns: Mapping[bytes, int] | None = None,
+) -> Snapshot:
     """Turn the named entries and their hard links into links to the original, or ``omit`` them."""
 
     def entries() -> Iterator[Entry]:
@@ -420,6 +429,7 @@ def with_originals(snapshot: Snapshot, reasons: Mapping[bytes, str], *, omit: bo
                 continue
             gone[entry.name] = reason
             if not omit:
-                yield Entry(entry.name, Kind.ORIGINAL, target=reason.encode())
+                mtime_ns = mtimes_ns.get(entry.name, 0) if mtimes_ns else 0
+                yield Entry(entry.name, Kind.ORIGINAL, mtime_ns=mtime_ns, target=reason.encode())
 
     return Snapshot(encode_snapshot(entries(), snapshot.sparse))

@@ -63,6 +63,13 @@ class FellBack(Generic[Input]):
 
 
 @dataclass(slots=True)
+class Postponed(Generic[Input]):
+    """These inputs may not fit beside the others, and want the room that those leave."""
+
+    inputs: Sequence[Input]
+
+
+@dataclass(slots=True)
 class RequestsEnded:
     """All requests of the round have their answers."""
 
@@ -96,10 +103,11 @@ class TimePassed:
 
 @dataclass(slots=True)
 class StartRound(Generic[Input]):
-    """Request these inputs side by side."""
+    """Request these inputs side by side. ``may_postpone``: other inputs still need room."""
 
     inputs: Sequence[Input]
     guarded: bool
+    may_postpone: bool = False
 
 
 @dataclass(slots=True)
@@ -132,6 +140,7 @@ Event = (
     | JobStarted
     | Arrived[Input]
     | FellBack[Input]
+    | Postponed[Input]
     | RequestsEnded
     | Switched
     | RoundClosed
@@ -154,6 +163,7 @@ class Rounds(Generic[Input]):
         self._round: StartRound[Input] | None = None
         self._last_switches: list[Sequence[Input]] = []
         self._queued: deque[list[Input]] = deque()
+        self._postponed: list[Input] = []
 
         self._failed: set[Input] = set()
         self._pauses_s = pauses_s()
@@ -172,6 +182,8 @@ class Rounds(Generic[Input]):
                 return self._switch(event.inputs, last=False)
             case FellBack():
                 self._failed.update(event.inputs)
+            case Postponed():
+                self._postponed += event.inputs
             case RequestsEnded() | Switched():
                 return self._end_round()
             case RoundClosed():
@@ -189,10 +201,11 @@ class Rounds(Generic[Input]):
     def check(self) -> None:
         assert self._round is None or self._retry_at_s is None
         assert self._round is not None or not self._last_switches
-        assert not (self.is_done and (self._failed or self._queued))
+        assert not (self.is_done and (self._failed or self._queued or self._postponed))
 
     def _start(self, inputs: list[Input]) -> list[Effect[Input]]:
-        self._round = StartRound(inputs, guarded=self._job_runs)
+        may_postpone = bool(self._queued or self._postponed)
+        self._round = StartRound(inputs, self._job_runs, may_postpone)
         return [self._round]
 
     def _switch(self, inputs: Sequence[Input], *, last: bool) -> list[Effect[Input]]:
@@ -235,6 +248,10 @@ class Rounds(Generic[Input]):
     def _continue(self, now_s: float) -> list[Effect[Input]]:
         if self._queued:
             return self._start(self._queued.popleft())
+
+        if self._postponed:
+            inputs, self._postponed = self._postponed, []
+            return self._start(inputs)
 
         if self._failed:
             self._retry_at_s = now_s + next(self._pauses_s)

@@ -12,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -114,6 +114,7 @@ class RequestDriver:
         self._store = self._context.cache.trees
         self._subject = subject
         self._source, self._user = subject.source, subject.user
+        self._copy_source = subject.source  # that of the copy, which may be a portion
         self._download = DirectoryDownload(self._source.root, self._user.name, self.machine)
         self._channel = channel
         self._driver: Driver[ev.RequestEvent, ev.RequestEffect] = Driver(
@@ -289,10 +290,12 @@ class RequestDriver:
     # --- the build ------------------------------------------------------------------------------
 
     async def _begin(self, effect: ev.BeginBuild) -> ev.Planned:
+        self._copy_source = replace(self._source, is_portion=effect.is_portion)
+
         def begin() -> tuple[Build, LocalFiles]:
             arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable)
             # Kept by the thread, so that a cancellation cannot lose it.
-            build = self._build = self._store.begin(self._source, self._user, *arguments)
+            build = self._build = self._store.begin(self._copy_source, self._user, *arguments)
             return build, LocalFiles(self._store.disks(), self._source, self._user)
 
         build, local = await self._in_thread(begin)
@@ -338,19 +341,19 @@ class RequestDriver:
         arguments = (self._source, self._user, self._subject.writable)
         conditions |= self._times
         copy = self._store.lookup(*arguments, **conditions)  # type: ignore[arg-type]
-        return None if copy is None else self._ready(copy)
+        return None if copy is None else self._ready(copy, self._source)
 
     def _commit(self, stage: bool) -> ev.CopyReady:
         assert self._build is not None, "committing without a build"
         if stage:
             self._build.stage()
             return ev.CopyReady()
-        return self._ready(self._build.commit())
+        return self._ready(self._build.commit(), self._copy_source)
 
-    def _ready(self, copy: FinishedCopy) -> ev.CopyReady:
+    def _ready(self, copy: FinishedCopy, source: DirectorySource) -> ev.CopyReady:
         self.copy = copy
         if self._subject.listing:
-            stored = self._store.snapshot_of(self._source, self._user)
+            stored = self._store.snapshot_of(source, self._user)
             if stored is None:
                 reason = "its copy was removed during the request"
                 raise NotCached(reason, reason_code=ReasonCode.COPY_UNUSABLE)

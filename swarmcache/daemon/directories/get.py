@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from swarmcache.base.clock import now_s
 from swarmcache.core.directories.request import Goal, Phase, ScanHangs, TimedOut
+from swarmcache.core.directories.revision import OverQuota, Ration
 from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOTE
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
@@ -15,7 +16,7 @@ from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_r
 from swarmcache.daemon.sources.examiner import SourceDirectory
 from swarmcache.disk import User
 from swarmcache.protocol.control import SLOW_READ_S
-from swarmcache.protocol.directories import Done, Open, Tick
+from swarmcache.protocol.directories import Done, Fallback, Open, Tick
 
 
 class DirectoryGet:
@@ -28,6 +29,7 @@ class DirectoryGet:
         request: Open,
         user: User,
         directory: SourceDirectory,
+        ration: Ration | None = None,
     ) -> None:
         self._context = shared.context
         self._channel = channel
@@ -51,12 +53,13 @@ class DirectoryGet:
             until_s=received_s + self._wait_s + LATE_S,
             copy=request.copy,
             selection=bool(request.selection),
+            ration=ration,
         )
         self._driver = RequestDriver(shared, subject, goal, channel)
         channel.threads = THREADS_LOCAL if directory.local else THREADS_REMOTE
         channel.progress = self._progress
 
-    async def run(self) -> tuple[Done, bytes]:
+    async def run(self) -> tuple[Done | Fallback, bytes]:
         """Return the answer and its payload. Raises SwarmcacheError."""
         try:
             listing = await self._driver.run()
@@ -64,6 +67,12 @@ class DirectoryGet:
             raise late(self._wait_s, self._cause) from None
         except ScanHangs:
             raise no_response(self._file_server) from None
+        except OverQuota as error:
+            fallback = Fallback(str(error), reason_code=error.reason_code)
+            fallback.left_out_bytes = error.size_bytes
+            fallback.scan_s = self._driver.machine.totals.scan_s
+            return fallback, b""
+
         done, copy = self._driver.machine.totals, self._driver.copy
         if copy is not None:
             done.path, done.originals = copy.path, copy.originals

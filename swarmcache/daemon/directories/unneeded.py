@@ -1,5 +1,6 @@
 """Decides which entries of a directory a request leaves out of its copy.
 
+They are those that it excludes, and those for which its quota has no room.
 Such an entry becomes a link to the original. All of a user's jobs share the copy, and in a
 directory that another job has mounted, that link would lead to itself.
 
@@ -15,6 +16,7 @@ from dataclasses import dataclass, field, replace
 
 from swarmcache.base.clock import now_s
 from swarmcache.core.directories.recency import is_within
+from swarmcache.core.directories.revision import Ration
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.source_waits import late
 from swarmcache.daemon.sources.examiner import SourceDirectory
@@ -29,16 +31,19 @@ class _Request:
     uid: int
     root: bytes
     excluded: list[bytes]
+    may_be_portion: bool
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def conflicts_with(self, other: _Request) -> bool:
         """Whether one of the two may exclude what the other caches."""
         if self.uid != other.uid:
             return False
-        if self.root == other.root:
-            return self.excluded != other.excluded
 
         is_nested = is_within(self.root, other.root) or is_within(other.root, self.root)
+        if self.may_be_portion or other.may_be_portion:
+            return is_nested
+        if self.root == other.root:
+            return self.excluded != other.excluded
         return is_nested and bool(self.excluded or other.excluded)
 
 
@@ -58,7 +63,9 @@ class Unneeded:
             yield directory
             return
 
-        request = _Request(user.uid, directory.source.root, opened.excluded)
+        request = _Request(
+            user.uid, directory.source.root, opened.excluded, _may_be_portion(opened)
+        )
         earlier = list(filter(request.conflicts_with, self._requests))
         self._requests.append(request)
         try:
@@ -76,6 +83,21 @@ class Unneeded:
         finally:
             self._requests.remove(request)
             request.ended.set()
+
+    async def ration_of(self, opened: Open, user: User, root: bytes) -> Ration | None:
+        """The quota of a request within ``left_out``, with what it must keep. Raises LocalError."""
+        if opened.quota is None or opened.selection:
+            return None
+        if not _may_be_portion(opened):
+            return Ration(opened.quota, root)
+
+        cached_names = self._context.cache.trees.cached_names
+        cached = await self._context.on_directory(user.uid, root, cached_names, root, user)
+        return Ration(opened.quota, root, cached)
+
+
+def _may_be_portion(opened: Open) -> bool:
+    return opened.quota is not None and opened.quota.portion_bytes > 0
 
 
 async def _wait_for(earlier: list[_Request], opened: Open) -> None:

@@ -104,7 +104,8 @@ class DirectoryHandler:
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
             async with self._unneeded.left_out(opened, user, directory) as needed:
-                return await DirectoryGet(self._shared, channel, opened, user, needed).run()
+                ration = await self._unneeded.ration_of(opened, user, root)
+                return await DirectoryGet(self._shared, channel, opened, user, needed, ration).run()
         except SwarmcacheError as error:
             return Fallback(str(error), reason_code=error.reason_code), b""
         except Exception as error:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.handlers.admin import AdminHandler
@@ -13,6 +15,7 @@ from swarmcache.daemon.handlers.locate import LocateHandler
 from swarmcache.daemon.handlers.lookup import Lookup
 from swarmcache.daemon.handlers.mount_probes import MountProbes
 from swarmcache.daemon.handlers.prefetch import PrefetchHandler
+from swarmcache.daemon.handlers.space import answer_space
 from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.local.dispatch import Dispatcher
@@ -48,6 +51,7 @@ def build_dispatcher(
     dispatcher.route_async(local.OfferReplica, write.add_replica)
     dispatcher.route_async(local.AboutCache, CacheHandler(context, transfers, maintenance).handle)
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
+    dispatcher.route_async(local.SpaceAt, partial(answer_space, context))
     dispatcher.route_async(local.AboutNodes, AdminHandler(context).handle)
     prefetch = PrefetchHandler(context, transfers, directories)
     dispatcher.route_async(local.PrefetchTo, prefetch.handle)

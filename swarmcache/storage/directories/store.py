@@ -30,7 +30,7 @@ from swarmcache.storage.directories.records.record import (
 )
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
-from swarmcache.storage.directories.unneeded import globs_with_copy
+from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
 from swarmcache.storage.fs.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
@@ -160,6 +160,14 @@ class DirectoryStore:
             with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
                 cached |= globs_with_copy(files, root, globs)
         return [glob for glob in globs if glob not in cached]
+
+    def cached_names(self, root: bytes, user: User) -> set[bytes]:
+        """The names below a source directory of which the user has copies."""
+        names: set[bytes] = set()
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
+                names |= names_with_copy(files, root)
+        return names
 
     def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
         """The user's cached directory whose copy is at this path. Does not block."""

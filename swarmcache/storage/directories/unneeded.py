@@ -1,4 +1,4 @@
-"""Finds the globs of unneeded entries for which a user has copies already."""
+"""Finds the copies that a user has already, which no request may leave out of a directory."""
 
 from __future__ import annotations
 
@@ -31,6 +31,15 @@ def globs_with_copy(files: UserFiles, root: bytes, globs: Collection[bytes]) -> 
             found |= {glob for glob in remaining.globs if Globs([glob]).match(root, name)}
             remaining = Globs(set(remaining.globs) - found)
     return found
+
+
+def names_with_copy(files: UserFiles, root: bytes) -> set[bytes]:
+    """The names of the cached entries below a source directory. Raises OSError."""
+    return {
+        path.removeprefix(root + b"/")
+        for path, is_directory in files.walk(root, descend=lambda _: True)
+        if is_directory or _is_cached(files, path)
+    }
 
 
 def _is_cached(files: UserFiles, path: bytes) -> bool:

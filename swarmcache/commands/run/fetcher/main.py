@@ -101,6 +101,7 @@ class _Fetcher:
                     self._events.put(rounds.Switched())
             case rounds.CloseRound():
                 self._report_unmatched_globs()
+                send(self._context.requests.stopwatch.report())
                 self._events.put(self._round.close())
             case rounds.ReportReady():
                 self._report_ready(effect)

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 
 from swarmcache.base.globs import literal_start
 from swarmcache.base.job_mounts import add_points, read_points
 from swarmcache.base.procfs import read_mountinfo
+from swarmcache.base.quantities import rounded_size
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
+from swarmcache.commands.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.commands.run.fetcher.requests import Query
 from swarmcache.commands.run.mounts.mounter import Mounter, Outcome
 from swarmcache.commands.run.mounts.namespace import Namespace
@@ -25,9 +28,9 @@ from swarmcache.commands.run.mounts.tree import Job, Tree
 from swarmcache.commands.run.reports import listed, send, send_problem
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Snapshot
-from swarmcache.core.run import retries
 from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
 from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
+from swarmcache.core.run.stopwatch import Phase
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.run import Kind, Mount, Mounted, Options
@@ -38,43 +41,42 @@ _RECENT_NAMED_MAX = 12
 class Mounting:
     """The mounts of one round. Call ``fetch``, and ``mount`` once the other threads are idle."""
 
-    def __init__(
-        self,
-        options: Options,
-        job: Job,
-        get: Callable[[Query], list[Answer]],
-        warn: Callable[[str], None],
-    ) -> None:
-        self.is_complete = True  # all paths are cached
+    def __init__(self, options: Options, job: Job, channel: Channel) -> None:
         self._working_directory = options.working_directory
         self._job = job
-        self._get = get
-        self._warn = warn
+        self._channel = channel
+        self._warn = channel.warn
+        self._stopwatch = channel.requests.stopwatch
         self._table = Table()
         self._sources = Sources()
+        self._shortages: Mapping[bytes, Shortage] = {}
 
         all_paths = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
         self._projects = Projects(options, lambda: self._expand(all_paths))
 
     # --- caching ---------------------------------------------------------------------------------
 
-    def fetch(self, paths: Sequence[bytes]) -> None:
+    def fetch(self, paths: Sequence[bytes]) -> Copying:
         """Cache the paths, and plan their mounts. Raises OSError, SwarmcacheError."""
         sources = self._sources = self._expand(paths)
         exclusions = self._job.exclusions
-        self._fetch_outermost(
-            [path for path in sources.files if not exclusions.excludes_file(path)],
-            [path for path in sources.directories if not exclusions.excludes_path(path)],
-        )
+        files = [path for path in sources.files if not exclusions.excludes_file(path)]
+        directories = [path for path in sources.directories if not exclusions.excludes_path(path)]
+        libraries = [path for path in sources.libraries if not exclusions.excludes_path(path)]
 
-        for library in outermost(sources.libraries, self._table.roots):
-            if library not in self._table.roots and not exclusions.excludes_path(library):
-                self._fetch(Query(Kind.MOUNT, [library], unneeded=sources.libraries[library]))
+        # A library that overlaps another input goes later. It may then be cached already, and it
+        # leaves out nothing that the other input has cached.
+        apart = [path for path in libraries if not _overlaps(path, [*files, *directories])]
+        copying = Copying(sources, self._channel, self)
+        copying.fetch(files, directories, apart)
 
-        further = self._table.settle()
-        while further:
-            self._fetch_outermost([], further)
-            further = self._table.settle()
+        others = outermost(libraries, self._table.roots)
+        copying.fetch([], [], [path for path in others if path not in {*apart, *directories}])
+
+        while further := self._settle():
+            copying.fetch([], further)
+        self._shortages = copying.shortages
+        return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:
         sources = Sources()
@@ -84,26 +86,18 @@ class Mounting:
                 matches = neighbours.members_of(path) or matches_of(path)
 
             try:
-                sources.add(matches or [path])
+                sources.add(path, matches or [path])
             except SourceUnreadable as error:
                 self._warn(f"{os.fsdecode(path)!r}: {error}")
         return sources
 
-    def _fetch_outermost(self, files: list[bytes], directories: list[bytes]) -> None:
-        """Cache the paths that are in no other. If one fails, those in it may still fit."""
-        outer_files = outermost(files, directories)
-        outer_directories = outermost(directories, directories)
-        if len(outer_files) > MOUNTS_MAX:
-            self._warn(f"only the first {MOUNTS_MAX:,} files are mounted: name their directory")
+    def query_for(self, directory: bytes) -> Query:
+        if self._is_library(directory):
+            return Query(Kind.MOUNT, [directory], unneeded=self._sources.libraries[directory])
+        return Query(Kind.MOUNT, [directory], excluded={directory: self._not_to_copy(directory)})
 
-        paths = [*outer_files[:MOUNTS_MAX], *outer_directories]
-        excluded = {root: self._not_to_copy(root) for root in outer_directories}
-        refused = self._fetch(Query(Kind.MOUNT, paths, excluded=excluded))
-
-        for root in refused.intersection(outer_directories):
-            inner_files = [path for path in files if is_within(path, root)]
-            inner_directories = [path for path in directories if path.startswith(root + b"/")]
-            self._fetch_outermost(inner_files, inner_directories)
+    def _is_library(self, root: bytes) -> bool:
+        return root in self._sources.libraries and root not in self._sources.directories
 
     def _not_to_copy(self, root: bytes) -> list[bytes]:
         """Globs of what stays the original. Without any, the scan is that of a plain ``get``."""
@@ -112,22 +106,24 @@ class Mounting:
             globs.insert(0, GIT)
         return [glob for glob in globs if _may_match_in(root, glob)]
 
-    def _fetch(self, query: Query) -> set[bytes]:
-        """Add the copies to the table, and return the paths that a retry would not bring."""
-        refused = set()
-        answers = self._get(query) if query.paths else []
-        for path, answer in zip(query.paths, answers, strict=True):
-            # Not those of a directory: an entry that is not cached simply stays the original.
-            for complaint in Answer.complaints(answer):
-                self._warn(complaint)
+    # --- planning --------------------------------------------------------------------------------
 
-            if answer.cached:
-                self._add(path, answer)
-            else:
-                self.is_complete = False
-                if answer.reason_code not in retries.TRANSIENT:
-                    refused.add(path)
-        return refused
+    def mounts_left(self) -> int:
+        return self._table.mounts_left()
+
+    def add(self, path: bytes, answer: Answer) -> None:
+        with self._timed():
+            self._add(path, answer)
+
+    def _settle(self) -> list[bytes]:
+        with self._timed():
+            return self._table.settle()
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        began_s = time.monotonic()
+        yield
+        self._stopwatch.add(Phase.MOUNT, began_s, time.monotonic())
 
     def _add(self, path: bytes, answer: Answer) -> None:
         copy = os.path.realpath(answer.copy_path)
@@ -142,14 +138,15 @@ class Mounting:
             self._table.add_file(path, copy)
 
     def _add_directory(self, root: bytes, answer: DirectoryAnswer) -> None:
-        is_library = root in self._sources.libraries and root not in self._sources.directories
+        is_library = self._is_library(root)
         budget = 0 if is_library else BUDGET  # no job writes into a library
         tree = self._plan(root, answer, budget)
 
         # A directory can be mounted whole only if its copy has a mount point for each original.
-        if tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET:
+        needs_originals = tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET
+        if needs_originals and not answer.left_out_bytes:
             excluded = {root: self._projects.unneeded(root)}
-            (complete,) = self._get(Query(Kind.MOUNT, [root], excluded=excluded))
+            (complete,) = self._channel.get(Query(Kind.MOUNT, [root], excluded=excluded))
             if isinstance(complete, DirectoryAnswer):
                 tree = self._plan(root, complete, budget)
 
@@ -174,7 +171,8 @@ class Mounting:
         room = max(0, MOUNTS_MAX - len(earlier_points))
         mounter = Mounter(namespace, earlier_points, self._job.is_written)
         try:
-            outcome = mounter.mount(planned[:room], self._table.anchors)
+            with self._timed():
+                outcome = mounter.mount(planned[:room], self._table.anchors)
         except OSError as error:
             self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
             return []
@@ -185,6 +183,7 @@ class Mounting:
         _keep_automounts(points)
 
         self._report_originals(outcome, beyond_limit=planned[room:])
+        self._report_shortages()
         self._report_recent_work()
         self._report_mounts(outcome)
         return outcome.mounted
@@ -210,6 +209,19 @@ class Mounting:
                 "programs and libraries stay the originals, because the cache's disk is mounted"
                 " noexec: name another with --cache-dir"
             )
+
+    def _report_shortages(self) -> None:
+        if not self._shortages:
+            return
+
+        names = sorted(outermost(self._shortages, self._shortages))
+        cached_bytes = sum(self._shortages[name].cached_bytes for name in names)
+        size_bytes = sum(self._shortages[name].size_bytes for name in names)
+        send_problem(
+            f"--mount: {listed(names)}: cached {rounded_size(cached_bytes)} of"
+            f" {rounded_size(size_bytes)}; the rest does not fit",
+            kind="no room",
+        )
 
     def _report_recent_work(self) -> None:
         paths = [
@@ -239,6 +251,10 @@ class Mounting:
                 "--mount: too many files to mount singly, so the job cannot create files in"
                 f" {listed(sorted(crowded))}"
             )
+
+
+def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:
+    return any(is_within(path, directory) or is_within(directory, path) for path in paths)
 
 
 def _may_match_in(root: bytes, glob: bytes) -> bool:

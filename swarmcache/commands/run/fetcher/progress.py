@@ -41,6 +41,10 @@ class NodeProgress:
             yield partial(self._note, request, GetTally())
         finally:
             request.waiting_for = ""
+            # One that has ended with its scan must not keep the node's total unknown.
+            request.steps = {
+                name: step for name, step in request.steps.items() if step.total_bytes is not None
+            }
 
     def advance(self) -> None:
         """Note that the node is not stuck."""

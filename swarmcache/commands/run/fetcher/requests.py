@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
+from swarmcache.client.connection.cache_client import space_at
 from swarmcache.client.directory_options import WRITABLE_MAX, DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
@@ -16,8 +17,11 @@ from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.progress import NodeProgress
 from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.writes import Writes
+from swarmcache.core.run.stopwatch import Phase, Stopwatch
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol import run as messages
+from swarmcache.protocol.directories import Quota
+from swarmcache.protocol.local import Space
 from swarmcache.protocol.run import Fetch, Kind
 
 
@@ -29,6 +33,7 @@ class Query:
     paths: list[bytes]
     unneeded: list[bytes] = field(default_factory=list)  # see ``protocol.directories.Open``
     excluded: dict[bytes, list[bytes]] = field(default_factory=dict)  # likewise, by path
+    quota: Quota | None = None  # likewise
     exact: bool = False  # only a scan that begins after the request will do
 
 
@@ -40,10 +45,11 @@ class Requests:
 
     def __init__(self, order: Fetch, exclusions: Exclusions, agent_began_s: float) -> None:
         self.progress = NodeProgress()
+        self.stopwatch = Stopwatch()
         self._order = order
         self._exclusions = exclusions
         self._agent_began_s = agent_began_s
-        self._cached: set[str] = set()  # the paths as they were requested
+        self._cached: dict[str, int] = {}  # the size of each copy, by the requested path
 
     def get(self, query: Query, writes: Writes | None) -> list[Answer]:
         """Cache the paths, and return an answer for each. Raises SwarmcacheError, OSError.
@@ -65,12 +71,24 @@ class Requests:
         writes.examine_processes(query.paths)
         return answers
 
+    def space_at(self, paths: list[bytes]) -> Space | None:
+        """The room for the sources with these real paths; None if the daemon cannot tell."""
+        try:
+            with Client() as client:
+                return space_at(client.connections, paths)
+        except SwarmcacheError:  # that of 0.5.0 refuses, and any other fault shows in ``get``
+            return None
+
+    def cached_bytes(self) -> int:
+        """The size of all copies that the job has got."""
+        return sum(list(self._cached.values()))
+
     def _get_from_any_daemon(self, query: Query) -> list[Answer]:
         """Send a query, and repeat it if it fails while another job replaces the daemon."""
         progress = self.progress.add_request()
         while True:
             with Client() as client, self.progress.attempt(progress) as on_progress:
-                sent_s = time.time()
+                sent_s, began_s = time.time(), time.monotonic()
                 request = Request(client.connections, query.paths, on_progress=on_progress)
                 try:
                     answers = list(self._send(client, request, query))
@@ -79,6 +97,7 @@ class Requests:
                         continue
                     raise
 
+                self._note_times(answers, began_s)
                 is_complete = all(answer.cached for answer in answers)
                 if is_complete or not client.connections.has_new_daemon(sent_s):
                     self._report_repeated(answers)
@@ -94,6 +113,7 @@ class Requests:
                 request.options = DirectoryOptions(stale_s)
                 request.options.unneeded = query.unneeded
                 request.options.excluded = query.excluded
+                request.options.quota = query.quota
                 request.options.with_snapshot = True
                 return get_answers(request)
             case Kind.DATA:
@@ -114,8 +134,14 @@ class Requests:
         variant = Writable(globs, shared=not options.writable) if globs else SHARED
         return get_extracted(request, options.extract_limit_bytes, variant)
 
+    def _note_times(self, answers: list[Answer], began_s: float) -> None:
+        scans_s = [getattr(answer, "scan_s", 0.0) for answer in answers]  # directories have one
+        if any(scans_s):
+            self.stopwatch.add(Phase.SCAN, began_s, began_s + max(scans_s))
+        self.stopwatch.add(Phase.COPY, began_s + min(scans_s, default=0.0), time.monotonic())
+
     def _report_repeated(self, answers: list[Answer]) -> None:
         repeated = [answer for answer in answers if answer.hit and answer.asked in self._cached]
         if repeated:
             send(messages.Repeated(sum(answer.size_bytes for answer in repeated)))
-        self._cached.update(answer.asked for answer in answers if answer.cached)
+        self._cached.update((each.asked, each.size_bytes) for each in answers if each.cached)

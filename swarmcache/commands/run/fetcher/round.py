@@ -57,6 +57,8 @@ class Round:
         self._reporter = context.reporter
         self._is_guarded = start.guarded
         self._is_first = is_first
+        self._may_postpone = start.may_postpone
+        self._link_threads: list[threading.Thread] = []
         self._earlier_warnings = len(context.reporter.warnings)
         self._resources = ExitStack()
         self._mounting: Mounting | None = None
@@ -97,6 +99,8 @@ class Round:
                 thread = threading.Thread(target=self._fetch_batch, args=(batch,))
                 thread.start()
                 threads.append(thread)
+                if not batch[0].is_mount:
+                    self._link_threads.append(thread)
 
         for thread in threads:
             thread.join()
@@ -114,6 +118,7 @@ class Round:
                 self._fetch_links(batch, writes)
 
     def _fetch_mounts(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
+        from swarmcache.commands.run.fetcher.copying import Channel
         from swarmcache.commands.run.fetcher.mounting import Mounting
         from swarmcache.commands.run.mounts.tree import Job
 
@@ -127,13 +132,28 @@ class Round:
 
         job = Job(self._context.exclusions, is_written, self._context.requests.progress.advance)
         warn = partial(self._reporter.warn, batch[0])
-        self._mounting = Mounting(self._context.order.options, job, get, warn)
-        self._mounting.fetch([job_input.given.path for job_input in batch])
+        options = self._context.order.options
+        rivals = len(options.inputs) - len(batch)
+        channel = Channel(self._context.requests, get, warn, self._wait_for_turn, rivals)
+        self._mounting = Mounting(options, job, channel)
+
+        copying = self._mounting.fetch([job_input.given.path for job_input in batch])
         for job_input in batch:
-            job_input.is_searched = self._mounting.is_complete
+            job_input.is_searched = copying.is_complete
+        if copying.is_postponed:
+            self._context.post(rounds.Postponed(batch))
 
         # Mounting forks, which is safe only once the other threads are idle.
         self._context.post(rounds.Arrived(batch, switch_last=True))
+
+    def _wait_for_turn(self) -> bool:
+        """Let the inputs that are not mounted go first, since they cannot be cached in part."""
+        if self._may_postpone:
+            return False
+
+        for thread in self._link_threads:
+            thread.join()
+        return True
 
     def _fetch_links(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
         paths = [path for job_input in batch for path in job_input.paths]
@@ -196,7 +216,7 @@ class Round:
 
 
 def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
-    """Divide inputs into those that share a request."""
+    """Divide inputs into those that share a thread. The mounted ones come last."""
     batches: dict[str | JobInput, list[JobInput]] = defaultdict(list)
     for job_input in inputs:
         if job_input.is_mount:
@@ -207,7 +227,7 @@ def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
             batches["directories"].append(job_input)
         else:
             batches["files"].append(job_input)
-    return list(batches.values())
+    return sorted(batches.values(), key=lambda batch: batch[0].is_mount)
 
 
 def _is_transient_fallback(answer: Answer) -> bool:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import glob
 import os
+import stat
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
+from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.bundles import read_if_bundle
 from swarmcache.client.environments.venvs import base_python, is_environment
 
@@ -16,20 +18,35 @@ class Sources:
 
     def __init__(self) -> None:
         self.files: list[bytes] = []
+        self.sizes_bytes: dict[bytes, int] = {}  # of the files' data
+        # Files compete for room in sets: those of one pattern, prefix or bundle, or else of one
+        # directory, since the shell may have expanded a pattern.
+        self.set_names: dict[bytes, bytes] = {}
         self.directories: list[bytes] = []
         self.aliases: set[bytes] = set()  # the links by which directories were named
         self.environments: list[bytes] = []
         # The libraries of base Pythons, each with the subdirectories that no venv needs.
         self.libraries: dict[bytes, list[bytes]] = {}
 
-    def add(self, paths: Iterable[bytes]) -> None:
-        """Add files, directories and bundles. Raises SourceUnreadable."""
+    def add(self, argument: bytes, paths: Iterable[bytes]) -> None:
+        """Add the files, directories and bundles of a ``--mount``. Raises SourceUnreadable."""
         for path in paths:
             for member in read_if_bundle(path, None) or [path]:
-                if os.path.isdir(member):
-                    self._add_directory(member.rstrip(b"/") or member)
-                else:
-                    self.files.append(member)
+                self._add(member, os.path.dirname(member) if member == argument else argument)
+
+    def _add(self, path: bytes, set_name: bytes) -> None:
+        size_bytes = 0
+        with suppress(OSError, ValueError):  # the request reports it
+            status = os.stat(path)
+            if stat.S_ISDIR(status.st_mode):
+                self._add_directory(path.rstrip(b"/") or path)
+                return
+            # Some file systems report no blocks at all, so that does not count as sparse.
+            size_bytes = sparse_data_bytes(status) or status.st_size
+
+        self.files.append(path)
+        self.sizes_bytes[path] = size_bytes
+        self.set_names[path] = set_name
 
     def _add_directory(self, named: bytes) -> None:
         if os.path.islink(named):
@@ -44,7 +61,8 @@ class Sources:
 
     def _add_base_python(self, venv: bytes) -> None:
         programs, libraries = base_python(venv)
-        self.files += programs
+        for program in programs:
+            self._add(program, set_name=program)
         for library, unneeded in libraries.items():
             another_venv_needs_all = self.libraries.get(library) == []
             if not another_venv_needs_all:

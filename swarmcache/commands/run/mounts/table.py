@@ -7,7 +7,7 @@ from swarmcache.commands.run.mounts.copy_check import is_noexec, needs_exec
 from swarmcache.commands.run.mounts.tree import Tree, file_mount
 from swarmcache.core.directories.layout import Layout
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
-from swarmcache.core.run.mounts import MOUNTS_MAX, Directory, fit
+from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, Directory, fit
 from swarmcache.protocol.run import Mount
 
 
@@ -29,6 +29,11 @@ class Table:
         return sorted(
             self._mounts.values(), key=lambda mount: (not mount.is_whole, -mount.size_bytes)
         )
+
+    def mounts_left(self) -> int:
+        """How many mounts a further tree may have. For its budget, ``settle`` makes room."""
+        planned = len(self._mounts) + sum(tree.top.mounts for tree in self._unsettled)
+        return max(BUDGET, MOUNTS_MAX - planned)
 
     def add_file(self, path: bytes, copy: bytes) -> None:
         mount = file_mount(path, copy)

@@ -7,6 +7,7 @@ import pytest
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
 from swarmcache.core.directories.request import DirectoryRequest, Goal, ScanHangs, TimedOut
+from swarmcache.core.directories.revision import Ration
 from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
 from swarmcache.core.directories.snapshot import (
     PACK_MAX_BYTES,
@@ -18,7 +19,7 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
-from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.protocol.directories import EntryUnreadable, Quota
 
 STALL_S = 5.0
 LARGE = Entry(b"large", Kind.FILE, PACKED_FILE_MAX_BYTES + 1)
@@ -113,6 +114,19 @@ def test_without_room_the_directories_behind_links_are_given_up_first():
         request.apply(ev.Failed(refusal))
 
     assert request.last == ev.Answer(refusal)
+
+
+def test_without_room_ever_smaller_portions_are_tried():
+    shards = [Entry(b"shard%02d" % number, Kind.FILE, 1 << 30) for number in range(40)]
+    request = Request(ration=Ration(Quota(None, 20 << 30, 100), b"/nfs/data"))
+    request.scan(scanned(*shards))
+
+    for size_gib in (40, 19, 9, 4, 2):
+        request.load()
+        assert request.last.snapshot.size_bytes >> 30 == size_gib
+        request.apply(ev.Failed(NoSpace("no inodes")))
+
+    assert request.last.error.size_bytes >> 30 == 40
 
 
 def test_a_snapshot_that_no_peer_sends_is_scanned_again():

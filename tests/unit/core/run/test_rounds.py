@@ -15,7 +15,7 @@ class Input:
     is_exposed: bool = True
 
 
-def play(inputs, fails=lambda _: False, job_starts=lambda: False, is_last=lambda: False):
+def play(inputs, fails=lambda _: False, job_starts=lambda: False, is_last=lambda: False, bulky=""):
     """Drive the machine to its end, and return its effects. Upper-case names are directories."""
     machine = rounds.Rounds(inputs)
     events, effects = [rounds.Began()], []
@@ -31,6 +31,8 @@ def play(inputs, fails=lambda _: False, job_starts=lambda: False, is_last=lambda
         for effect in machine.handle(events.pop(0), now_s):
             effects.append((now_s, effect))
             match effect:
+                case rounds.StartRound(batch, guarded, True) if batch[0].name in bulky:
+                    events += [rounds.Postponed(batch), rounds.RequestsEnded()]
                 case rounds.StartRound(batch, guarded):
                     events += [
                         rounds.FellBack([one]) if fails(one) else rounds.Arrived([one], is_last())
@@ -61,6 +63,12 @@ def test_late_directories_come_one_by_one_and_late_files_together():
     effects = play([Input(name, is_awaited=name == "e") for name in "ABcdeF"])
 
     assert [names for _, names in names_in(effects, rounds.StartRound)] == [*"eAB", "cd", "F"]
+
+
+def test_late_inputs_that_may_not_fit_share_the_last_round():
+    effects = play([Input(name, is_awaited=False) for name in "ABC"], bulky="AC")
+
+    assert [names for _, names in names_in(effects, rounds.StartRound)] == ["", *"ABC", "AC"]
 
 
 def test_only_what_fell_back_is_retried_with_backoff():

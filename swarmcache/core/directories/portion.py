@@ -1,0 +1,209 @@
+"""Chooses the *portion* of a directory that is cached if the whole does not fit. Pure logic.
+
+The entries of a directory are taken whole, in a fixed order, up to the first that does not fit. If
+that is a directory, its entries are taken in the same way. So only the directories on one path
+have links to originals, and each of the others can be one mount. The order is mostly that of the
+snapshot, which keeps most packs equal to those of the whole directory.
+
+Invariants: a smaller quota yields a subset of a larger one's portion, so nodes with different
+disks can exchange what they have. Nothing that is cached already is left out.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+
+from swarmcache.core.directories.layout import layout_of
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
+from swarmcache.protocol.directories import Quota
+
+# An estimate of what ``storage/space.py`` charges. If it is too low, the request tries less.
+_BLOCK_BYTES = 4096
+_INODE_BYTES = 1400
+_REPLICA_BYTES = 3 * _BLOCK_BYTES
+_MANIFEST_SHARE = 8192
+_INLINE_LINK_MAX_BYTES = 59
+
+# An entry with a larger share of its directory comes last, so that it keeps out no smaller ones.
+_BULK_SHARE = 1 / 32
+# Each entry of a split directory needs a mount or a link, and a job can mount only 20,000.
+SPLIT_ENTRIES_MAX = 100_000
+
+
+@dataclass(slots=True)
+class Piece:
+    """A file, or a directory with all that is in it."""
+
+    name: bytes
+    is_directory: bool = False
+    size_bytes: int = 0  # the room that it takes
+    cached_bytes: int = 0  # the part of that which it has already
+    is_environment: bool = False
+
+
+def in_order(pieces: list[Piece]) -> list[Piece]:
+    """Sort siblings into the order in which they are cached.
+
+    Environments come first, then the ordinary pieces by name, then the bulky ones by size. Among
+    those, directories precede files, since a directory can be split to use the rest of the room.
+    """
+    bulk_bytes = _BULK_SHARE * sum(piece.size_bytes for piece in pieces)
+
+    def rank(piece: Piece) -> tuple[int, int, bytes]:
+        if piece.is_environment:
+            return 0, piece.size_bytes, piece.name
+        if piece.size_bytes <= bulk_bytes:
+            return 1, 0, piece.name
+        return 2 if piece.is_directory else 3, piece.size_bytes, piece.name
+
+    return sorted(pieces, key=rank)
+
+
+def whole_bytes(snapshot: Snapshot) -> int:
+    """A generous estimate of the room for a whole copy, which decodes no entry."""
+    return snapshot.size_bytes + snapshot.entry_count * (_BLOCK_BYTES + _INODE_BYTES)
+
+
+def left_out(
+    snapshot: Snapshot, root: bytes, quota: Quota, cached: AbstractSet[bytes]
+) -> dict[bytes, int] | None:
+    """The outermost entries that are not in the portion, each with the latest mtime in it.
+
+    ``cached``: the names that have copies. Returns None if the root cannot be split. Slow.
+    """
+    tree = _Tree(snapshot, root, cached)
+    if not tree.can_split(b""):
+        return None
+
+    taken, split = _take(tree, quota)
+    mtimes_ns: dict[bytes, int] = {}
+    for entry in snapshot.entries():
+        name = entry.name
+        if _parent_of(name) not in split or name in taken or name in split:
+            continue
+
+        if entry.kind is Kind.DIRECTORY and name in cached:
+            split.add(name)
+        elif _is_piece(entry) and name not in cached:
+            mtimes_ns[name] = tree.latest_ns.get(name, entry.mtime_ns)
+    return mtimes_ns
+
+
+def _take(tree: _Tree, quota: Quota) -> tuple[set[bytes], set[bytes]]:
+    """Return the pieces that the quota allows whole, and the directories that are split."""
+    left_bytes = quota.portion_bytes - tree.top.cached_bytes
+    taken: set[bytes] = set()
+    split = {b""}
+
+    misfit: Piece | None = tree.top
+    while misfit is not None and misfit.is_directory and tree.can_split(misfit.name):
+        pieces = in_order(list(tree.pieces_in(misfit.name)))
+        left_bytes -= sum(map(tree.link_bytes, pieces))
+        if left_bytes < 0:
+            break
+        split.add(misfit.name)
+
+        misfit = None
+        for piece in pieces:
+            needed_bytes = max(0, piece.size_bytes - piece.cached_bytes - tree.link_bytes(piece))
+            if len(taken) == quota.pieces_max:
+                break
+            if needed_bytes > left_bytes:
+                misfit = piece
+                break
+            taken.add(piece.name)
+            left_bytes -= needed_bytes
+    return taken, split
+
+
+class _Tree:
+    """The totals of a snapshot's directories. Files are decoded again when they are needed."""
+
+    def __init__(self, snapshot: Snapshot, root: bytes, cached: AbstractSet[bytes]) -> None:
+        self.top = Piece(b"", is_directory=True)
+        self.latest_ns: dict[bytes, int] = defaultdict(int)  # the latest mtime in each directory
+        self._snapshot = snapshot
+        self._root = root
+        self._cached = cached
+        self._directories = {b"": self.top}
+        self._entry_counts: dict[bytes, int] = defaultdict(int)
+
+        layout = layout_of(self._paths(snapshot.entries()))
+        self._environments = layout.environments
+        self._indivisible = layout.packages | layout.container_roots  # each must be one mount
+        self._add_up()
+
+    def can_split(self, directory: bytes) -> bool:
+        is_small_enough = self._entry_counts[directory] <= SPLIT_ENTRIES_MAX
+        return is_small_enough and self._path_of(directory) not in self._indivisible
+
+    def pieces_in(self, directory: bytes) -> Iterator[Piece]:
+        for entry in self._snapshot.entries():
+            if _is_piece(entry) and _parent_of(entry.name) == directory:
+                yield self._directories.get(entry.name) or self._alone(entry)
+
+    def link_bytes(self, piece: Piece) -> int:
+        """The room that a piece takes if it is left out."""
+        if piece.cached_bytes:
+            return 0
+        has_block = len(self._path_of(piece.name)) > _INLINE_LINK_MAX_BYTES
+        return _INODE_BYTES + _BLOCK_BYTES * has_block
+
+    def _add_up(self) -> None:
+        for entry in self._snapshot.entries():
+            piece = self._alone(entry)
+            self._entry_counts[_parent_of(entry.name)] += 1
+            if piece.is_directory:
+                piece.is_environment = self._path_of(entry.name) in self._environments
+                self._directories[entry.name] = piece
+                self.latest_ns[entry.name] = entry.mtime_ns
+            else:
+                self._add_to_parent(piece, entry.mtime_ns)
+
+        for directory in reversed(self._directories.values()):  # children first
+            if directory is not self.top:
+                self._add_to_parent(directory, self.latest_ns[directory.name])
+
+    def _add_to_parent(self, piece: Piece, latest_ns: int) -> None:
+        parent = self._directories[_parent_of(piece.name)]
+        parent.size_bytes += piece.size_bytes
+        parent.cached_bytes += piece.cached_bytes
+        self.latest_ns[parent.name] = max(self.latest_ns[parent.name], latest_ns)
+
+    def _alone(self, entry: Entry) -> Piece:
+        """An entry without what is in it."""
+        is_directory = entry.kind is Kind.DIRECTORY
+        if is_directory:
+            size_bytes = _BLOCK_BYTES + _INODE_BYTES
+        else:
+            data_bytes = self._snapshot.sparse.get(entry.name, entry.size_bytes)
+            size_bytes = stored_bytes(data_bytes, is_large=entry.large)
+        return Piece(
+            entry.name, is_directory, size_bytes, size_bytes * (entry.name in self._cached)
+        )
+
+    def _paths(self, entries: Iterable[Entry]) -> Iterator[tuple[bytes, bool]]:
+        return ((self._path_of(entry.name), entry.kind is Kind.DIRECTORY) for entry in entries)
+
+    def _path_of(self, name: bytes) -> bytes:
+        return self._root + b"/" + name if name else self._root
+
+
+def stored_bytes(data_bytes: int, *, is_large: bool) -> int:
+    """An estimate of the room for the copy of a file."""
+    size_bytes = -(-data_bytes // _BLOCK_BYTES) * _BLOCK_BYTES + _INODE_BYTES
+    if is_large:
+        size_bytes += _REPLICA_BYTES + data_bytes // _MANIFEST_SHARE
+    return size_bytes
+
+
+def _is_piece(entry: Entry) -> bool:
+    """Links take little room and stay as they are. A hard link follows its target."""
+    return entry.kind in (Kind.FILE, Kind.DIRECTORY)
+
+
+def _parent_of(name: bytes) -> bytes:
+    return name.rpartition(b"/")[0]

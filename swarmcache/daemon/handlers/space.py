@@ -1,0 +1,68 @@
+"""Answers ``SpaceAt``: how much a user could cache on this node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.handlers.read_access import ReadAccess
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.disk import Cache, User
+from swarmcache.protocol.local import Answer, End, Space, SpaceAt
+from swarmcache.storage.cache_dir import CacheDir
+
+
+async def answer_space(
+    context: Context, connection: LocalConnection, request: SpaceAt, _fds: list[int]
+) -> list[Answer]:
+    user = connection.user
+    free_bytes, held = await context.threads.examine.run(
+        user.uid, None, _measure, context.cache, user, request.paths
+    )
+
+    # A replica may be another user's, of a file about which this one must learn nothing.
+    denied = await ReadAccess(context, connection).denied(list(held))
+    held_bytes = sum(size_bytes for path, size_bytes in held.items() if path not in denied)
+    return [Space(free_bytes, held_bytes), End()]
+
+
+def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Counter[bytes]]:
+    """The free room, and the held room of each path that has some. Slow. Raises LocalError."""
+    _, free_bytes = cache.room([], user.name)
+    held: Counter[bytes] = Counter()
+    usable = cache.trees.disks()
+    for directory in cache.all_directories:
+        if paths and directory.registry in usable:
+            with directory.gate.visit():
+                held += _held_on(directory, user, set(paths))
+    return free_bytes, held
+
+
+def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[bytes]:
+    """The room of the copies at or below each path that eviction would not free."""
+    evictor, registry = directory.evictor, directory.registry
+    newest_s = evictor.newest_s()
+    protected = {
+        summary.directory_id: summary.stored_bytes
+        for summary in evictor.directories.summaries()
+        if not summary.may_go(newest_s)
+    }
+
+    held: Counter[bytes] = Counter()
+    for cached in registry.all():
+        record = cached.record
+        if record.user == user and (above := paths.intersection(with_ancestors(record.root))):
+            held[min(above)] += protected.get(record.directory_id, 0)
+
+    for path in paths:
+        replicas = directory.index.find_all(list(directory.index.versions_of(path)))
+        for version_id, replica in replicas.items():
+            held[path] += replica.stored_bytes - evictor.spare_bytes(version_id)
+
+        for cached in registry.covering(user, path):
+            entry = cached.entry_at(path)
+            if entry is not None and entry.packed and cached.record.directory_id in protected:
+                held[path] = max(held[path], entry.size_bytes)
+    return held
