@@ -3,16 +3,14 @@
 The commands that jobs wait for take a fast path, so that a hit costs little more than Python's
 start-up. All other commands, help and usage errors go through ``commands/app.py``, whose imports
 take ten times as long.
+
+The rest of swarmcache is imported inside the functions, so that it can come from the code archive.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-
-from swarmcache.commands import BadOption, fail, fast_parser
-from swarmcache.commands.signals import die_of, run_until_signal
-from swarmcache.errors import INTERRUPTED, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -29,11 +27,19 @@ def run() -> NoReturn:
     """Run ``main`` and exit. The installed script calls this."""
     try:
         put_pythonpath_last()
+        _use_code_archive()
         code = main()
     except KeyboardInterrupt:  # during imports; the commands handle it themselves
-        code = INTERRUPTED
-    if code == INTERRUPTED:
+        code = None
+
+    from swarmcache.errors import INTERRUPTED
+
+    if code is None or code == INTERRUPTED:
+        from swarmcache.commands.signals import die_of
+
         die_of(INTERRUPTED - 128)  # a shell aborts its script only then, not for the exit code
+        code = INTERRUPTED
+
     if sys.argv[1:2] != ["get"] or "typer" in sys.modules:
         sys.exit(code)
     # All output is flushed, so skip the interpreter's shutdown, which would delay the job.
@@ -52,8 +58,25 @@ def put_pythonpath_last() -> None:
         sys.path.sort(key=theirs.__contains__)
 
 
+def _use_code_archive() -> None:
+    """Have the commands of a job's swarm import from the archive. Those that start one build it."""
+    command = sys.argv[1] if len(sys.argv) > 1 else ""
+    if command not in ("run", "start", "stop", "exec"):
+        return
+
+    from swarmcache.base import code_archive
+
+    outcome = code_archive.use(code_archive.TASK if command == "exec" else code_archive.CLIENT)
+    if outcome == code_archive.MISSING and command in ("run", "start"):
+        from swarmcache.commands.run.archiving.building import build_and_use
+
+        build_and_use()
+
+
 def main() -> int:
     """Run the command line in ``sys.argv`` and return the exit code."""
+    from swarmcache.commands.signals import run_until_signal
+
     if sys.argv[1:2] == ["cf"]:  # has its own parser, and must be as fast as get
         from swarmcache.commands.cf.main import run_cf
 
@@ -64,6 +87,9 @@ def main() -> int:
 
 
 def _run_command() -> int:
+    from swarmcache.commands import BadOption, fail, fast_parser
+    from swarmcache.errors import SwarmcacheError
+
     if sys.argv[1:2] == ["run"]:
         from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
 
@@ -91,5 +117,7 @@ def _run_command() -> int:
 
 def plain_get(arguments: list[str]) -> list[str]:
     """Return the FILEs of a ``get`` without options, or an empty list for any other command."""
+    from swarmcache.commands import fast_parser
+
     values = fast_parser.parse(arguments) or {}
     return list(values["files"]) if list(values) == ["files"] else []

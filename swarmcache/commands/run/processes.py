@@ -10,6 +10,7 @@ import signal
 import sys
 from typing import NoReturn
 
+from swarmcache.base import code_archive
 from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
@@ -52,8 +53,26 @@ def allow_descriptors() -> tuple[int, int]:
 
 
 def python_module(name: str) -> list[str]:
-    """The command that runs a module."""
-    return [*_python(), "-m", name]
+    """The command that runs a module, with the code archive if this process has it."""
+    if not code_archive.is_in_use():
+        return [*_python(), "-m", name]
+
+    start = f"import runpy; runpy.run_module({name!r}, run_name='__main__', alter_sys=True)"
+    return [*_python(), "-c", _using_code_archive(code_archive.CLIENT) + start]
+
+
+def _using_code_archive(last_part: int) -> str:
+    """One line of Python that precedes a program's imports. A node may have another release."""
+    file = code_archive.__file__
+    program = (
+        "from importlib.machinery import SourceFileLoader\n"
+        f"names = dict(__file__={file!r})\n"
+        "try:\n"
+        f" exec(SourceFileLoader('code_archive', {file!r}).get_code(None), names)\n"
+        f" names['use']({last_part})\n"
+        "except Exception: pass"
+    )
+    return f"exec({program!r}); "
 
 
 def _python() -> list[str]:
@@ -81,4 +100,6 @@ def agent_command() -> list[str]:
         f" else os.write(1, {encode(OtherVersion())!r});"
         " os._exit(0)"  # the job waits, and nothing is buffered
     )
+    if code_archive.is_in_use():
+        start = _using_code_archive(code_archive.DAEMON) + start
     return ["/bin/sh", "-c", script, "sh", *_python(), "-c", start]

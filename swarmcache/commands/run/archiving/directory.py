@@ -1,0 +1,112 @@
+"""The changes in the user's directory of code archives. Each may hang, so a child makes it.
+
+That child exits at once, which closes the descriptors that these functions leave open.
+
+A job *claims* the building by creating the file that becomes the archive. The file's name has the
+number of the current period, so the claim of a killed job expires without anyone taking it over.
+
+Invariant: a file with an archive's name is complete, unless the file server has lost data.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+from swarmcache.base.code_archive import BLOCK_BYTES, FILE_NAME, directory_path, open_private
+
+# The answers of ``claim``.
+CLAIMED, BEING_BUILT, GIVEN_UP = b"claimed", b"being built", b"given up"
+
+HEARTBEAT_S = 3.0  # the builder renews its claim's mtime
+_SILENCE_MAX_S = 5 * HEARTBEAT_S  # after that, other jobs take the builder for killed
+_CLAIM_PERIOD_S = 600  # so also the pause after a failure, such as a full quota
+_ARCHIVES_MAX = 8  # more installations than a user has in use at a time
+_CLAIM_SUFFIX = ".building"
+_PROGRESS = b"."
+
+
+def claim_name(now_s: float) -> str:
+    """The file that a job creates to claim the building at this time."""
+    return f"{FILE_NAME}.{int(now_s // _CLAIM_PERIOD_S)}{_CLAIM_SUFFIX}"
+
+
+def claim(name: str) -> Iterator[bytes]:
+    """Try to create the claim, and yield the answer. Raises OSError."""
+    directory_fd = _open_or_create(directory_path())
+    try:
+        os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory_fd))
+    except FileExistsError:
+        yield BEING_BUILT if _is_being_built(name, directory_fd) else GIVEN_UP
+    else:
+        yield CLAIMED
+
+
+def _is_being_built(name: str, directory_fd: int) -> bool:
+    try:
+        # NFS refreshes its cached attributes when a file is opened.
+        renewed_s = os.fstat(open_private(name, directory_fd)).st_mtime
+    except FileNotFoundError:  # it has just become the archive
+        return True
+    return time.time() < renewed_s + _SILENCE_MAX_S
+
+
+def _open_or_create(directory: str) -> int:
+    """Creates nothing in another user's home directory, which ``sudo`` may leave in ``HOME``."""
+    cache = os.path.dirname(directory)
+    if os.stat(os.path.dirname(cache)).st_uid == os.geteuid():
+        for each in (cache, directory):
+            with suppress(FileExistsError):
+                os.mkdir(each, 0o700)
+    return open_private(directory)
+
+
+def renew(name: str) -> Iterator[bytes]:
+    """Show the waiting jobs that the builder is alive. Raises OSError."""
+    os.utime(name, dir_fd=open_private(directory_path()))
+    yield _PROGRESS
+
+
+def publish(name: str, content: bytes) -> Iterator[bytes]:
+    """Make the claim the archive, and remove old files. Yields progress. Raises OSError."""
+    directory_fd = open_private(directory_path())
+    with open(open_private(name, directory_fd, os.O_WRONLY), "wb") as file:
+        for start in range(0, len(content), BLOCK_BYTES):
+            file.write(content[start : start + BLOCK_BYTES])
+            file.flush()
+            os.fsync(file)  # or else a slow server would cause one long silence at the end
+            yield _PROGRESS
+    os.rename(name, FILE_NAME, src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
+
+    with suppress(FileNotFoundError):  # another job removes them too
+        with os.scandir(directory_fd) as entries:
+            written_s = {entry.name: entry.stat().st_mtime for entry in entries}
+        for each in obsolete(written_s, time.time()):
+            os.unlink(each, dir_fd=directory_fd)
+            yield _PROGRESS
+
+
+def obsolete(written_s: dict[str, float], now_s: float) -> list[str]:
+    """Given when each file was written: all but the newest archives, and the expired claims."""
+    newest_first = sorted(written_s, key=written_s.__getitem__, reverse=True)
+    archives = [name for name in newest_first if name.endswith(".code")]
+    claims = [name for name in newest_first if name.endswith(_CLAIM_SUFFIX)]
+    expired = [name for name in claims if written_s[name] + _CLAIM_PERIOD_S < now_s]
+    return [*archives[_ARCHIVES_MAX:], *expired]
+
+
+def withdraw(name: str) -> Iterator[bytes]:
+    """Remove the claim, so that the next job builds. Raises OSError."""
+    os.unlink(name, dir_fd=open_private(directory_path()))
+    yield _PROGRESS
+
+
+def give_up(name: str) -> Iterator[bytes]:
+    """Leave an empty, old claim: no job waits for it, or builds in this period. Raises OSError."""
+    directory_fd = open_private(directory_path())
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+    os.close(os.open(name, flags, 0o600, dir_fd=directory_fd))
+    os.utime(name, (0, 0), dir_fd=directory_fd)
+    yield _PROGRESS
