@@ -24,6 +24,7 @@ from benchmarks import (
     lists,
     many_files,
     memory,
+    own_start,
     pair,
     single,
     sizes,
@@ -48,6 +49,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "single": single.measure,
     "slow_reads": slow_reads.measure,
     "whole_job": whole_job.measure,
+    "own_start": own_start.measure,
     "job_start": job_start.measure,
     "job_conda": job_start.measure_conda,
     "job_shards": job_start.measure_shards,
@@ -84,6 +86,8 @@ def main() -> int:
         arguments.nodes,
         arguments.cases,
         arguments.installation,
+        server_rates_mbit=arguments.server_mbit,
+        no_wait=arguments.no_wait,
     )
     figures: list[Figure] = []
     skipped: dict[str, str] = {}
@@ -124,6 +128,10 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, help="repetitions; default: per benchmark")
     parser.add_argument("--files", type=int, help="number of files; default: per benchmark")
     parser.add_argument("--rate-mbit", type=int, help="link rate; default: per benchmark")
+    parser.add_argument(
+        "--server-mbit", type=int, nargs="+", default=(), help="file server rates of whole_job"
+    )
+    parser.add_argument("--no-wait", action="store_true", help="whole_job also has this variant")
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument("--round-trip-ms", type=float, nargs="+", default=(), help="of the links")
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
@@ -164,6 +172,8 @@ def _check(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> No
         parser.error(f"--files: expected at least {many_files.FILES_MIN}")
     if arguments.rate_mbit is not None and arguments.rate_mbit < swarm.RATE_MIN_MBIT:
         parser.error(f"--rate-mbit: expected at least {swarm.RATE_MIN_MBIT}")
+    if any(each < swarm.RATE_MIN_MBIT for each in arguments.server_mbit):
+        parser.error(f"--server-mbit: expected at least {swarm.RATE_MIN_MBIT}")
     if arguments.size_mib is not None and arguments.size_mib < 1:
         parser.error("--size-mib: expected at least 1")
     if not all(arguments.file_sizes):

@@ -224,12 +224,16 @@ def _stage(
     return ended_s - began_s
 
 
-def run_job(box: Box, cluster: slurm.Slurm, script: str, env: Mapping[str, str]) -> str:
-    """Return the output of a batch script on all nodes. Raises ChildProcessError if it fails."""
+def run_job(
+    box: Box, cluster: slurm.Slurm, script: str, env: Mapping[str, str], nodes: int | None = None
+) -> str:
+    """Return the output of a batch script, by default on all nodes. Raises ChildProcessError."""
     output = Path(tempfile.mkdtemp(dir=box.directory), "output")
     os.chown(output.parent, slurm.UID, slurm.UID)
     ended = f"trap 'echo exit $?' EXIT; set -e; {script}"
-    words = ["sbatch", f"--nodes={len(box.nodes)}", f"--output={output}", f"--wrap={ended}"]
+    names = [node.name for node in box.nodes[:nodes]]
+    words = ["sbatch", f"--nodes={len(names)}", f"--nodelist={','.join(names)}"]
+    words += [f"--output={output}", f"--wrap={ended}"]
     box.head.run(words, env={**cluster.env, "TMPDIR": str(LOCAL), **env}, uid=slurm.UID)
 
     def exit_code() -> list[str]:

@@ -1,4 +1,4 @@
-"""Time a training job on your Slurm cluster, with and without swarmcache. Needs no root.
+"""Time a training job on your Slurm cluster, with swarmcache, rsync and neither. Needs no root.
 
 Run it once in an allocation, from a checkout, with swarmcache in PATH:
 
@@ -24,7 +24,7 @@ from pathlib import Path
 
 from benchmarks import training
 from benchmarks.report import table
-from benchmarks.training import Job, Result
+from benchmarks.training import RSYNC, Job, Result
 
 JOB = Job(model_mib=2048, samples=20_000, sample_kib=110, modules=training.NUMPY)
 
@@ -51,8 +51,11 @@ def main() -> None:
         file=sys.stderr,
     )
     run = partial(_run, job, nodes, arguments.cache_dir)
+    cases = [training.Case(training.case_name(nodes), run)]
+    variants = [each for each in training.VARIANTS if each != RSYNC or shutil.which("rsync")]
+    directory = arguments.directory.resolve()
     try:
-        figures = training.compare(job, arguments.directory.resolve(), nodes, arguments.runs, run)
+        figures = training.compare(job, directory, cases, variants, arguments.runs)
     except OSError as error:
         sys.exit(f"my_cluster: {error}")
     as_json = json.dumps({"figures": [figure.as_dict() for figure in figures]})
@@ -98,7 +101,7 @@ def _parse() -> argparse.Namespace:
     }
     for option, (default, text) in numbers.items():
         parser.add_argument(option, type=_count, default=default, help=f"{text}; default {default}")
-    parser.add_argument("--cache-dir", type=Path, help="passed to swarmcache run")
+    parser.add_argument("--cache-dir", type=Path, help="for the copies of all variants")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--quick", action="store_true", help="tiny sizes instead, as a smoke test")
     arguments = parser.parse_args()

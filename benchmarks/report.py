@@ -37,6 +37,8 @@ class Options:
     nodes: Sequence[int] = ()
     cases: Sequence[str] = ()
     installation: Path | None = None
+    server_rates_mbit: Sequence[int] = ()
+    no_wait: bool = False
 
     @property
     def command(self) -> Path:
@@ -100,6 +102,11 @@ class Figure:
         """This figure, with the target that its ratio is at most ``ratio_max``."""
         met = self.ratio is not None and self.ratio <= ratio_max
         return replace(self, target=f"ratio <= {ratio_max}", met=met)
+
+    def with_value_max(self, value_max: float) -> Figure:
+        """This figure, with the target that its median is at most ``value_max``."""
+        target = f"<= {value_max} {self.unit}".rstrip()
+        return replace(self, target=target, met=self.value.median <= value_max)
 
     def verdict(self) -> str:
         """Whether the target is met, as text."""

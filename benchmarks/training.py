@@ -16,30 +16,36 @@ import sys
 import tempfile
 import venv
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 
 from benchmarks import training_task
 from benchmarks.report import Figure, Spread
 
-BASELINE = "no cache"
-# The words before srun. {options} has a --mount for each input.
-VARIANTS = {
-    BASELINE: "",
-    "run --mount": "swarmcache run {options} --",
-    "run --mount --no-wait": "swarmcache run --no-wait {options} --",
-}
+BASELINE, RSYNC = "no cache", "rsync"
+MOUNT, NO_WAIT = "run --mount", "run --mount --no-wait"
+VARIANTS = (BASELINE, RSYNC, MOUNT, NO_WAIT)
 FIRST_STEP, END = "time to the first step", "time to the end"
 SERVER_BYTES, SERVER_OPERATIONS = "server sends", "server operations"
-UNITS = {FIRST_STEP: "s", END: "s", SERVER_BYTES: "MiB", SERVER_OPERATIONS: ""}
+CORES_BUSY = "cores busy"
+UNITS = {FIRST_STEP: "s", END: "s", SERVER_BYTES: "MiB", SERVER_OPERATIONS: "", CORES_BUSY: "%"}
 RUNS = 3
 KIB, MIB = 1 << 10, 1 << 20
 NUMPY = ("numpy", "numpy.fft", "numpy.random")
 # Where NumPy is missing, the environment has copies of these.
 STANDARD_MODULES = ("asyncio", "email.parser", "http.client", "json", "unittest", "xml.dom.minidom")
+
+# A task that copies its inputs by hand. Arguments: the inputs, a local directory or "", and those
+# of train.py after the first.
+_RSYNC_TASK = """
+    copy=$(mktemp -d -p "${2:-${TMPDIR:-/tmp}}"); trap 'rm -rf "$copy"' EXIT
+    rsync -a "$1/" "$copy"; shift 2
+    "$copy/venv/bin/python" -IB "$copy/train.py" "$copy" "$@"
+"""
 
 Result = dict[str, float]  # by the keys of UNITS
 
@@ -53,15 +59,43 @@ class Job:
     sample_kib: int
     modules: Sequence[str]
 
-    def script(self, variant: str, inputs: Path, nodes: int, cache_dir: Path | None) -> str:
+    def script(
+        self,
+        variant: str,
+        inputs: Path,
+        nodes: int,
+        cache_dir: Path | None,
+        swarmcache: str = "swarmcache",
+    ) -> str:
         """The shell commands of one run in an allocation; ``times`` parses their output."""
-        options = [f"--mount={inputs / each}" for each in ("venv", "model", "samples")]
-        options += [f"--cache-dir={cache_dir}"] if cache_dir else []
-        step = ["srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"]
-        step += ["--kill-on-bad-exit", f"{inputs}/venv/bin/python", "-IB", f"{inputs}/train.py"]
-        step += [str(inputs), str(self.samples), *self.modules]
-        command = f"{VARIANTS[variant].format(options=shlex.join(options))} {shlex.join(step)}"
-        return f"date '+clock: start %s.%N' && {command} && date '+clock: end %s.%N'"
+        srun = ["srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1"]
+        srun += ["--kill-on-bad-exit"]
+        if variant == RSYNC:
+            task = ["sh", "-ec", _RSYNC_TASK, "sh", str(inputs), str(cache_dir or "")]
+        else:
+            task = [f"{inputs}/venv/bin/python", "-IB", f"{inputs}/train.py", str(inputs)]
+        words = [*srun, *task, str(self.samples), *self.modules]
+
+        if variant in (MOUNT, NO_WAIT):
+            options = [f"--mount={inputs / each}" for each in ("venv", "model", "samples")]
+            options += [f"--cache-dir={cache_dir}"] if cache_dir else []
+            options += ["--no-wait"] if variant == NO_WAIT else []
+            words = [swarmcache, "run", *options, "--", *words]
+
+        return f"date '+clock: start %s.%N' && {shlex.join(words)} && date '+clock: end %s.%N'"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A row of the table. ``run`` gets a variant and its inputs."""
+
+    name: str
+    run: Callable[[str, Path], Result]
+
+
+def case_name(nodes: int) -> str:
+    """The start of a case's name, which ``whole_job_plot`` parses."""
+    return f"{nodes} node{'s' * (nodes > 1)}"
 
 
 QUICK = Job(model_mib=1, samples=40, sample_kib=4, modules=["json"])
@@ -83,27 +117,42 @@ def times(output: str, nodes: int) -> Result:
 
 
 def compare(
-    job: Job, directory: Path, nodes: int, runs: int, run: Callable[[str, Path], Result]
+    job: Job, directory: Path, cases: Sequence[Case], variants: Sequence[str], runs: int
 ) -> list[Figure]:
-    """Call ``run`` with each variant and new inputs below ``directory``. The order rotates."""
-    case, names = f"{nodes} node{'s' * (nodes > 1)}", list(VARIANTS)
-    values: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
+    """Run each variant of each case, with new inputs below ``directory``.
+
+    Each round has all cases, so that a slow hour affects them alike. The variants' order rotates.
+    """
+    order = list(variants)
+    results: defaultdict[tuple[str, str], list[Result]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="swarmcache-bench-") as packages:
         _collect_packages(job.modules, Path(packages))
         for _ in range(runs):
-            for name in names:
+            for case, variant in product(cases, order):
                 with _inputs(job, Path(packages), directory) as inputs:
-                    result = run(name, inputs)
-                print(f"{case}, {name}: {result[END]:.2f} s", file=sys.stderr, flush=True)
-                for what, value in result.items():
-                    values[name, what].append(value)
-            names.append(names.pop(0))
-    spreads = {key: Spread.of(each) for key, each in values.items()}
-    return [
-        Figure(f"{case}, {name}: {what}", spread, UNITS[what], BASELINE, spreads[BASELINE, what])
-        for (name, what), spread in spreads.items()
-        if name != BASELINE
-    ]
+                    result = case.run(variant, inputs)
+                print(f"{case.name}, {variant}: {result[END]:.2f} s", file=sys.stderr, flush=True)
+                results[case.name, variant].append(result)
+            order.append(order.pop(0))
+
+    figures: list[Figure] = []
+    for case in cases:
+        figures += _figures(case.name, {each: results[case.name, each] for each in variants})
+    return figures
+
+
+def _figures(case: str, results: Mapping[str, list[Result]]) -> Iterator[Figure]:
+    """Each variant beside no cache, and the times of swarmcache's also beside ``rsync``."""
+
+    def figure(variant: str, what: str, baseline: str) -> Figure:
+        ours, theirs = (Spread.of([x[what] for x in results[each]]) for each in (variant, baseline))
+        return Figure(f"{case}, {variant}: {what}", ours, UNITS[what], baseline, theirs)
+
+    for variant, (first_result, *_) in results.items():
+        if variant != BASELINE:
+            yield from (figure(variant, what, BASELINE) for what in first_result)
+        if variant in (MOUNT, NO_WAIT) and RSYNC in results:
+            yield from (figure(variant, what, RSYNC) for what in (FIRST_STEP, END))
 
 
 def _collect_packages(modules: Sequence[str], directory: Path) -> None:

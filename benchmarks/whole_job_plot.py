@@ -15,27 +15,32 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.report import Spread
-from benchmarks.training import BASELINE, UNITS
+from benchmarks.training import BASELINE, CORES_BUSY, UNITS
 
 Panel = dict[str, dict[int, Spread]]  # by variant and number of nodes
+_DRAWN = "|".join(what for what in UNITS if what != CORES_BUSY)
+_FIGURE = re.compile(
+    rf"(?P<nodes>\d+) nodes?(?P<rate> at [^,]+)?, (?P<variant>.+): (?P<what>{_DRAWN})"
+)
 
 
 def main(picture: str, *results: str) -> None:
     """One bar chart for each quantity. Bars are medians, and whiskers span all runs."""
-    panels: defaultdict[str, Panel] = defaultdict(lambda: defaultdict(dict))
+    panels: defaultdict[tuple[str, str], Panel] = defaultdict(lambda: defaultdict(dict))
     for result in results:
         for figure in json.loads(Path(result).read_text())["figures"]:
-            if match := re.fullmatch(rf"(\d+) nodes?, (.+): ({'|'.join(UNITS)})", figure["what"]):
-                panel, nodes = panels[match[3]], int(match[1])
+            match = _FIGURE.fullmatch(figure["what"])
+            if match and figure["compared_with"] == BASELINE:
+                panel, nodes = panels[match["what"], match["rate"] or ""], int(match["nodes"])
                 panel[BASELINE][nodes] = Spread(**figure["compared_value"])
-                panel[match[2]][nodes] = Spread(**figure["value"])
+                panel[match["variant"]][nodes] = Spread(**figure["value"])
     if not panels:
         sys.exit("no results of `python -m benchmarks whole_job --json` were given")
     rows = (len(panels) + 1) // 2
     plot = Figure(figsize=(9, 2.8 * rows), layout="constrained")
-    for index, (what, panel) in enumerate(panels.items(), 1):
+    for index, ((what, rate), panel) in enumerate(panels.items(), 1):
         axes = plot.add_subplot(rows, 2, index)
-        axes.set(title=what, xlabel="nodes", ylabel=UNITS[what])
+        axes.set(title=what + rate, xlabel="nodes", ylabel=UNITS[what])
         _draw(axes, panel)
     handles, labels = plot.axes[0].get_legend_handles_labels()
     plot.legend(handles, labels, loc="outside upper center", ncols=len(labels), frameon=False)

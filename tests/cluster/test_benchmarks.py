@@ -47,7 +47,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("directories", 12, marks=pytest.mark.box),
         pytest.param("swarm", 4, marks=pytest.mark.box),
         pytest.param("slow_reads", 2, marks=pytest.mark.box),
-        pytest.param("whole_job", 4 * (len(training.VARIANTS) - 1), marks=pytest.mark.box),
+        pytest.param("whole_job", 14, marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 6, marks=pytest.mark.box),
         pytest.param("compare_directory --cases slow_node", 4, marks=pytest.mark.box),
         pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
