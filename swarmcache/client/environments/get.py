@@ -7,7 +7,7 @@ its prefix, so it loads everything from the local disk.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from swarmcache.client.answers import Answer, MountedAnswer
@@ -16,21 +16,39 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.environments import packed
 from swarmcache.client.environments.installed import is_missing, remove_added_packages
 from swarmcache.client.environments.layer import Layer
-from swarmcache.client.environments.parts import get_part
+from swarmcache.client.environments.parts import get_part, get_side_by_side
 from swarmcache.client.environments.plan import plan_directory
-from swarmcache.client.environments.venvs import NO_ENVIRONMENT, Get, Getters, is_environment
+from swarmcache.client.environments.venvs import (
+    NO_ENVIRONMENT,
+    Get,
+    Getters,
+    base_parts,
+    is_environment,
+)
 from swarmcache.client.files.source import real_path_of
 from swarmcache.client.request import Request
 from swarmcache.errors import NotCached, ReasonCode
 from swarmcache.protocol.layers import LAYER_NAME
 
 
-def get_with_parts(request: Request, max_stale_s: float | None, *, is_archive: bool) -> Answer:
-    """Cache one environment and all that it needs; see ``Client.env``."""
+def get_with_parts(
+    request: Request,
+    max_stale_s: float | None,
+    *,
+    is_archive: bool,
+    ready: Mapping[bytes, Answer] | None = None,
+) -> Answer:
+    """Cache one environment and all that it needs; see ``Client.env``.
+
+    ``ready``: the answers for the parts that have been requested already.
+    """
     parts: list[Answer] = []
 
     def get(part: bytes, unneeded: list[bytes]) -> Answer:
-        parts.append(get_part(request.replace(paths=[part]), unneeded, max_stale_s))
+        if ready and part in ready:
+            parts.append(ready[part])
+        else:
+            parts.append(get_part(request.replace(paths=[part]), unneeded, max_stale_s))
         return parts[-1]
 
     if is_archive:
@@ -39,6 +57,17 @@ def get_with_parts(request: Request, max_stale_s: float | None, *, is_archive: b
     if answer.reason_code and all(part.cached for part in parts):  # or else ``get`` counted it
         request.connections.report_fallbacks([answer.reason_code])
     return answer
+
+
+def get_with_base(request: Request, max_stale_s: float | None) -> Answer:
+    """``get_with_parts`` for a directory that is likely to be a miss.
+
+    Its base Python is requested at the same time, which costs a few operations at the file server.
+    """
+    (asked,) = request.paths
+    wanted = {asked: [], **base_parts(real_path_of(asked))}
+    ready = get_side_by_side(request, wanted, max_stale_s) if len(wanted) > 1 else {}
+    return get_with_parts(request, max_stale_s, is_archive=False, ready=ready)
 
 
 def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> Answer:

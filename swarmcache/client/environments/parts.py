@@ -5,7 +5,9 @@ from __future__ import annotations
 import glob
 import os
 import time
+from collections.abc import Iterator, Mapping
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client import prefetched
 from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import absolute
@@ -35,6 +37,21 @@ def get_part(request: Request, unneeded: list[bytes], max_stale_s: float | None)
             if not copy.cached or _has_same_packages(os.fsencode(copy), source):
                 return copy
     return get_within(max_stale_s)
+
+
+def get_side_by_side(
+    request: Request, parts: Mapping[bytes, list[bytes]], max_stale_s: float | None
+) -> dict[bytes, Answer]:
+    """``get_part`` for several paths at once, each with its unneeded subdirectories."""
+    with IMPORTING:
+        from swarmcache.client.branches import Branches
+
+    def get_one(branch: Request) -> Iterator[Answer]:
+        yield get_part(branch, parts[branch.paths[0]], max_stale_s)
+
+    stages = [([index], get_one) for index in range(len(parts))]
+    branches = Branches(request.replace(paths=list(parts)), stages, supervises=False)
+    return dict(zip(parts, branches.run(len(parts)), strict=True))
 
 
 def _has_same_packages(copy: bytes, source: bytes) -> bool:

@@ -25,6 +25,7 @@ NO_ENVIRONMENT = "it is not a Python environment: it has neither pyvenv.cfg nor 
 
 _INTERPRETER = re.compile(rb"(python|pypy)[\d.]*t?")
 _LIBRARIES = (b"lib", b"lib64")
+_CONDA_MARKS = (CONDA_META, b"envs", b"pkgs")  # an installation has all, an environment the first
 # What else pyenv, uv, Spack and EasyBuild put into the prefix of a Python.
 _SIBLINGS = (b".spack", b"easybuild", b"etc", b"include", b"libexec", b"man", b"share", b"ssl")
 _NOTE_MAX_BYTES = 1 << 20  # of a file in that prefix, such as a licence
@@ -132,37 +133,75 @@ def _base_executable(source: bytes, settings: dict[bytes, bytes]) -> bytes:
     raise ValueError(f"its base Python in {os.fsdecode(home)!r} does not exist on this node")
 
 
+class _Base:
+    """The base Python of a venv, with the ``parts`` to cache, each with what is not needed of it.
+
+    A conda environment is relocated like any other. An ``isolated`` venv needs none of its
+    packages. Raises NotCached, OSError.
+    """
+
+    def __init__(self, executable: bytes, *, isolated: bool) -> None:
+        self.prefix = prefix = os.path.dirname(os.path.dirname(executable))
+        self.libraries = libraries = _libraries(prefix, isolated)
+        self.names: list[bytes] = []  # in the prefix
+        packages = [os.path.join(top, each) for top in libraries for each in libraries[top]]
+
+        marks = [mark for mark in _CONDA_MARKS if lexists(os.path.join(prefix, mark))]
+        self.is_conda = marks == [CONDA_META] and not is_venv(prefix, prefix)
+        if self.is_conda:
+            self.parts = {prefix: packages[:UNNEEDED_MAX]}
+            return
+        if not libraries:
+            raise NotCached(f"{os.fsdecode(prefix)!r} has no standard library")
+
+        with suppress(PermissionError):
+            self.names = os.listdir(prefix)
+        if self.names and _has_only_python(prefix, self.names):
+            # The prefix's copy links to the siblings of ``lib``, so ".." out of that finds them.
+            skipped = [each for each in _SIBLINGS if each in self.names] + packages
+            self.parts = {prefix: skipped[:UNNEEDED_MAX]}
+        else:
+            self.parts = {os.path.join(prefix, name): it for name, it in libraries.items()}
+            self.parts[executable] = []
+
+
+def base_parts(source: bytes) -> dict[bytes, list[bytes]]:
+    """What ``plan_venv`` will request of a base Python, as far as the source alone tells.
+
+    Only the scan knows whether one on another file system is the node's own, and so not cached.
+    """
+    with suppress(OSError, ValueError, NotCached):  # ``plan_venv`` reports it
+        if not is_venv(source, source):
+            return {}
+
+        settings = _settings(read(os.path.join(source, CONFIG)))
+        executable = _base_executable(source, settings)
+        is_beside = os.stat(executable).st_dev == os.stat(source).st_dev
+        if is_beside and not executable.startswith(SYSTEM_PREFIXES):
+            return _Base(executable, isolated=_is_isolated(settings)).parts
+    return {}
+
+
 def _plan_base(layer: Layer, executable: bytes, get: Getters, isolated: bool) -> bytes:
     """Cache the base Python, and return its interpreter in the layer.
 
-    A conda environment is relocated like any other. An ``isolated`` venv needs none of its
-    packages. Raises NotCached, SourceUnreadable, OSError.
+    Raises NotCached, SourceUnreadable, OSError.
     """
-    prefix = os.path.dirname(os.path.dirname(executable))
-    unneeded = _libraries(prefix, isolated)
-    packages = [os.path.join(top, each) for top in unneeded for each in unneeded[top]]
-    marks = [each for each in (CONDA_META, b"envs", b"pkgs") if lexists(os.path.join(prefix, each))]
-    if marks == [CONDA_META] and not is_venv(prefix, prefix):
-        base = get.environment(prefix, packages[:UNNEEDED_MAX])
-        return os.fsencode(base.check()) + executable[len(prefix) :]
-    if not unneeded:
-        raise NotCached(f"{os.fsdecode(prefix)!r} has no standard library")
-    names: list[bytes] = []
-    with suppress(PermissionError):
-        names = os.listdir(prefix)
-    if names and _has_only_python(prefix, names):
-        # The copy of the prefix links to the siblings of ``lib``, so ".." out of that finds them.
-        skipped = [each for each in _SIBLINGS if each in names] + packages
-        copy = os.fsencode(get.path(prefix, skipped[:UNNEEDED_MAX]).check())
-        copies = {name: os.path.join(copy, name) for name in unneeded}
-        interpreter = copy + executable[len(prefix) :]
+    base = _Base(executable, isolated=isolated)
+    prefix = base.prefix
+    if base.is_conda:
+        environment = get.environment(prefix, base.parts[prefix])
+        return os.fsencode(environment.check()) + executable[len(prefix) :]
+
+    cached = {path: os.fsencode(get.path(path, it).check()) for path, it in base.parts.items()}
+    if prefix in cached:
+        copies = {name: os.path.join(cached[prefix], name) for name in base.libraries}
+        interpreter = cached[prefix] + executable[len(prefix) :]
     else:
-        copies = {
-            name: os.fsencode(get.path(os.path.join(prefix, name), skipped).check())
-            for name, skipped in unneeded.items()
-        }
-        interpreter = os.fsencode(get.path(executable, []).check())
-    _link_base(layer, prefix, names, copies)
+        copies = {name: cached[os.path.join(prefix, name)] for name in base.libraries}
+        interpreter = cached[executable]
+
+    _link_base(layer, prefix, base.names, copies)
     name = os.path.join(BASE_NAME, b"bin", os.path.basename(executable))
     layer.override(name, Derived(interpreter))
     return os.path.join(layer.path, name)

@@ -55,7 +55,8 @@ from swarmcache.storage.directories.store import Build, FinishedCopy
 
 log = logging.getLogger(__name__)
 
-BUILDS_PER_USER_MAX = 2  # at a time; each has its snapshot in memory
+# At a time; each has its snapshot in memory. A job often has a venv, its base Python and a dataset.
+BUILDS_PER_USER_MAX = 3
 
 Result = TypeVar("Result")
 

@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from swarmcache.api import Client
 from swarmcache.commands.run.writes import Writes
 from tests.integration.run.test_run_inputs import SWARMCACHE
 from tests.integration.run.test_run_mount import crowd, put
@@ -34,7 +35,9 @@ def start(local, tmp_path):
         pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
         words = [SWARMCACHE, "run", *options, "sh"]
         process = subprocess.Popen(words, env=environ, cwd=tmp_path, text=True, **pipes)
-        return Job(stack.enter_context(process))
+        job = Job(stack.enter_context(process))
+        job.socket = daemon.socket
+        return job
 
     with ExitStack() as stack:
         yield start
@@ -50,6 +53,26 @@ def test_a_fallback_is_not_final(start, local, tmp_path):
 
     wait_until(lambda: job.ask(copies) == "linkmount", 100, "the switch")
     assert "using the original path" in job.end()
+
+
+@pytest.mark.parametrize("option", ["--mount", "--env"])
+def test_files_directories_and_the_base_python_are_requested_side_by_side(
+    start, local, tmp_path, option
+):
+    put(tmp_path, "model", "data/a", "base/bin/python3", "base/lib/python3.11/os.py", "venv/bin/a")
+    (tmp_path / "venv/pyvenv.cfg").write_text(f"home = {tmp_path}/base/bin")
+    (tmp_path / "venv/bin/python").symlink_to(tmp_path / "base/bin/python3")
+    job = start("100s", "--mount=model", "--mount=data", f"{option}=venv")
+
+    def all_wait():
+        with Client(job.socket) as client:
+            node = client.status()["node"]
+        return node["downloads"] and len(node["directory_downloads"]) == 3
+
+    wait_until(all_wait, 60, "the four requests")
+    local.start_tracker(listen=local.tracker.address)
+    assert job.ask("mountpoint -q data/a && printf mount") == "mount"
+    job.end()
 
 
 def test_no_wait_starts_at_once_and_hides_nothing_that_the_job_writes(start, local, tmp_path):

@@ -6,7 +6,7 @@ import math
 import os
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -55,8 +55,8 @@ class Channel:
 
 
 @dataclass(frozen=True)
-class _Bulky:
-    """A directory or a set of ``files`` that waits for its turn."""
+class _Claim:
+    """A directory or a set of ``files`` that needs room in the cache."""
 
     name: bytes
     size_bytes: int
@@ -114,7 +114,7 @@ class Copying:
         for root in sorted(pending & self._refused):
             fetch_within(root)
 
-    def _fetch_side_by_side(self, files: list[bytes], roots: list[bytes]) -> list[_Bulky]:
+    def _fetch_side_by_side(self, files: list[bytes], roots: list[bytes]) -> list[_Claim]:
         """Cache the inputs that are not bulky, and return the others."""
         file_sets = self._sets_of(files)
         share_bytes: float = math.inf
@@ -126,34 +126,35 @@ class Copying:
 
         bulky = [each for each in file_sets if each.size_bytes > share_bytes]
         modest = [each for each in file_sets if each.size_bytes <= share_bytes]
+        modest_files = [path for each in modest for path in each.files]
         with ThreadPoolExecutor(1 + DIRECTORIES_IN_FLIGHT) as pool:
-            file_request = pool.submit(self._fetch_files, modest)
+            file_request = pool.submit(self._fetch_files, modest, modest_files)
             sizes_bytes = list(pool.map(lambda root: self._fetch_directory(root, quota), roots))
             file_request.result()
 
-        bulky += [_Bulky(root, size) for root, size in zip(roots, sizes_bytes, strict=True) if size]
+        bulky += [_Claim(root, size) for root, size in zip(roots, sizes_bytes, strict=True) if size]
         return bulky
 
-    def _sets_of(self, files: list[bytes]) -> list[_Bulky]:
+    def _sets_of(self, files: list[bytes]) -> list[_Claim]:
         by_name: dict[bytes, list[bytes]] = defaultdict(list)
         for path in files:
             by_name[self._sources.set_names[path]].append(path)
         return [
-            _Bulky(name if len(paths) > 1 else paths[0], self._size_of(paths), paths)
+            _Claim(name if len(paths) > 1 else paths[0], self._size_of(paths), paths)
             for name, paths in by_name.items()
         ]
 
     def _size_of(self, files: Sequence[bytes]) -> int:
         return sum(self._sources.sizes_bytes[path] for path in files)
 
-    def _fetch_in_turn(self, bulky: list[_Bulky], fetch_within: Callable[[bytes], None]) -> None:
+    def _fetch_in_turn(self, bulky: list[_Claim], fetch_within: Callable[[bytes], None]) -> None:
         later_bytes = sum(each.size_bytes for each in bulky)
         for each in sorted(bulky, key=lambda each: (each.size_bytes, each.name)):
             later_bytes -= each.size_bytes
             its_room = self._room_for(each)
             if each.files:
                 sizes_bytes = {path: self._sources.sizes_bytes[path] for path in each.files}
-                self._fetch_files([each], {each.name: room.files_that_fit(its_room, sizes_bytes)})
+                self._fetch_files([each], room.files_that_fit(its_room, sizes_bytes))
                 continue
 
             if each.size_bytes > its_room.available_bytes:
@@ -161,22 +162,20 @@ class Copying:
 
             mounts_max = self._recipient.mounts_left()
             quota = room.quota_of_directory(its_room, each.size_bytes, later_bytes, mounts_max)
-            if self._fetch_directory(each.name, quota):
+            unmet_bytes = self._fetch_directory(each.name, quota)
+            if unmet_bytes:
                 self._refused.add(each.name)
-                self._note_shortage(each.name, 0, each.size_bytes)
+                self._note_shortage(each.name, 0, unmet_bytes)
 
-    def _room_for(self, bulky: _Bulky) -> room.Room:
+    def _room_for(self, bulky: _Claim) -> room.Room:
         requests = self._channel.requests
         space = requests.space_at([os.path.realpath(path) for path in bulky.files or [bulky.name]])
-        available_bytes = space.free_bytes + space.held_bytes if space else 0
-        return room.Room(available_bytes, requests.cached_bytes())
+        if space is None:  # the request tries the whole, and reports what is wrong with the daemon
+            return room.Room(bulky.size_bytes, taken_bytes=0)
+        return room.Room(space.free_bytes + space.held_bytes, requests.cached_bytes())
 
-    def _fetch_files(
-        self, file_sets: list[_Bulky], chosen: Mapping[bytes, list[bytes]] | None = None
-    ) -> None:
-        """Cache sets of files in one request. ``chosen``: by set, the files to limit it to."""
-        chosen = chosen or {each.name: list(each.files) for each in file_sets}
-        paths = [path for files in chosen.values() for path in files]
+    def _fetch_files(self, file_sets: list[_Claim], paths: list[bytes]) -> None:
+        """Cache these paths of some sets of files, in one request."""
         answers = self._channel.get(Query(Kind.MOUNT, paths)) if paths else []
 
         had_room = set()

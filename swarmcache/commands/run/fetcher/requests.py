@@ -6,12 +6,14 @@ import os
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
+from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.connection.cache_client import space_at
 from swarmcache.client.directory_options import WRITABLE_MAX, DirectoryOptions
-from swarmcache.client.request import Request
+from swarmcache.client.request import Request, originals
 from swarmcache.client.route import get_answers
 from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.progress import NodeProgress
@@ -23,6 +25,9 @@ from swarmcache.protocol import run as messages
 from swarmcache.protocol.directories import Quota
 from swarmcache.protocol.local import Space
 from swarmcache.protocol.run import Fetch, Kind
+
+if TYPE_CHECKING:
+    from swarmcache.client.answers import OnProgress
 
 
 @dataclass(frozen=True)
@@ -120,7 +125,9 @@ class Requests:
                 writable = self._exclusions.writable_in(query.paths)[:WRITABLE_MAX]
                 request.options = DirectoryOptions(stale_s, writable)
                 return get_answers(request.replace(bundle=None))
-            case Kind.ENVIRONMENT | Kind.PACKED_ENVIRONMENT:
+            case Kind.ENVIRONMENT:
+                return [_get_environment(request, stale_s)]
+            case Kind.PACKED_ENVIRONMENT:
                 return [client.env(query.paths[0], None, request.on_progress, max_stale_s=stale_s)]
             case Kind.ARCHIVE:
                 return [self._extract(request)]
@@ -145,3 +152,15 @@ class Requests:
         if repeated:
             send(messages.Repeated(sum(answer.size_bytes for answer in repeated)))
         self._cached.update((each.asked, each.size_bytes) for each in answers if each.cached)
+
+
+def _get_environment(request: Request, stale_s: float | None) -> Answer:
+    from swarmcache.client.environments.get import get_with_base
+
+    def get(on_progress: OnProgress) -> Answer:
+        return get_with_base(request.replace(on_progress=on_progress), stale_s)
+
+    try:
+        return call(get, request.paths, None, request.on_progress)
+    except TimedOut as error:
+        return originals(request.connections, request.paths, error)[0]
