@@ -11,13 +11,14 @@ disks can exchange what they have. Nothing that is cached already is left out.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
 from swarmcache.core.directories.layout import layout_of
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
+from swarmcache.core.directories.snapshot import Entry, Kind, Segment, Snapshot
 from swarmcache.protocol.directories import Quota
 
 # An estimate of what ``storage/space.py`` charges. If it is too low, the request tries less.
@@ -141,9 +142,20 @@ class _Tree:
         return is_small_enough and self._path_of(directory) not in self._indivisible
 
     def pieces_in(self, directory: bytes) -> Iterator[Piece]:
-        for entry in self._snapshot.entries():
-            if _is_piece(entry) and _parent_of(entry.name) == directory:
-                yield self._directories.get(entry.name) or self._alone(entry)
+        for segment in self._segments_around(directory):
+            for entry in segment.entries():
+                if _is_piece(entry) and _parent_of(entry.name) == directory:
+                    yield self._directories.get(entry.name) or self._alone(entry)
+
+    def _segments_around(self, directory: bytes) -> list[Segment]:
+        """The segments that may have entries below a directory."""
+        segments = self._snapshot.segments
+        if not directory:
+            return segments
+
+        firsts = [segment.first_name for segment in segments]
+        start = bisect_right(firsts, directory) - 1
+        return segments[start : bisect_right(firsts, directory + b"0")]  # "0" follows "/"
 
     def link_bytes(self, piece: Piece) -> int:
         """The room that a piece takes if it is left out."""

@@ -69,8 +69,10 @@ def test_files_directories_and_the_base_python_are_requested_side_by_side(
             node = client.status()["node"]
         return node["downloads"] and len(node["directory_downloads"]) == 3
 
-    wait_until(all_wait, 60, "the four requests")
-    local.start_tracker(listen=local.tracker.address)
+    try:
+        wait_until(all_wait, 60, "the four requests")
+    finally:
+        local.start_tracker(listen=local.tracker.address)
     assert job.ask("mountpoint -q data/a && printf mount") == "mount"
     job.end()
 
