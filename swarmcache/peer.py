@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import random
@@ -50,7 +51,7 @@ from swarmcache.daemon.local.socket_activation import check_passed
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.sources.mounts import misplaced_cache
-from swarmcache.daemon.sources.reader import SourceReader
+from swarmcache.daemon.sources.reader import SourceReader, drop_idle_buffers
 from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers
@@ -61,6 +62,7 @@ from swarmcache.daemon.transfers.router import TransferRouter
 from swarmcache.daemon.upkeep.announce import ANNOUNCE_AGAIN_S, ANNOUNCED_AT_ONCE, Announcer
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import Cache, UserLimits, together
+from swarmcache.net.buffer_pool import unmap_free_buffers
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.http import serving_on
 from swarmcache.net.link import client_session
@@ -71,6 +73,7 @@ from swarmcache.protocol.status import RunningSettings
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
+from swarmcache.runtime.heap import trim_heap
 
 __all__ = [
     "ANNOUNCED_AT_ONCE", "ANNOUNCE_AGAIN_S", "BINDS_MAX", "DIGEST_THREADS", "DISK_THREADS",
@@ -146,6 +149,20 @@ class Daemon:
         """Report a changed keyring to the tracker."""
         if self._tracker.link is not None:
             self._context.submit(events.KeysChanged())
+
+    @property
+    def transferred_bytes(self) -> int:
+        """All that it has read, received and sent."""
+        traffic = self._traffic
+        return traffic.read_bytes + traffic.received_bytes.total() + traffic.uploaded_bytes
+
+    def free_memory(self) -> None:
+        """Give back what it keeps only to speed up further transfers."""
+        self._context.packs.drop_recent()
+        unmap_free_buffers()
+        drop_idle_buffers()
+        gc.collect()
+        trim_heap()
 
     def status(self) -> dict[str, Any]:
         """This node's status as plain data, with the disks as last measured."""

@@ -89,6 +89,11 @@ class PackMemory:
         if not self.is_on_this_node(version_id):
             self._submit(ReplicaDropped(version_id))
 
+    def drop_recent(self) -> None:
+        """Keep only the packs that requests hold."""
+        for version_id in list(self._recent):
+            self.dropped(version_id)
+
     def _end_recent(self, version_id: bytes) -> bool:
         if self._recent.pop(version_id, None) is None:
             return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -28,6 +29,12 @@ class BufferPool:
         self._free: list[mmap.mmap] = []
         self._turn = threading.Lock()  # FIFO, so that small requests cannot starve a large one
         self._changed = threading.Condition()
+        _pools.add(self)
+
+    def unmap_free(self) -> None:
+        """Give the buffers that are not lent back to the system."""
+        with self._changed:
+            self._shrink_to(0)
 
     @property
     def mapped_bytes(self) -> int:
@@ -85,3 +92,12 @@ class BufferPool:
                     self._mapped_bytes += capacity  # only after mmap has succeeded
                     return buffer
                 self._changed.wait()
+
+
+_pools: weakref.WeakSet[BufferPool] = weakref.WeakSet()
+
+
+def unmap_free_buffers() -> None:
+    """``unmap_free`` for all pools of this process. Call it in the thread that creates them."""
+    for pool in _pools:
+        pool.unmap_free()

@@ -364,6 +364,11 @@ def _call_now(function: Callable[..., Result], *args: object) -> Future[Result]:
     return future
 
 
+def drop_idle_buffers() -> None:
+    """Give back the memory of the buffers that no read is using."""
+    _idle_buffers.clear()
+
+
 def _take_buffer() -> memoryview:
     """A page-aligned buffer for one piece."""
     try:

@@ -21,6 +21,7 @@ from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.server.limits import space_settings, stall_setting
 from swarmcache.commands.run.server.log import FirstAttempts, start_logging
 from swarmcache.commands.run.server.members import follow_members
+from swarmcache.commands.run.server.memory import free_memory_when_due
 from swarmcache.commands.run.server.network import Networks, find_tracker, next_join
 from swarmcache.commands.run.workspace.directories import Directories
 from swarmcache.config import Config, load
@@ -196,7 +197,9 @@ async def _serve(
     send(messages.Serving())
     preparing = asyncio.create_task(_prepare(daemon, attempts, ready_fd))
     following = asyncio.create_task(follow_members(daemon.cache, directories))
+    freeing = asyncio.create_task(free_memory_when_due(daemon, directories.own))
     await _end_of_stdin()
+    freeing.cancel()
     preparing.cancel()
     following.cancel()
     status = daemon.status()
