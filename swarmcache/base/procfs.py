@@ -48,6 +48,11 @@ def process_ids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
+def last_process_id() -> bytes:
+    """A value that changes when a process or thread starts."""
+    return _read("/proc/loadavg").rpartition(b" ")[2]
+
+
 def mapped_files(process: str) -> Iterator[tuple[int, bytes]]:
     """The inodes and paths of the files that a process maps. Raises OSError."""
     with open(f"{process}/maps", "rb") as file:
@@ -90,6 +95,7 @@ class Process(NamedTuple):
     session: int
     start_ticks: int
     environ: dict[str, str]
+    parent: int = 0
 
 
 def read_process(pid: int) -> Process | None:
@@ -101,9 +107,8 @@ def read_process(pid: int) -> Process | None:
     variables = (
         each.partition("=") for each in os.fsdecode(_read(f"/proc/{pid}/environ")).split("\0")
     )
-    return Process(
-        pid, int(fields[3]), int(fields[19]), {name: text for name, _, text in variables}
-    )
+    environ = {name: text for name, _, text in variables}
+    return Process(pid, int(fields[3]), int(fields[19]), environ, int(fields[1]))
 
 
 def processes_of(uid: int) -> Iterator[Process]:
@@ -111,6 +116,19 @@ def processes_of(uid: int) -> Iterator[Process]:
         with suppress(OSError):
             if os.stat(f"/proc/{pid}").st_uid == uid and (process := read_process(pid)):
                 yield process
+
+
+def inotify_watch_counts(uid: int) -> list[int]:
+    """The number of watches in each inotify instance of a user's processes."""
+    counts = []
+    for pid in process_ids():
+        with suppress(OSError):
+            is_users = os.stat(f"/proc/{pid}").st_uid == uid
+            for fd in os.listdir(f"/proc/{pid}/fd") if is_users else ():
+                with suppress(OSError):
+                    if os.readlink(f"/proc/{pid}/fd/{fd}") == "anon_inode:inotify":
+                        counts.append(_read(f"/proc/{pid}/fdinfo/{fd}").count(b"inotify wd:"))
+    return counts
 
 
 def memory_limit_bytes(proc: str = "/proc") -> int:

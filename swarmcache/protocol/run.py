@@ -1,10 +1,10 @@
 """The messages between the coordinator of ``run`` and its agents, one line of JSON each.
 
-The coordinator sends ``Plan``, ``Join``, many ``Heartbeat`` and ``Stop``. srun copies its stdin to
-all tasks, so all agents get the same lines. A node sends ``Hello``, ``Linked``, any ``Probed``,
-``Chosen``, ``Serving``, many ``Fetching``, ``Timed``, ``Ready``, many ``Alive`` and finally
-``Totals``, amid many ``Leaving``. Its output may be mixed with other text, such as a login banner
-or a traceback.
+The coordinator sends ``Plan``, ``Join``, ``Started``, many ``Heartbeat`` and ``Stop``. srun copies
+its stdin to all tasks, so all agents get the same lines. A node sends ``Hello``, ``Linked``, any
+``Probed``, ``Chosen``, ``Serving``, many ``Fetching``, ``Timed``, ``Ready``, ``Observing``, many
+``Alive``, ``Observed`` and finally ``Totals``, amid many ``Leaving``. Its output may be mixed with
+other text, such as a login banner or a traceback.
 """
 
 from __future__ import annotations
@@ -151,11 +151,12 @@ class Plan(Message):
     daemons: bool = True
     meeting_root: bytes | None = None
     working_directory: bytes = b""
+    only_observes: bool = False  # the job needs nothing else from its one agent
 
     @property
     def stays(self) -> bool:
         """Whether the agents stay until the end of the job."""
-        return self.daemons or self.options.hands_over or self.options.no_wait
+        return self.daemons or self.options.hands_over or self.options.no_wait or self.only_observes
 
     @property
     def shares_cache(self) -> bool:
@@ -215,8 +216,21 @@ class Activate(Message):
     request: bytes
 
 
+class Observe(msgspec.Struct):
+    """The command whose opens are to be observed, and its ``PATH``.
+
+    ``explorers``: the hosts that also look for what it may read on file servers.
+    """
+
+    command: list[bytes]
+    search_path: bytes
+    explorers: list[str]
+
+
 class Started(Message):
-    """The job starts, although a node is not ready."""
+    """The job starts, whether or not the node is ready. ``observe`` asks for ``Observing``."""
+
+    observe: Observe | None = None
 
 
 class Heartbeat(Message):
@@ -343,6 +357,20 @@ class Reply(Message):
     part: bytes
 
 
+class Observing(Message):
+    """The command need not wait for the node's observer any longer."""
+
+
+class Disturbed(Message):
+    """The job may have got originals in place of copies that it had."""
+
+
+class Observed(Message):
+    """A part of the node's result, see ``core/run/observations.py``. An empty one ends it."""
+
+    part: bytes
+
+
 class Alive(Message):
     """The agent is alive. srun says in no usable form that one of its tasks was killed."""
 
@@ -400,7 +428,8 @@ Order = Join | Activate | Started | Heartbeat | Stop
 _StartReport = Hello | Probed | Chosen | Serving
 _InputReport = Linked | Storing | Fetching | Cached | Repeated | Mounted | Unusable | Unfit
 _EndReport = Terminated | Leaving | Unsaved | Totals | OtherVersion | Exited
-Report = _StartReport | _InputReport | Timed | Ready | Reply | Alive | Problem | _EndReport
+_JobReport = Reply | Observing | Disturbed | Observed | Alive | Problem
+Report = _StartReport | _InputReport | Timed | Ready | _JobReport | _EndReport
 
 
 def encode(message: Message) -> bytes:

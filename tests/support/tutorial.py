@@ -12,6 +12,8 @@ def comparable(output):
     """The lines in any order, without what depends on the machine or its speed."""
     output = re.sub(r"slurmstepd.*freezer\.state.*\n|swarmcache: copying to .*\n", "", output)
     output = re.sub(r"cache in /\S+ \(.* free\)", "cache in DIRECTORY", output)
+    output = re.sub(r"waited [\d.]+ s", "waited TIME", output)
+    output = re.sub(r"swarmcache: /\S*/first-job/", "swarmcache: ", output)
     return sorted(re.sub(r"[\w.-]+ read (?=\d)", "HOST read ", output).splitlines())
 
 

@@ -55,9 +55,14 @@ def clean_up_pulse() -> Callable[[], None]:
 
 
 def send_reply(reply: bytes) -> None:
-    for start in range(0, len(reply), _PART_MAX_BYTES):
-        send(Reply(reply[start : start + _PART_MAX_BYTES]))
-    send(Reply(b""))
+    for part in parts_of(reply):
+        send(Reply(part))
+
+
+def parts_of(data: bytes) -> list[bytes]:
+    """Parts that each fit on a line, and an empty one that ends them."""
+    starts = range(0, len(data), _PART_MAX_BYTES)
+    return [*(data[start : start + _PART_MAX_BYTES] for start in starts), b""]
 
 
 def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:

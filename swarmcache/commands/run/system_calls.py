@@ -73,12 +73,24 @@ def open_inotify() -> int:
     return _check(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
 
 
-def watch_writes(inotify: int, directory: bytes) -> int:
+def watch(inotify: int, directory: bytes, mask: int) -> int:
     """Returns the number that the directory's events have."""
-    number = _libc.inotify_add_watch(inotify, directory, _IN_WRITES)
-    if number < 0 and ctypes.get_errno() == errno.ENOSPC:
-        raise OSError("it has too many directories to watch (sysctl fs.inotify.max_user_watches)")
-    return _check(number)
+    return _check(_libc.inotify_add_watch(inotify, directory, mask))
+
+
+def unwatch(inotify: int, number: int) -> None:
+    _check(_libc.inotify_rm_watch(inotify, number))
+
+
+def watch_writes(inotify: int, directory: bytes) -> int:
+    """``watch`` for writes, with an error that a user can act on."""
+    try:
+        return watch(inotify, directory, _IN_WRITES)
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        text = "it has too many directories to watch (sysctl fs.inotify.max_user_watches)"
+        raise OSError(text) from error
 
 
 def restore_signals() -> None:

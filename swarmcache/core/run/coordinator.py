@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from swarmcache.core.run import events, handover
 from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
 from swarmcache.core.run.lifetime import HEARTBEAT_S
+from swarmcache.core.run.observers import Observers
 from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.core.run.problems import Problems, choices, isolated, summary
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
@@ -116,6 +117,7 @@ class Coordinator:
         self._launchers: dict[int, _Launcher] = {}
         self._problems = Problems()
         self._times = times
+        self.observers = Observers()
         self._has_tracker = self._fetching = self._at_once = self._told_choices = False
         self._trial: Trial | None = None
         self._ending: list[int] = []  # the launchers that must exit
@@ -136,11 +138,14 @@ class Coordinator:
                 launcher = self._launchers[event.launcher]
                 node = launcher.nodes[event.index]
                 self._note_times(node, event.line, now_s)
+                self.observers.hear((event.launcher, event.index), event.line, now_s)
                 return self._on_line(launcher, node, event.line, now_s)
             case events.LauncherEnded():
                 return self._on_ended(event, now_s)
             case events.ActivationWanted():
                 return [Send(0, messages.Activate(self._nodes[0].name, event.request))]
+            case events.CommandDue():
+                return self._ask_observers(event, now_s)
             case events.StopWanted():
                 self.phase, self._at_once, self._tell_s = Phase.CLEANING, event.at_once, math.inf
                 self._clean_up_ends_s, self._trial = now_s + STOP_MAX_S, None
@@ -248,6 +253,18 @@ class Coordinator:
         is_early = not hopeless and not all(node.ready or node.exited for node in self._nodes)
         orders = self._to_all(messages.Started()) if is_early else []
         return [*orders, *self._tell(), *self._tell_times()]
+
+    def _ask_observers(self, event: events.CommandDue, now_s: float) -> list[Effect]:
+        if not self._plan.stays:
+            return []
+        ready = {
+            (number, index): node.name
+            for number, launcher in self._launchers.items()
+            for index, node in enumerate(launcher.nodes)
+            if node.ready and node.is_running
+        }
+        request = self.observers.ask(event, ready, len(self._nodes), now_s)
+        return self._to_all(messages.Started(request))
 
     def _end(self, now_s: float) -> list[Effect]:
         """End the launchers that hang. An agent that still waits for the job cleans up alone."""

@@ -49,6 +49,14 @@ class ActivationWanted:
 
 
 @dataclass(slots=True)
+class CommandDue:
+    """The command is about to start, with this ``PATH``, and the nodes are to observe it."""
+
+    command: list[bytes]
+    search_path: bytes
+
+
+@dataclass(slots=True)
 class StopWanted:
     """Unless ``at_once``, each agent first waits for the job's processes on its node.
 
@@ -89,5 +97,5 @@ class Tell:
     line: str
 
 
-Event = TimePassed | Launched | Heard | LauncherEnded | ActivationWanted | StopWanted
+Event = TimePassed | Launched | Heard | LauncherEnded | ActivationWanted | CommandDue | StopWanted
 Effect = Send | LaunchFallback | EndLauncher | Tell

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support import nfs
 from tests.support.box import REPOSITORY
+from tests.support.closing_report import without_report
 from tests.support.mock_hub import fill_cache
 from tests.support.run_site import SCRATCH, SSH, SSHD, copies_in, site_with, text_of, wait_for_text
 from tests.support.slurm import SYSTEM_PATH, UID
@@ -150,7 +151,7 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
 
         assert len(re.findall(rf"^/var/tmp/.*{MODEL}$", job.output(), re.MULTILINE)) == 2
         assert served_bytes == sum(SIZES.values())
-        choices, summary = job.stderr.splitlines()
+        choices, summary = without_report(job.stderr).splitlines()
         assert choices.startswith("swarmcache: cache in /var/tmp (")
         assert summary.startswith("swarmcache: 2 nodes got 3.0 MiB from the file server")
         for node in ("n1", "n2"):

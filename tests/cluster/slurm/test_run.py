@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.box import SFTP_PORT, wait_until
+from tests.support.closing_report import without_report
 from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
 from tests.support.slurm import SYSTEM_PATH, UID, USER
 
@@ -50,7 +51,8 @@ def test_all_tasks_get_a_copy_that_left_the_file_server_once(site):
     text = wait_for_text(output, "\nexit ")
 
     assert len(copies_in(text, file)) == 4, text
-    assert text.endswith(" from peers and 16.0 MiB from the cache\nexit 7\n"), text
+    assert f"{file}: no cached file was seen to be opened\n" in text
+    assert without_report(text).endswith(" from peers and 16.0 MiB from the cache\nexit 7\n"), text
     assert_shared(site, file, text, nodes=4)
     assert site.leftovers() == []
 
@@ -110,7 +112,7 @@ def test_start_serves_later_commands_and_can_keep_its_cache(site):
     )
 
     assert copies_in(done.stdout, file), done.stderr
-    lines = done.stderr.splitlines()
+    lines = without_report(done.stderr).splitlines()
     assert [line.partition(" (")[0] for line in lines[::2]] == [
         f"swarmcache: cache in {SCRATCH}"
     ] * 2

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from tests.support.closing_report import without_report
 from tests.support.run_site import site_with, wait_for_text
 from tests.support.slurm import UID
 
@@ -49,9 +50,26 @@ def file(site):
 
 def lines_of(site, script):
     _, output = site.submit(f"{script}\necho exit $?", f"--chdir={site.shared}")
-    text = wait_for_text(output, "exit ")
+    text = without_report(wait_for_text(output, "exit "))
     site.wait_until_clean()
     return sorted(re.sub(r"swarmcache: (cache in|copying to|2 nodes) .*\n", "", text).splitlines())
+
+
+def test_the_report_unites_what_the_tasks_of_all_nodes_have_opened(site):
+    (site.box.export / "shards").mkdir()
+    for name in ("shards/node1", "shards/node2", "shards/spare", "unused", "forgotten"):
+        site.box.put(name, os.urandom(1 << 20))
+    export = site.box.export
+    task = f"srun sh -c 'cksum {export}/shards/$(hostname) {export}/forgotten'"
+    script = f"swarmcache run --mount {export}/shards --mount {export}/unused -- {task}"
+
+    text = wait_for_text(site.submit(f"{script}; echo exit $?")[1], "\nexit ")
+
+    assert text.replace(f"{export}/", "").splitlines()[-4:-1] == [
+        "swarmcache: shards: opened 2 of 3 files (2.0 of 3.0 MiB)",
+        "swarmcache: unused: never opened; drop this --mount",
+        "swarmcache: also read from the file server: forgotten (2 nodes); add --mount forgotten",
+    ]
 
 
 def test_all_tasks_read_copies_and_a_submitted_job_reads_the_originals(site, file):

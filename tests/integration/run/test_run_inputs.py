@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.box import wait_until
+from tests.support.closing_report import without_report
 from tests.support.local_daemons import LocalDaemons
 from tests.support.mock_hub import MockHub, commit_of, fill_cache
 
@@ -69,7 +70,7 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
         tmp_path, *options, "--extract=IMAGES=images.tar", "python", "-c", JOB, "{D}", "{M}", "{X}"
     )
 
-    assert (done.returncode, done.stderr.count("\n")) == (0, 3), done.stderr
+    assert (done.returncode, without_report(done.stderr).count("\n")) == (0, 3), done.stderr
     seen = json.loads(done.stdout)
     assert list(map(os.path.basename, seen["arguments"])) == ["train.hdf", commit_of(model), "{X}"]
     assert seen["contents"] == ["rows", "pixels", "floats", "floats"]

@@ -16,6 +16,7 @@ import pytest
 from swarmcache.core.run.mounts import BUDGET
 from tests.integration.run.test_run_inputs import SWARMCACHE, node, run  # noqa: F401
 from tests.support.box import wait_until
+from tests.support.closing_report import without_report
 from tests.support.mock_hub import fill_cache
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
@@ -194,7 +195,7 @@ with swarmcache.hold("nfs/a").check() as path:
 
     done = run(tmp_path, "--mount=nfs", "sh", "-ec", script)
 
-    assert done.returncode == 0 and "nfs" not in done.stderr, done.stderr
+    assert done.returncode == 0 and "nfs" not in without_report(done.stderr), done.stderr
     lines = done.stdout.splitlines()
     assert lines.pop(2).startswith(f"{tmp_path}/cache/")
     assert lines == [

@@ -13,6 +13,7 @@ from swarmcache.commands.app import run
 from swarmcache.commands.run.coordinator import share
 from swarmcache.protocol.run import Options, Plan
 from swarmcache.storage import meeting_place
+from tests.support.closing_report import without_report
 
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))
 PLAN = Plan("swarm", "7", b"own secret", Options([], None, False, None), True, [], None, 1)
@@ -39,11 +40,12 @@ def start_job(stack, environ, *options):
 
 
 def end(job):
-    """Its lines on stderr, except those about its choices and a /tmp in memory."""
+    """Its lines on stderr, except its report and those about its choices and a /tmp in memory."""
     _, errors = job.communicate()
     assert job.returncode == 0, errors
+    lines = without_report(errors).splitlines()
     usual = ("swarmcache: cache in /", "the cache is in memory")
-    return [line for line in errors.splitlines() if not any(each in line for each in usual)]
+    return [line for line in lines if not any(each in line for each in usual)]
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
 from swarmcache.base.views import view_of
 from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
+from swarmcache.commands.run.agent.observer_process import ObserverProcess
 from swarmcache.commands.run.agent.results_in_cache import leave_for_later_jobs, shared_names_of
 from swarmcache.commands.run.agent.saving import save_added_files
 from swarmcache.commands.run.agent.server_process import ServerProcess
@@ -23,6 +24,7 @@ from swarmcache.commands.run.running_daemon import (
 )
 from swarmcache.commands.run.workspace import leftovers, links
 from swarmcache.commands.run.workspace.added_files import Copy, Search
+from swarmcache.commands.run.workspace.command_notice import send_notice
 from swarmcache.commands.run.workspace.directories import Directories, cache_bases, make_directories
 from swarmcache.commands.run.workspace.link_directories import make_links
 from swarmcache.commands.run.workspace.node_cache import NodeCache
@@ -49,6 +51,8 @@ class Node:
         self.fetcher = FetcherProcess(self._on_copy, self._announce_cache)
         self.server: ServerProcess | None = None
         self._watcher: WatcherProcess | None = None
+        self._observer: ObserverProcess | None = None
+        self._order: messages.Fetch | None = None
         self._plan = plan
         self._environ = dict(os.environ)
         self._began_ns = time.time_ns()
@@ -56,6 +60,7 @@ class Node:
         self._shared: NodeCache | None = None
         self._is_guest = False  # it has begun with another job's daemon
         self._caches: list[bytes] = []
+        self._own_caches: list[bytes] = []  # of a daemon that is not permanent
         self._editable_cache = b""  # the cache's directory, if the job can change its copies
 
         parents = socket_places()
@@ -110,6 +115,7 @@ class Node:
         self.has_daemon = True
 
         cache = directories.cache.resolve()
+        self._own_caches.append(bytes(cache))
         if self._plan.editable or self._shared is not None:
             self._editable_cache = bytes(cache)
         self._announce_cache(bytes(cache.parent))
@@ -124,12 +130,26 @@ class Node:
     def fds(self) -> list[int]:
         """Call ``advance`` when one of these is readable."""
         if self.server is None or self.fetcher.started:
-            return self.fetcher.fds
+            return self.fetcher.fds + (self._observer.fds if self._observer else [])
         return [self.server.ready_fd]
 
     def tell(self, order: messages.Join) -> None:
         if self.server is not None and not self._is_guest:
             self.server.tell(order)
+
+    def prepare_for_command(self, request: messages.Observe) -> None:
+        """Have the server free its memory, and start the observer."""
+        if self.server is not None:
+            send_notice(self._directories.own)
+
+        if self._order is not None:  # otherwise the daemon is still starting
+            copies = list(map(self._announcement_of, self.fetcher.copies))
+            caches = self._own_caches or self._caches
+            self._observer = ObserverProcess(self._plan.name, self._order, request, copies, caches)
+
+    def _announcement_of(self, copy: Copy) -> messages.Cached:
+        index = self._plan.options.inputs.index(copy.input)
+        return messages.Cached(index, copy.path, copy.since_ns)
 
     def advance(self) -> None:
         had_fetched = self.fetcher.done
@@ -139,7 +159,7 @@ class Node:
             if self.server is None and self.has_daemon:  # a server says that itself
                 send(messages.Serving())
             plan = self._plan
-            order = messages.Fetch(
+            self._order = order = messages.Fetch(
                 plan.options, self._links, plan.editable, self.has_daemon, self._cache_users
             )
             self.fetcher.start(order)
@@ -147,6 +167,8 @@ class Node:
         self.fetcher.advance()
         if self._watcher is not None:
             self._watcher.advance()
+        if self._observer is not None:
+            self._observer.advance()
         if self._shared is not None and self.fetcher.done and not had_fetched:
             self._shared.settle()
 
@@ -171,6 +193,9 @@ class Node:
 
     def _on_copy(self, copy: Copy) -> None:
         """Keep a copy for the job, and let its containers reach it."""
+        if self._observer is not None:
+            self._observer.add(self._announcement_of(copy))
+
         view = view_of(copy.path)
         if view:
             self._views.hold(view)
@@ -195,9 +220,11 @@ class Node:
         self._caches.append(cache)
         send(messages.Storing(cache))
 
-    def stop(self, wait_max_s: float, *, compare_originals: bool) -> None:
+    def stop(self, wait_max_s: float, *, compare_originals: bool, hurried: bool) -> None:
         """The daemon serves until the added files are saved."""
         self.fetcher.close()
+        if self._observer is not None:
+            self._observer.finish(hurried=hurried)
         if self._watcher is not None:
             self._watcher.close(compare_originals=compare_originals)
         self._save_results()

@@ -65,7 +65,8 @@ def main() -> None:
             return
         lifetime = _supervise(plan, node, unread)
         wait_max_s = _SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S
-        node.stop(wait_max_s, compare_originals=lifetime.is_comparer and not lifetime.terminated)
+        compares = lifetime.is_comparer and not lifetime.terminated
+        node.stop(wait_max_s, compare_originals=compares, hurried=not lifetime.stopped)
     if node.server is not None:
         node.server.wait_for_tracker()
 
@@ -93,6 +94,8 @@ def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
                 node.tell(order)
             elif isinstance(order, messages.Started):
                 node.fetcher.job_started()
+                if order.observe is not None:
+                    node.prepare_for_command(order.observe)
             elif isinstance(order, messages.Activate) and order.host == socket.gethostname():
                 from swarmcache.commands.run.node_activation import start_activation
 

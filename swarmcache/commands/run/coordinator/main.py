@@ -23,16 +23,17 @@ from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_FOUND, BadOption, report
 from swarmcache.commands.run import job
 from swarmcache.commands.run.coordinator import BEGAN_S, background, slurm
+from swarmcache.commands.run.coordinator.closing import Closing
 from swarmcache.commands.run.coordinator.containers import bind_variables
 from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
-from swarmcache.commands.run.coordinator.launcher import Launcher
+from swarmcache.commands.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.commands.run.coordinator.resolving import recent_work, resolved
 from swarmcache.commands.run.coordinator.share import advice_to_array, checked_name, shared
 from swarmcache.commands.run.coordinator.swarm import Swarm
 from swarmcache.commands.run.inputs import absolute, bypassed, parse_inputs
 from swarmcache.commands.run.job_processes import SWARM_VARIABLE, users_of_swarm
-from swarmcache.commands.run.processes import allow_descriptors
+from swarmcache.commands.run.processes import HELPER_VARIABLE, allow_descriptors
 from swarmcache.commands.run.running_daemon import (
     has_permanent_daemon,
     inability_to_encrypt,
@@ -136,6 +137,9 @@ def _run(
         report(f"cannot run {command[0]}: command not found")
         return EXIT_NOT_FOUND
     plan, launchers = _prepare(hosts, options)
+    if not launchers:  # the closing report is not worth a step or a login on each node
+        plan.only_observes = True
+        launchers = [local_launcher({**os.environ, HELPER_VARIABLE: "1"})]
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
     for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
@@ -154,6 +158,7 @@ def _run(
         )
     times = PhaseTimes(BEGAN_S) if verbose else None
     swarm = Swarm(_coordinator(plan, start_timeout_s, times), launchers)
+    closing = Closing(plan, swarm)
     ending = job.Ending(EXIT_FAILED)
     context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})
     with ExitStack() as stack:
@@ -163,6 +168,7 @@ def _run(
             if _may_start(plan.options.inputs, swarm.state.inputs, "the command was not started"):
                 own = _own_variables(plan, launchers, began_s)
                 words, context = _hand_over(command, plan, swarm, context, own, stack)
+                closing.begin(command, context.environ)
                 ending = job.run_job(words, context, swarm.served_in_thread)
                 if ending.status > 0 and not ending.terminated and swarm.state.has_mounts:
                     report(_READ_ONLY_HINT)
@@ -173,6 +179,8 @@ def _run(
             )
             for line in swarm.stop(at_once=not ending.terminated, wait=not left_behind):
                 report(line)
+    for line in closing.lines(ending):
+        report(line)
     if ending.status < 0:
         job.die_of(-ending.status)
     return ending.status or (EXIT_FAILED if swarm.state.lost_files else 0)

@@ -64,6 +64,12 @@ class Swarm:
             self._poll()
         return reply
 
+    def start_observers(self, command: list[bytes], search_path: bytes) -> None:
+        """Return when the nodes observe what the command opens, or have had their time."""
+        self._handle(events.CommandDue(command, search_path))
+        while self.state.observers.are_awaited(time.monotonic()):
+            self._poll()
+
     def serve(self, fd: int) -> bool:
         """Serve the agents for at most a heartbeat, and return whether ``fd`` is readable."""
         self._selector.register(fd, selectors.EVENT_READ)

@@ -1,0 +1,73 @@
+"""A fork of the agent, for work that a failed disk or the file server may hang."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+from swarmcache.commands.run.processes import die_with
+from swarmcache.commands.run.reports import send_problem
+from swarmcache.protocol.run import Report, decode_report
+
+
+class Child:
+    """It holds none of the agent's locks and pipes, since it may never exit.
+
+    ``purpose`` names it if it fails. The constructor raises OSError.
+    """
+
+    def __init__(
+        self,
+        work: Callable[[], None],
+        purpose: str,
+        on_report: Callable[[Report], None],
+        stdin: int | None = None,
+    ) -> None:
+        self.has_exited = False
+        self._on_report = on_report
+        self._received = b""
+        self.fd, write_fd = os.pipe()
+        parent = os.getpid()
+        self._pid = os.fork()
+        if self._pid == 0:
+            _serve(work, purpose, parent, write_fd if stdin is None else stdin, write_fd)
+        os.close(write_fd)
+
+    def relay(self, wait_max_s: float) -> None:
+        """Pass on the child's reports, until it exits or the time is over."""
+        end_s = time.monotonic() + wait_max_s
+        while select.select([self.fd], [], [], max(0.0, end_s - time.monotonic()))[0]:
+            data = os.read(self.fd, 1 << 16)
+            if not data:
+                self.has_exited = True
+                return
+
+            *lines, self._received = (self._received + data).split(b"\n")
+            for report in map(decode_report, lines):
+                if report is not None:
+                    self._on_report(report)
+
+    def end(self, wait_max_s: float) -> None:
+        self.relay(wait_max_s)
+        os.kill(self._pid, signal.SIGKILL)
+        os.close(self.fd)
+
+
+def _serve(
+    work: Callable[[], None], purpose: str, parent: int, stdin: int, report_fd: int
+) -> NoReturn:
+    try:
+        die_with(parent)
+        os.dup2(stdin, 0)
+        for output_fd in (1, 2):
+            os.dup2(report_fd, output_fd)
+        os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+        work()
+    except Exception as error:
+        send_problem(f"{purpose} has failed: {error!r}")
+    finally:
+        os._exit(0)

@@ -1,0 +1,50 @@
+"""The coordinator's part in the closing report; ``core/run/closing_report.py`` words it."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from swarmcache.commands.run.coordinator import BEGAN_S
+from swarmcache.commands.run.coordinator.swarm import Swarm
+from swarmcache.commands.run.job import Ending
+from swarmcache.core.run import handover
+from swarmcache.core.run.advice import Surroundings
+from swarmcache.core.run.closing_report import closing_report
+from swarmcache.protocol.run import Plan
+
+
+class Closing:
+    """Call ``begin`` just before the command starts, and ``lines`` once the swarm has stopped."""
+
+    def __init__(self, plan: Plan, swarm: Swarm) -> None:
+        self._plan, self._swarm = plan, swarm
+        self._waited_s = 0.0
+
+    def begin(self, command: Sequence[str], environ: Mapping[str, str]) -> None:
+        search_path = os.fsencode(environ.get("PATH", os.defpath))
+        self._swarm.start_observers(list(map(os.fsencode, command)), search_path)
+        self._waited_s = time.monotonic() - BEGAN_S
+
+    def lines(self, ending: Ending) -> list[str]:
+        """It accesses no file server, which may hang by now."""
+        state = self._swarm.state
+        outcome = state.observers.outcome()
+        # Without common links the job has got the original paths.
+        outcome.has_gaps |= not handover.common_directories(state.inputs)
+
+        surroundings = Surroundings(self._plan.working_directory, _output_files())
+        succeeded = ending.status == 0 and not ending.terminated
+        return closing_report(
+            self._plan, outcome, surroundings, self._waited_s, succeeded=succeeded
+        )
+
+
+def _output_files() -> list[bytes]:
+    paths = []
+    for fd in (1, 2):
+        with suppress(OSError):
+            paths.append(os.readlink(b"/proc/self/fd/%d" % fd))
+    return paths

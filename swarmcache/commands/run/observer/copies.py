@@ -1,0 +1,192 @@
+"""Notes which files of the inputs' copies the job opens."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from fnmatch import fnmatchcase
+
+from swarmcache.base.copies import user_directory_of
+from swarmcache.base.views import behind_view
+from swarmcache.commands.run.observer.inotify import HEAD, IN_OPEN, OVERFLOW, Inotify
+from swarmcache.commands.run.observer.inventory import Inventory
+from swarmcache.commands.run.watch.journal import Journal
+from swarmcache.commands.run.workspace import links
+from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.core.run.observations import InputUse
+from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol.run import Cached, Fetch, Input, Kind, Mount
+
+# Of all inputs together. A listed file takes about 150 bytes, and a bit in the node's result.
+LISTED_MAX = 100_000
+_MEASURED_AT_ONCE = 2000  # about 10 ms
+
+
+class Copies:
+    """The copies of one node. Only the constructor accesses the file server."""
+
+    def __init__(self, order: Fetch, inotify: Inotify) -> None:
+        self._inputs = order.options.inputs
+        self.input_paths = [os.path.realpath(given.path) for given in self._inputs]
+        self.mount_points: set[bytes] = set()
+        self.had_late_copies = False
+        self._journal = Journal(order.directories) if order.directories else None
+        self._inventories = [Inventory(inotify) for _ in self._inputs]
+        self._is_watching = False
+
+        self._mounted_by_path: dict[bytes, set[int]] = defaultdict(set)  # the inputs' indexes
+        self._patterns: list[tuple[bytes, int]] = []
+        self._mounted_sources: set[bytes] = set()
+        self._roots: dict[bytes, bytes] = {}  # of the mounts: each copy, by its original
+        self._added: set[tuple[int, bytes]] = set()
+
+        self._inotify = inotify
+        self._unopened: set[bytes] = set()  # the events that have not occurred
+        self._heads: set[bytes] = set()  # of those that have
+        self._unwatched: set[int] = set()
+
+        for index, given in enumerate(self._inputs):
+            inventory = self._inventories[index]
+            inventory.has_gaps = not order.options.awaits(given)
+            if given.kind is Kind.MOUNT:
+                self._expect_mounts(index, given)
+            else:
+                inventory.has_other_uses = not _is_reached_by_link(order, given)
+
+    def _expect_mounts(self, index: int, given: Input) -> None:
+        for path in _members_of(given.path):
+            if os.path.lexists(path):
+                self._mounted_by_path[path].add(index)
+                self._mounted_by_path[os.path.realpath(path)].add(index)
+            else:
+                self._patterns += [(path + ending, index) for ending in (b"", b"/*", b"[._]*")]
+
+    # --- listing ----------------------------------------------------------------------------------
+
+    def add(self, copies: Iterable[Cached]) -> None:
+        """Watch these copies, and the mounts since the last call. Later calls bring late ones."""
+        changed = {index for copy in copies for index in self._add_copy(copy)}
+        switches = self._journal.read_new() if self._journal else []
+        for mount in switches:
+            if isinstance(mount, Mount):
+                changed.update(self._add_mount(mount))
+
+        for index in changed if self._is_watching else ():
+            self._inventories[index].has_gaps = self.had_late_copies = True
+        if changed:
+            self._update_events()
+        self._is_watching = True
+
+    def _add_copy(self, copy: Cached) -> Iterator[int]:
+        disk = user_directory_of(os.path.dirname(behind_view(copy.path)))
+        if self._inputs[copy.index].kind is Kind.MOUNT:  # the index is that of any mount
+            self._roots[copy.path.removeprefix(disk)] = copy.path
+        elif disk:
+            self._list(copy.index, os.path.realpath(copy.path), disk)
+            yield copy.index
+
+    def _add_mount(self, mount: Mount) -> set[int]:
+        self.mount_points.add(mount.point)
+        self._mounted_sources.add(mount.source)
+
+        indexes = {index for pattern, index in self._patterns if fnmatchcase(mount.source, pattern)}
+        for above in with_ancestors(mount.source):
+            indexes.update(self._mounted_by_path.get(above, ()))
+
+        for index in indexes:
+            if mount.is_whole:
+                self._list(index, mount.copy, mount.disk)
+                self._inventories[index].has_other_uses |= bool(mount.originals)
+            else:
+                self._inventories[index].add_file(mount.copy, mount.disk)
+        return indexes
+
+    def _list(self, index: int, copy: bytes, disk: bytes) -> None:
+        if (index, copy) in self._added:
+            return
+
+        self._added.add((index, copy))
+        if os.path.isdir(copy):
+            self._inventories[index].add_tree(copy, disk, LISTED_MAX)
+        else:
+            self._inventories[index].add_file(copy, disk)
+
+    def _update_events(self) -> None:
+        while sum(len(inventory.events) for inventory in self._inventories) > LISTED_MAX:
+            max(self._inventories, key=lambda inventory: len(inventory.events)).thin()
+
+        for inventory in self._inventories:
+            self._unopened.update(inventory.take_new_events())
+
+    def measure_some(self) -> None:
+        """Find a few sizes, so that neither the start nor the end of the job waits for all."""
+        files_left = _MEASURED_AT_ONCE
+        for inventory in self._inventories:
+            files_left -= inventory.measure(files_left)
+
+    # --- events -----------------------------------------------------------------------------------
+
+    def note_events(self, events: list[bytes], heads: set[bytes]) -> None:
+        """``heads``: those of the events, which may also concern other watches."""
+        self._unopened.difference_update(events)
+        self._heads |= heads
+
+    def unwatch_finished(self) -> None:
+        """Stop the events of the inputs whose listed files have all been opened."""
+        needed: set[int] = set()
+        for inventory in self._inventories:
+            if not self._unopened.isdisjoint(inventory.events):
+                needed |= inventory.watches
+
+        watches = {watch for inventory in self._inventories for watch in inventory.watches}
+        for watch in watches - needed - self._unwatched:
+            self._inotify.unwatch(watch)
+            self._unwatched.add(watch)
+
+    def uses(self) -> list[InputUse]:
+        """The result for each input that has a copy."""
+        # Listings do not count, since the daemon lists its copies to measure them.
+        with_opens = {watch for watch, mask in map(HEAD.unpack, self._heads) if mask == IN_OPEN}
+        uses = []
+        for index, inventory in enumerate(self._inventories):
+            if not inventory.events:
+                continue
+
+            # The job may have opened files that are outside the sample, or that it has added.
+            own_watches = inventory.watches if inventory.is_sampled else inventory.tree_watches
+            inventory.has_other_uses |= not with_opens.isdisjoint(own_watches)
+            inventory.has_gaps |= OVERFLOW in self._heads
+            if self._inputs[index].kind is Kind.MOUNT:
+                self._note_unmounted(inventory, self.input_paths[index])
+            uses.append(inventory.use(index, self._unopened))
+        return uses
+
+    def _note_unmounted(self, inventory: Inventory, path: bytes) -> None:
+        above = next((each for each in with_ancestors(path) if each in self._roots), None)
+        if above is None:  # as for a pattern, of which any part may be missing
+            inventory.has_other_uses = True
+            return
+
+        disk = self._roots[above].removesuffix(above)
+        if os.path.isdir(disk + path) and not os.path.islink(disk + path):
+            inventory.note_unmounted(disk + path, disk, self._mounted_sources)
+
+
+def _members_of(path: bytes) -> list[bytes]:
+    """The paths that a bundle lists, or else the path itself."""
+    if path.endswith(b".bundle"):
+        from swarmcache.client.bundles import read_if_bundle
+
+        with suppress(SwarmcacheError):
+            return read_if_bundle(path, None) or [path]
+    return [os.path.normpath(path)]
+
+
+def _is_reached_by_link(order: Fetch, given: Input) -> bool:
+    """Whether the job has a path for an input, which leads to a copy."""
+    if not (given.name and order.directories):
+        return False
+    real_path = os.path.realpath(links.path_for_job(order.directories[0], given))
+    return bool(user_directory_of(os.path.dirname(real_path)))

@@ -1,0 +1,150 @@
+"""Samples the files that the job's processes have open or mapped. It reads only /proc."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from swarmcache.base import procfs
+from swarmcache.base.job_mounts import namespace_of
+from swarmcache.commands.run.job_processes import names_swarm
+from swarmcache.commands.run.observer.own_reads import is_swarmcache
+from swarmcache.commands.run.processes import HELPER_VARIABLE
+
+# A new process may get the job's variables only when it executes its program.
+_UNDECIDED_S = 2.0
+_SEARCH_PAUSE_MAX_S = 2.0
+_MAPS_PAUSE_MIN_S, _MAPS_PAUSE_MAX_S = 0.03, 20.0  # it doubles, since a process may have thousands
+_DELETED = b" (deleted)"
+
+
+class Program(NamedTuple):
+    """What a process of the job has been started with."""
+
+    words: list[bytes]
+    working_directory: bytes
+    environ: dict[str, str]
+
+
+class OpenFile(NamedTuple):
+    """``sees_mounts``: the process is in another mount namespace than the observer."""
+
+    path: bytes
+    is_written: bool
+    sees_mounts: bool
+
+
+@dataclass(slots=True)
+class _Member:
+    """A process of the job."""
+
+    command_line: bytes = b""
+    is_swarmcache: bool = False
+    sees_mounts: bool = False
+    maps_at_s: float = 0.0
+    maps_pause_s: float = _MAPS_PAUSE_MIN_S
+    open_paths: set[bytes] = field(default_factory=set)  # at the last sample
+
+
+class Sampler:
+    """Follows the processes that have the swarm's name in a variable, and their children."""
+
+    def __init__(self, swarm: str) -> None:
+        self._swarm = swarm
+        self._namespace = namespace_of("self")
+        self._members: dict[int, _Member] = {}
+        self._first_seen_s = dict.fromkeys(procfs.process_ids(), -_UNDECIDED_S)
+        self._undecided = set(self._first_seen_s)  # the command may not have waited
+        self._last_pid = b""
+        self._search_at_s = 0.0
+
+    def sample(self, now_s: float) -> Iterator[Program | OpenFile]:
+        """What is new since the last sample."""
+        self._find_new_processes(now_s)
+        for pid in sorted(self._undecided):
+            self._decide(pid, now_s)
+
+        for pid, member in list(self._members.items()):
+            try:
+                yield from self._sample(pid, member, now_s)
+            except OSError:
+                del self._members[pid]
+
+    def _find_new_processes(self, now_s: float) -> None:
+        last_pid = procfs.last_process_id()
+        if last_pid == self._last_pid and now_s < self._search_at_s:
+            return
+
+        self._last_pid, self._search_at_s = last_pid, now_s + _SEARCH_PAUSE_MAX_S
+        known = self._first_seen_s
+        self._first_seen_s = {pid: known.get(pid, now_s) for pid in procfs.process_ids()}
+        self._undecided |= self._first_seen_s.keys() - known.keys()
+
+    def _decide(self, pid: int, now_s: float) -> None:
+        process = procfs.read_process(pid)
+        if process is not None and self._belongs(process):
+            self._members[pid] = _Member()
+        elif process is not None and now_s < self._first_seen_s.get(pid, 0.0) + _UNDECIDED_S:
+            return
+        self._undecided.remove(pid)
+
+    def _belongs(self, process: procfs.Process) -> bool:
+        if HELPER_VARIABLE in process.environ:
+            return False
+        return process.parent in self._members or names_swarm(process, self._swarm)
+
+    def _sample(self, pid: int, member: _Member, now_s: float) -> Iterator[Program | OpenFile]:
+        """Raises OSError if the process has exited."""
+        with open(f"/proc/{pid}/cmdline", "rb", 0) as file:
+            command_line = file.read(1 << 16)
+        if command_line and command_line != member.command_line:
+            yield from self._note_program(pid, member, command_line)
+        if member.is_swarmcache or not command_line:
+            return
+
+        former_paths, member.open_paths = member.open_paths, set()
+        for path, link in _descriptors_of(pid):
+            member.open_paths.add(path)
+            if path not in former_paths:
+                with suppress(OSError):  # the link's permissions are the descriptor's access mode
+                    is_written = bool(os.lstat(link).st_mode & stat.S_IWUSR)
+                    if os.readlink(link) == path:
+                        yield OpenFile(path, is_written, member.sees_mounts)
+
+        if now_s >= member.maps_at_s:
+            member.maps_at_s = now_s + member.maps_pause_s
+            member.maps_pause_s = min(2 * member.maps_pause_s, _MAPS_PAUSE_MAX_S)
+            for _, path in procfs.mapped_files(f"/proc/{pid}"):
+                if _is_file_name(path):
+                    yield OpenFile(path, is_written=False, sees_mounts=member.sees_mounts)
+
+    def _note_program(self, pid: int, member: _Member, command_line: bytes) -> Iterator[Program]:
+        words = command_line.rstrip(b"\0").split(b"\0")
+        member.command_line = command_line
+        member.is_swarmcache = is_swarmcache(words)
+        member.sees_mounts = namespace_of(pid) != self._namespace
+        member.maps_at_s, member.maps_pause_s = 0.0, _MAPS_PAUSE_MIN_S
+
+        process = procfs.read_process(pid)
+        if process is not None and not member.is_swarmcache:
+            yield Program(words, os.readlink(b"/proc/%d/cwd" % pid), process.environ)
+
+
+def _descriptors_of(pid: int) -> Iterator[tuple[bytes, bytes]]:
+    """The path of each open file, and its link in /proc. Raises OSError."""
+    for number in os.listdir(b"/proc/%d/fd" % pid):
+        link = b"/proc/%d/fd/%s" % (pid, number)
+        try:
+            path = os.readlink(link)
+        except OSError:
+            continue
+        if _is_file_name(path):
+            yield path, link
+
+
+def _is_file_name(path: bytes) -> bool:
+    return path.startswith(b"/") and not path.endswith(_DELETED)

@@ -1,0 +1,77 @@
+"""The coordinator's view of the nodes' observers. Pure logic.
+
+Invariant: the command waits for them at most ``START_MAX_S``, and the outcome says if that was too
+short.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from swarmcache.core.run import observations
+from swarmcache.core.run.events import CommandDue
+from swarmcache.protocol import run as messages
+
+START_MAX_S = 2.0  # enough to list a million files of a copy
+# Further nodes would repeat the same requests to the file server.
+_EXPLORERS_MAX = 4
+_WORDS_MAX = 64
+
+NodeId = tuple[int, int]  # its launcher, and its index there
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What the coordinator has learnt of a job.
+
+    ``has_gaps``: an observer has begun after the command, or the job has lost copies.
+    ``started_early``: a node was not ready when the command started.
+    """
+
+    nodes: int
+    observations: list[observations.Observation]
+    has_gaps: bool = False
+    started_early: bool = False
+
+
+class Observers:
+    """Call ``ask`` just before the command starts, and ``outcome`` in the end."""
+
+    def __init__(self) -> None:
+        self._nodes = 0
+        self._awaited: set[NodeId] = set()
+        self._awaited_until_s = 0.0
+        self._started_early = self._is_disturbed = False
+        self._parts: dict[NodeId, list[bytes]] = defaultdict(list)
+
+    def ask(
+        self, due: CommandDue, ready: Mapping[NodeId, str], nodes: int, now_s: float
+    ) -> messages.Observe:
+        """The request for all nodes. ``ready``: the names of those to wait for."""
+        self._nodes, self._started_early = nodes, len(ready) < nodes
+        self._awaited, self._awaited_until_s = set(ready), now_s + START_MAX_S
+        explorers = list(ready.values())[:_EXPLORERS_MAX]
+        return messages.Observe(due.command[:_WORDS_MAX], due.search_path, explorers)
+
+    def are_awaited(self, now_s: float) -> bool:
+        return bool(self._awaited) and now_s < self._awaited_until_s
+
+    def hear(self, node: NodeId, line: messages.Report | str, now_s: float) -> None:
+        match line:
+            case messages.Observing() | messages.Exited() if now_s < self._awaited_until_s:
+                self._awaited.discard(node)
+            case messages.Disturbed():
+                self._is_disturbed = True
+            case messages.Observed():
+                self._parts[node].append(line.part)
+
+    def outcome(self) -> Outcome:
+        results = (observations.decode(b"".join(parts)) for parts in self._parts.values())
+        return Outcome(
+            nodes=self._nodes,
+            observations=[result for result in results if result is not None],
+            has_gaps=bool(self._awaited) or self._started_early or self._is_disturbed,
+            started_early=self._started_early,
+        )

@@ -1,0 +1,62 @@
+"""From a job that reads from a file server, `run` finds what to mount."""
+
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.run.test_run_inputs import run
+from tests.integration.run.test_run_report import closing_lines, write
+from tests.support.hanging_disks import served_directory
+
+pytestmark = [pytest.mark.box, pytest.mark.slow]
+
+TRAIN = """
+import glob, os
+ROOT = "{nfs}"
+open(os.path.join(ROOT, "models", "base"), "rb").read()
+for sample in glob.glob(ROOT + "/sets/train/*/*"):
+    open(sample, "rb").read()
+for step in range(20):
+    open(f"{{ROOT}}/results/{{step}}", "wb").write(bytes(100_000))
+    open(f"{{ROOT}}/results/{{step}}", "rb").read()
+"""
+
+
+@pytest.fixture
+def server(tmp_path):
+    for name in ("served", "nfs"):
+        (tmp_path / name).mkdir()
+    with served_directory(tmp_path / "served", tmp_path / "nfs") as process:
+        yield process
+
+
+@pytest.mark.usefixtures("server")
+def test_the_advice_for_a_short_job_without_inputs_covers_what_it_reads(tmp_path):
+    served = tmp_path / "served"
+    write(served, *(f"sets/train/{number % 5}/{number}" for number in range(200)), "results/log")
+    write(served, "models/base", "models/other", "sets/other/a", size_bytes=100_000)
+    (served / "train.py").write_text(TRAIN.format(nfs=tmp_path / "nfs"))
+    venv = [sys.executable, "-m", "venv", "--without-pip", "--copies", served / "venv"]
+    subprocess.run(venv, check=True)
+    command = ["--", "nfs/venv/bin/python", "nfs/train.py"]
+
+    (advice,) = closing_lines(run(tmp_path, *command), tmp_path)
+    options = shlex.split(advice.partition("; add ")[2])
+    lines = closing_lines(run(tmp_path, *options, *command), tmp_path)
+
+    assert sorted(options[1::2]) == ["nfs/models/base", "nfs/sets/train", "nfs/venv"]
+    assert len(lines) == 4 and all(re.search(r": opened \d", line) for line in lines[1:]), lines
+
+
+def test_a_file_server_that_hangs_does_not_hold_up_the_job(tmp_path, server):
+    write(tmp_path, "served/data/a", size_bytes=100_000)
+    hang = f"cat nfs/data/a >/dev/null; kill -STOP {server.pid}"
+    # The observer follows the argument to the file server.
+    script = f"{hang}; sh -c 'sleep 0.3; true' {tmp_path}/nfs/unseen/path; echo done"
+
+    done = run(tmp_path, "sh", "-c", script)
+
+    assert (done.returncode, done.stdout) == (0, "done\n")

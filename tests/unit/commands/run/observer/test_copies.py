@@ -1,0 +1,68 @@
+"""The observer counts the opens of copies, with the kernel's inotify."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from swarmcache.commands.run.observer import copies, inotify
+from swarmcache.commands.run.watch.journal import Journal
+from swarmcache.core.run.usage import united
+from swarmcache.protocol.run import Fetch, Input, Kind, Mount, Options
+
+
+def usage_after(tmp_path, names, opened):
+    """Open files of a directory that is mounted whole."""
+    copy = tmp_path / "cache/nfs/data"
+    copy.mkdir(parents=True)
+    for name in names:
+        (copy / name).write_bytes(b"x")
+    mount = Mount(b"/nfs/data", b"/nfs/data", bytes(copy), bytes(tmp_path / "cache"), is_whole=True)
+    Journal([bytes(tmp_path)]).append([mount])
+    options = Options([Input(Kind.MOUNT, b"/nfs/data")], None, False, None)
+
+    watcher = inotify.Inotify()
+    observed = copies.Copies(Fetch(options, [bytes(tmp_path)], False, True), watcher)
+    observed.add([])
+    for name in opened:
+        os.close(os.open(copy / name, os.O_RDONLY))
+    events = watcher.take_events()
+    watcher.close()
+
+    observed.note_events(events, inotify.heads_of(events))
+    return united(observed.uses(), nodes=1)
+
+
+def test_names_of_any_length_and_with_any_bytes_are_counted(tmp_path):
+    names = ["\n" * length for length in range(1, 256)]
+
+    usage = usage_after(tmp_path, names, names[::2] * 2)
+
+    assert (usage.opened_files, usage.files, usage.may_be_more) == (128, 255, False)
+
+
+def test_a_large_input_is_sampled(tmp_path, monkeypatch):
+    monkeypatch.setattr(copies, "LISTED_MAX", 200)
+    names = list(map(str, range(600)))
+
+    usage = usage_after(tmp_path, names, names[:300])
+
+    assert usage.is_sampled and usage.files == 600 and 240 < usage.opened_files < 360
+
+
+def test_an_overflow_of_the_queue_leaves_a_gap(tmp_path):
+    queued_max = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
+    if queued_max > 100_000:
+        pytest.skip("the queue is very long")
+
+    usage = usage_after(tmp_path, "abc", "ab" * (queued_max // 2 + 1) + "c")
+
+    assert (usage.opened_files, usage.may_be_more) == (2, True)
+
+
+def test_a_user_without_watches_to_spare_gets_none_and_a_gap(tmp_path, monkeypatch):
+    monkeypatch.setattr(inotify, "inotify_watch_counts", lambda _: [1 << 40])
+
+    usage = usage_after(tmp_path, "a", "a")
+
+    assert (usage.opened_files, usage.may_be_more) == (0, True)
