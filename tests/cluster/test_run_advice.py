@@ -15,13 +15,13 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 TRAIN = """
 import glob, os
-ROOT = "{nfs}"
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 open(os.path.join(ROOT, "models", "base"), "rb").read()
 for sample in glob.glob(ROOT + "/sets/train/*/*"):
     open(sample, "rb").read()
 for step in range(20):
-    open(f"{{ROOT}}/results/{{step}}", "wb").write(bytes(100_000))
-    open(f"{{ROOT}}/results/{{step}}", "rb").read()
+    open(f"{ROOT}/results/{step}", "wb").write(bytes(100_000))
+    open(f"{ROOT}/results/{step}", "rb").read()
 """
 
 
@@ -38,10 +38,11 @@ def test_the_advice_for_a_short_job_without_inputs_covers_what_it_reads(tmp_path
     served = tmp_path / "served"
     write(served, *(f"sets/train/{number % 5}/{number}" for number in range(200)), "results/log")
     write(served, "models/base", "models/other", "sets/other/a", size_bytes=100_000)
-    (served / "train.py").write_text(TRAIN.format(nfs=tmp_path / "nfs"))
+    (served / "code").mkdir()
+    (served / "code/train.py").write_text(TRAIN)
     venv = [sys.executable, "-m", "venv", "--without-pip", "--copies", served / "venv"]
     subprocess.run(venv, check=True)
-    command = ["--", "nfs/venv/bin/python", "nfs/train.py"]
+    command = ["--", "nfs/venv/bin/python", "nfs/code/train.py"]
 
     (advice,) = closing_lines(run(tmp_path, *command), tmp_path)
     options = shlex.split(advice.partition("; add ")[2])

@@ -50,6 +50,9 @@ _NAMES_PER_TEXT_MAX = 32
 _EVENTS = inotify.IN_OPEN | inotify.IN_CLOSE_WRITE | inotify.IN_CREATE | inotify.IN_MOVED_TO
 _SCRIPT = re.compile(rb"\.(py|sh|R|jl|ya?ml|json|toml|cfg|conf|config|ini|txt|[ct]sv|li?st|scp)$")
 _PATH_IN_TEXT = re.compile(rb"(?<![\w/:.<])(?:~|\.\.?|[\w-]+)?(?:/[\w.+@-]+)+")
+# How a script builds paths from its own, and from the directory above that.
+_OWN_PATH_IN_TEXT = re.compile(rb"__file__|BASH_SOURCE|dirname")
+_PARENT_IN_TEXT = re.compile(rb"parent\.parent|parents\[1|dirname\([\w.]*dirname|[\"'/]\.\.[\"'/]")
 _IN_PYTHON = re.compile(rb"(.+?)(/lib(?:64)?/python\d\.\d+t?(?=/|$)|/bin$)")
 _ENVIRONMENT_MARKS = frozenset({b"pyvenv.cfg", b"conda-meta"})
 _LOCAL_FUSE = re.compile(r"fuse\.(squashfuse.*|fuse-overlayfs|fuse2fs|lxcfs|portal|gvfsd-fuse)")
@@ -261,3 +264,9 @@ class Scout:
         with open(path, "rb", 0) as file:
             text = file.read(_SCRIPT_MAX_BYTES)
         self._guess_all(_PATH_IN_TEXT.findall(text), start, remoteness=1)
+
+        directory = os.path.dirname(path)
+        if _OWN_PATH_IN_TEXT.search(text):
+            self._guess_all([directory], start, remoteness=1)
+        if _PARENT_IN_TEXT.search(text):
+            self._guess_all([os.path.dirname(directory)], start, remoteness=1)
