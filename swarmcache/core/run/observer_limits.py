@@ -7,8 +7,8 @@ _PAUSE_MAX_S = 0.25  # the kernel queues 16,384 events, which is enough for 65,0
 _SAMPLING_PAUSE_MAX_S = 1.0
 _USUAL_SAMPLE_S = 0.0003  # the CPU time for a few processes
 # An event takes about 1 microsecond. Those beyond this share of a core and the reserve are lost.
-EVENTS_SHARE, EVENTS_RESERVE_S = 0.007, 0.5
-_TIDYING_PERIOD_S = 5.0
+EVENTS_SHARE, EVENTS_RESERVE_S = 0.006, 0.2
+_TIDYING_PAUSE_MIN_S, _TIDYING_PAUSE_MAX_S = 5.0, 60.0
 
 
 class Pace:
@@ -19,7 +19,7 @@ class Pace:
 
     def __init__(self, began_s: float) -> None:
         self._began_s = self._sample_at_s = self._credited_at_s = began_s
-        self._tidy_at_s = began_s + _TIDYING_PERIOD_S
+        self._tidy_at_s = began_s + _TIDYING_PAUSE_MIN_S
         self._credit_s = EVENTS_RESERVE_S  # a token bucket
 
     def pause_s(self, now_s: float) -> float:
@@ -46,7 +46,7 @@ class Pace:
         """Whether it is time to remove needless watches."""
         if now_s < self._tidy_at_s:
             return False
-        self._tidy_at_s = now_s + _TIDYING_PERIOD_S
+        self._tidy_at_s = now_s + min(now_s - self._began_s, _TIDYING_PAUSE_MAX_S)
         return True
 
 

@@ -10,7 +10,14 @@ from fnmatch import fnmatchcase
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.views import behind_view
-from swarmcache.commands.run.observer.inotify import HEAD, IN_OPEN, OVERFLOW, Inotify
+from swarmcache.commands.run.observer.inotify import (
+    HEAD,
+    IN_OPEN,
+    OVERFLOW,
+    Inotify,
+    heads_of,
+    watch_of,
+)
 from swarmcache.commands.run.observer.inventory import Inventory
 from swarmcache.commands.run.watch.journal import Journal
 from swarmcache.commands.run.workspace import links
@@ -134,21 +141,20 @@ class Copies:
         self._heads |= heads
 
     def unwatch_finished(self) -> None:
-        """Stop the events of the inputs whose listed files have all been opened."""
-        needed: set[int] = set()
-        for inventory in self._inventories:
-            if not self._unopened.isdisjoint(inventory.events):
-                needed |= inventory.watches
-
+        """Stop the events of the directories whose listed files have all been opened."""
         watches = {watch for inventory in self._inventories for watch in inventory.watches}
-        for watch in watches - needed - self._unwatched:
+        needed = set(map(watch_of, heads_of(self._unopened)))
+        for watch in (watches & self._watches_with_opens()) - needed - self._unwatched:
             self._inotify.unwatch(watch)
             self._unwatched.add(watch)
 
+    def _watches_with_opens(self) -> set[int]:
+        """Listings do not count, since the daemon lists its copies to measure them."""
+        return {watch for watch, mask in map(HEAD.unpack, self._heads) if mask == IN_OPEN}
+
     def uses(self) -> list[InputUse]:
         """The result for each input that has a copy."""
-        # Listings do not count, since the daemon lists its copies to measure them.
-        with_opens = {watch for watch, mask in map(HEAD.unpack, self._heads) if mask == IN_OPEN}
+        with_opens = self._watches_with_opens()
         uses = []
         for index, inventory in enumerate(self._inventories):
             if not inventory.events:

@@ -11,6 +11,7 @@ import mmap
 import os
 import re
 import struct
+from collections.abc import Iterable
 from contextlib import suppress
 from operator import itemgetter
 from pathlib import Path
@@ -91,7 +92,7 @@ def open_event(watch: int, name: bytes) -> bytes:
     return _FIXED_PART.pack(watch, IN_OPEN, 0, len(padded)) + padded
 
 
-def heads_of(events: list[bytes]) -> set[bytes]:
+def heads_of(events: Iterable[bytes]) -> set[bytes]:
     return set(map(itemgetter(slice(HEAD.size)), events))
 
 

@@ -24,12 +24,14 @@ def usage_after(tmp_path, names, opened):
     watcher = inotify.Inotify()
     observed = copies.Copies(Fetch(options, [bytes(tmp_path)], False, True), watcher)
     observed.add([])
-    for name in opened:
-        os.close(os.open(copy / name, os.O_RDONLY))
-    events = watcher.take_events()
-    watcher.close()
+    for batch in (opened[:1], opened[1:]):
+        observed.unwatch_finished()
+        for name in batch:
+            os.close(os.open(copy / name, os.O_RDONLY))
+        events = watcher.take_events()
+        observed.note_events(events, inotify.heads_of(events))
 
-    observed.note_events(events, inotify.heads_of(events))
+    watcher.close()
     return united(observed.uses(), nodes=1)
 
 
