@@ -75,6 +75,16 @@ def holder_deadline_s(node: Node, now_s: float) -> float:
     return node.clock_s + (now_s - node.clock_at_s) + LEASE_S - LEASE_MARGIN_S
 
 
+def _pack_leases_max(member: Member) -> int:
+    """How many leases on packs a member may have at once: one more for each that it has read.
+
+    Otherwise the first node of a crowd would take all slots, and the swarm would wait for its link.
+    """
+    if member.failures:
+        return 1
+    return min(1 + member.ranges_read, PACK_LEASES_PER_NODE_MAX)
+
+
 class Grants:
     """Call ``grant`` after every change that may free a slot or give a swarm a reader."""
 
@@ -241,7 +251,7 @@ class Grants:
                 if not member.reading:
                     any_idle = True
                     yield name
-                elif member.reading < PACK_LEASES_PER_NODE_MAX and not member.failures:
+                elif member.reading < _pack_leases_max(member):
                     busy.append(name)
             elif not member.reading and swarm.unread_by(member) and ledger.admits(name):
                 last_resort.append(name)
@@ -287,6 +297,7 @@ class Grants:
         name = node.address.node
         if swarm is not None and name in swarm.members:
             swarm.members[name].failures = 0
+            swarm.members[name].ranges_read += 1
             swarm.run_bytes = message.run_bytes or swarm.run_bytes
             if fast:
                 swarm.order.remove(name)

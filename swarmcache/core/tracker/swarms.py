@@ -65,7 +65,7 @@ class Member:
 
     ``trusted``: no peer has reported a corrupt chunk of this file from it. An untrusted member
     guards nothing; ``own`` then holds the chunks that it is known to have. ``reading``: its number
-    of leases. ``paused``: see ``PauseReading``.
+    of leases. ``ranges_read``: how many it has completed. ``paused``: see ``PauseReading``.
     """
 
     can_read: bool
@@ -76,6 +76,7 @@ class Member:
     failures: int = 0
     failed_s: float = 0.0
     reading: int = 0
+    ranges_read: int = 0
     paused: bool = False
 
     def lease_ended(self) -> None:
