@@ -34,6 +34,7 @@ from simulations.model.cluster import Cluster
 from simulations.model.faults import Fault
 from simulations.model.settings import ClusterSettings
 from simulations.model.writers import Writer
+from simulations.scenarios import disturbed
 from simulations.scenarios.workloads import copy_storm
 from swarmcache.core.node.events import AnswerSlot
 from swarmcache.core.node.swarming.download import Download
@@ -95,11 +96,16 @@ def test_two_trackers_have_their_own_slots_until_shortly_after_a_partition(
 ) -> None:
     assert run_seed(810403).failure is None
 
-    plan = with_other_choices(810403, 10)
-    assert run_plan(plan).failure is None
+    def readers_peak(seed: int) -> int:
+        settings = ClusterSettings(8, seed, node_rate=1e6, file_server_rate=1e6, slots_max=2)
+        return disturbed.partition(settings, 64 << 20).readers_peak
+
+    monkeypatch.setattr(disturbed, "APART_S", 20.0)  # long enough for a failover
+    assert readers_peak(1) == 4
 
     monkeypatch.setattr("simulations.model.control_plane.HANDOVER_S", 0.0)
-    assert "all slots were in use" in (run_plan(plan).failure or "")
+    with pytest.raises(SimulationFailed, match="but 2 slots"):
+        list(map(readers_peak, range(1, 10)))
 
 
 @pytest.mark.slow
