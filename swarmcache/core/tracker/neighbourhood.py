@@ -3,7 +3,8 @@
 A small swarm is a full mesh. In a large one a new member gets random neighbours. If its rack is
 known, most are in that rack and a few in others: biased neighbour selection keeps swarms as fast
 and most traffic local (Bindal et al., ICDCS 2006). A member without a rack label is alone in its
-rack. It uses only a part of its limit, and keeps the rest in reserve for when it stalls.
+rack. It uses only a part of its limit, and keeps the rest in reserve for when it stalls. A node
+with many downloads, such as the shards of a directory, gets the same few neighbours in each.
 
 Invariants: the neighbour relation is symmetric and irreflexive; ``racks`` lists each labelled
 member under its label.
@@ -25,6 +26,11 @@ FAR_PART = 10
 # The part of ``peers_max`` that a member without a rack label uses. With 24 instead of 40, a crowd
 # of 32 has 40 % fewer connections and finishes 1 % later. A rack needs the rest for its full mesh.
 ACTIVE_PART = 0.6
+# A node with more downloads than this fills its link even if each of them has one source. It then
+# gets ``FEW_NEIGHBOURS`` per swarm, since each neighbour costs messages in every swarm. For 16
+# simulated nodes and 32 files of 20 MiB, that saves more than half of the messages.
+DOWNLOADS_WITH_ALL_NEIGHBOURS = 4
+FEW_NEIGHBOURS = 3
 
 
 @dataclass(slots=True)
@@ -98,25 +104,30 @@ class Neighbourhood:
         few_far = position.far < min(self._few, len(self._positions) - self._rack_size(position))
         return len(position.neighbours) < some or few_far
 
-    def choose(self, name: str, members: Sequence[str], familiar: Iterable[str] = ()) -> list[str]:
+    def choose(
+        self, name: str, members: Sequence[str], familiar: Iterable[str] = (), downloads: int = 1
+    ) -> list[str]:
         """Choose new neighbours for ``name`` among ``members``, the whole swarm.
 
         The ``familiar`` nodes come first, because it probably has connections to them.
+        ``downloads``: how many it has, in all swarms.
 
         Existing members must keep spare capacity for later ones, or the graph would split into
         components. With a quarter of the limit per new member, a member is full only when the swarm
         has grown twentyfold (e cubed) since it joined.
         """
         position = self._positions[name]
+        present = (other for other in familiar if other in self._positions)
+        drawn = chain(present, self._drawn(members, 8 * self._peers_max))
         limit = self._limit(position)
+        if downloads > DOWNLOADS_WITH_ALL_NEIGHBOURS and not position.rack:
+            return self._pick(name, drawn, min(FEW_NEIGHBOURS, limit) - len(position.neighbours))
         if len(members) - 1 <= limit // 2:
             return self._pick(name, members, limit - len(position.neighbours))
         near = self._choose_near(name, position)
         far = -(-limit // 4) - len(position.neighbours) - len(near)
         if position.rack in self._racks and len(self._racks[position.rack]) > 1:
             far = max(far, self._few - position.far)
-        present = (other for other in familiar if other in self._positions)
-        drawn = chain(present, self._drawn(members, 8 * self._peers_max))
         others = (other for other in drawn if self._are_far(position, self._positions[other]))
         return near + self._pick(name, others, max(far, 0))
 

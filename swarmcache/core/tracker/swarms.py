@@ -319,7 +319,8 @@ class TrackerSwarms:
         """Give a member new neighbours, and notify both sides of each pair, new or existing."""
         known = [] if only_new else sorted(swarm.neighbourhood.of(name))
         familiar = reversed(self._nodes[name].familiar)
-        chosen = known + swarm.neighbourhood.choose(name, swarm.order, familiar)
+        downloads = self.downloads_of(name)
+        chosen = known + swarm.neighbourhood.choose(name, swarm.order, familiar, downloads)
         for other in chosen:
             self._link(swarm, name, other, effects)
         addresses = [self._nodes[other].address for other in chosen]

@@ -93,6 +93,19 @@ def test_a_member_gets_the_neighbours_that_it_has_in_other_swarms() -> None:
     assert bench.neighbourhood.choose("new", bench.members, ["absent", *familiar]) == familiar
 
 
+@pytest.mark.parametrize(("downloads", "rack", "count"), [(4, "", 8), (5, "", 3), (5, "rack", 8)])
+def test_a_node_with_many_downloads_gets_few_neighbours_in_each(downloads, rack, count) -> None:
+    bench = Bench()
+    for number in range(8):
+        bench.come(f"n{number}", rack)
+    bench.neighbourhood.add("new", rack)
+
+    chosen = bench.neighbourhood.choose("new", [*bench.members, "new"], ["n5"], downloads)
+
+    assert len(chosen) == count
+    assert "n5" in chosen
+
+
 @pytest.mark.parametrize("layout", ["racks of sixteen", "racks of sixty", "by turns"])
 def test_most_neighbours_are_in_the_same_rack_and_a_few_are_not(layout: str) -> None:
     bench = Bench()
