@@ -11,6 +11,7 @@ from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import downloads
 from swarmcache.core.node.swarming import open_members
 from swarmcache.core.tracker.grants import PACK_LEASES_PER_NODE_MAX
+from swarmcache.core.tracker.replicas import TrackerReplicas
 from tests.simulation.test_swarm import MIB, Site
 
 PACKS = 12
@@ -61,6 +62,37 @@ def test_a_crowd_and_a_late_node_share_one_swarm():
     site.finish(site.nodes[3])
 
     assert (site.swarms, site.packs_read) == ([PACKS], PACKS)
+
+
+def test_the_first_node_of_a_crowd_does_not_take_all_slots():
+    site = Directory(4, slots_max=4)
+    readers = site.cluster.file_server.readers
+    site.get(*site.nodes)
+
+    site.run_until(lambda: len(readers) == 4)
+
+    assert len({reader.node for reader in readers}) == 4
+
+
+def test_only_readers_announce_packs_before_their_group_ends(monkeypatch):
+    site = Directory(6, slots_max=1, rate=2e6)
+    readers, announcers = set(), set()
+    add = TrackerReplicas.add
+
+    def noting_add(self, name, version_ids):
+        if site.packs_read:  # all have announced the snapshot before
+            announcers.add(name)
+        add(self, name, version_ids)
+
+    monkeypatch.setattr(TrackerReplicas, "add", noting_add)
+    site.get(*site.nodes)
+
+    while site.packs_read < PACKS - 1:
+        site.run_for(0.01)
+        readers |= {reader.node.name for reader in site.cluster.file_server.readers}
+
+    assert announcers == readers
+    assert 0 < len(readers) < len(site.nodes)
 
 
 def test_a_lone_node_uses_several_slots():

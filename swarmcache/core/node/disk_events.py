@@ -58,7 +58,9 @@ class DiskEvents:
             case ev.ReplicasRecovered():
                 self._session.send(control.Replicas(event.version_ids), effects)
             case ev.PacksArrived():
-                self._session.announce_soon(event.version_ids)
+                # A few early holders of each pack suffice. The others announce it with their group.
+                is_reader = any(each.has_read for each in self._downloads.wanted.values())
+                self._session.announce_later(event.version_ids, with_heartbeat=is_reader)
             case ev.PackUnpacked():
                 self._downloads.pack_unpacked(event, now_s, effects)
             case ev.ReplicaOffered():

@@ -112,6 +112,12 @@ class Fetching:
         return self.phase is Phase.TRANSFERRING or self.phase is Phase.PUBLISHING
 
     @property
+    def has_read(self) -> bool:
+        """This node is reading, or has read, a part of it from the file server."""
+        read_bytes = 0 if self.download is None else self.download.from_file_server_bytes
+        return self.reading or read_bytes > 0
+
+    @property
     def open_members(self) -> OpenMembers | None:
         return None if self.download is None else self.download.open_members
 

@@ -73,6 +73,7 @@ class Session:
         self._heartbeat_at_s: float | None = None
         self._sent_s = 0.0
         self._unannounced: list[bytes] = []
+        self._announces_with_heartbeat = False
         self._hits = 0
         self._misses = 0
         self._chunks = 0
@@ -87,15 +88,24 @@ class Session:
         """Send a message if the tracker is connected."""
         if not self.connected:
             return
-        while self._unannounced and isinstance(message, Heartbeat | Join | Leave | Replicas):
-            effects.append(SendToTracker(Replicas(self._unannounced[:REPLICAS_MAX])))
-            del self._unannounced[:REPLICAS_MAX]
+        if isinstance(message, Join | Leave | Replicas):
+            self._announce(effects)
         effects.append(SendToTracker(message))
 
-    def announce_soon(self, version_ids: list[bytes]) -> None:
-        """Announce replicas before the next heartbeat, or the next change of what the node has."""
+    def announce_later(self, version_ids: list[bytes], *, with_heartbeat: bool) -> None:
+        """Announce replicas with the next change of what the node has or wants.
+
+        ``with_heartbeat``: or with the next heartbeat, if that comes first.
+        """
         if self.connected:
             self._unannounced += version_ids
+            self._announces_with_heartbeat |= with_heartbeat
+
+    def _announce(self, effects: list[NodeEffect]) -> None:
+        self._announces_with_heartbeat = False
+        while self._unannounced:
+            effects.append(SendToTracker(Replicas(self._unannounced[:REPLICAS_MAX])))
+            del self._unannounced[:REPLICAS_MAX]
 
     def begin(
         self,
@@ -166,6 +176,8 @@ class Session:
             heartbeat.disks_lost = self.disks_lost or UNSET
             if self.hung:
                 heartbeat.hung = self.hung_mounts(now_s)
+            if self._announces_with_heartbeat:
+                self._announce(effects)
             self.send(heartbeat, effects)
             self._sent_s = now_s
             self.schedule_heartbeat(now_s)
