@@ -181,6 +181,9 @@ class Daemon:
             for each in self._groups.member_ids(version_id):
                 loop.call_soon_threadsafe(self._maintenance.check_unreadable, each)
 
+        def on_slot_free(peer: bytes, version_id: bytes) -> None:
+            self._context.submit(events.UploadSlotFree(version_id, peer.decode(errors="replace")))
+
         self._chunk_server = ChunkServer(
             self._keyring,
             lambda version_id: self._router.serving(version_id).open_source(version_id),
@@ -189,6 +192,7 @@ class Daemon:
             upload_rate_max_bytes_per_s=transfer.upload_rate_max_bytes_per_s,
             on_uploaded=on_uploaded,
             on_unreadable=on_unreadable,
+            on_slot_free=on_slot_free,
         )
         data_port = await self._chunk_server.start(listen.host, port + 1 if listen.port else 0)
         stack.push_async_callback(self._chunk_server.stop)

@@ -35,9 +35,10 @@ from swarmcache.core.node.events import (
     PeerBusy,
     PeerUnreachable,
     ReplicaDropped,
+    UploadSlotFree,
     WriteFailed,
 )
-from swarmcache.core.node.swarming.upload_slots import Upload
+from swarmcache.core.node.swarming.upload_slots import Upload, idle_after_s
 
 
 class Transfer(Flow):
@@ -309,6 +310,8 @@ class Transfers:
             self._end_fetch(fetch, nothing)
         elif not source.upload_slots.admit(fetch.upload):
             self.uploads_refused += 1
+            if isinstance(fetch, Fetch):
+                source.upload_slots.choke(node.name.encode(), fetch.upload.version_id)
             self._end_fetch(fetch, fetch.busy())
         else:
             fetch.admitted = True
@@ -392,6 +395,13 @@ class Transfers:
                 self.fails_if_it_stalls(following)
             else:
                 self._network.start(following)
+        elif source.upload_slots.has_choked:
+            now_s = self._engine.now_s
+            self._engine.at(now_s + idle_after_s(now_s - fetch.requested_s), self._unchoke, source)
+
+    def _unchoke(self, source: Node) -> None:
+        for name, version_id in source.upload_slots.take_choked():
+            self.runtime.post(source, UploadSlotFree(version_id, name.decode()))
 
     def ended(self, fetch: Transfer, complete: bool) -> None:
         """The transfer has completed or reached its deadline."""

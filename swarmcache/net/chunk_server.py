@@ -28,7 +28,7 @@ from typing import Protocol
 from swarmcache.base.units import HostPort
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
 from swarmcache.core.node.swarming.download import DEADLINE_RATE_BYTES_PER_S
-from swarmcache.core.node.swarming.upload_slots import Upload, UploadSlots
+from swarmcache.core.node.swarming.upload_slots import Upload, UploadSlots, idle_after_s
 from swarmcache.errors import (
     AuthenticationFailed,
     DiskHangs,
@@ -77,8 +77,8 @@ ACK_TIMEOUT_S = 3.0
 SEND_STALL_S = 3.0
 # A thread waits this long for its peer's next request, which saves a trip through the event loop
 # (four context switches and two timers). With eight nodes at 200 Mbit/s on two busy cores, nine of
-# ten requests come in time, most within 15 ms.
-NEXT_REQUEST_MS = 100
+# ten requests come in time, most within 15 ms. It waits less while other peers are choked.
+NEXT_REQUEST_S = 0.1
 # A thread reuses its open file for this long. Opening costs an index query, an fstat and 40 % of
 # the Python time per chunk; an open file cannot be evicted, and changes to it go unnoticed.
 SOURCE_REUSE_S = 0.1
@@ -228,7 +228,9 @@ class _Expected:
         self._lock = threading.Lock()
         self._waits: dict[Upload, int] = {}  # the eventfd that wakes each thread; oldest first
 
-    def wait(self, upload: Upload, poll: select.poll, wake_fd: int, sock: socket.socket) -> bool:
+    def wait(
+        self, upload: Upload, poll: select.poll, wake_fd: int, sock: socket.socket, timeout_s: float
+    ) -> bool:
         """Wait for a request or a timeout. Returns False if the slot went to another peer.
 
         ``poll`` watches the connection and ``wake_fd``. The timeout starts when the peer has
@@ -239,7 +241,7 @@ class _Expected:
         sending = True
         while sending:  # ends with an error after ACK_TIMEOUT_S without an acknowledgement
             sending = _unacknowledged_bytes(sock) > 0
-            if poll.poll(NEXT_REQUEST_MS):
+            if poll.poll(1000 * timeout_s):
                 break
         with self._lock:
             return self._waits.pop(upload, None) is not None
@@ -261,8 +263,10 @@ class ChunkServer:
     The callbacks run in these threads. ``open_source(version_id)`` returns the file or None; it is
     closed when the peer pauses, since open files are not evicted. ``read_files(version_ids)`` reads
     the cached single-chunk files among them. ``on_uploaded(version_id, size_bytes, peer_identity)``
-    follows each response, and ``on_unreadable(version_id)`` a disk read error. All methods must be
-    called in the event loop.
+    follows each response, and ``on_unreadable(version_id)`` a disk read error.
+
+    ``on_slot_free(peer_identity, version_id)`` unchokes a peer. It runs in the event loop, where
+    all methods must be called.
     """
 
     def __init__(
@@ -275,6 +279,7 @@ class ChunkServer:
         upload_rate_max_bytes_per_s: float | None,
         on_uploaded: Callable[[bytes, int, bytes], None],
         on_unreadable: Callable[[bytes], None],
+        on_slot_free: Callable[[bytes, bytes], None],
     ) -> None:
         assert uploads_max > 0, "a server needs a thread"
         if upload_rate_max_bytes_per_s is not None:
@@ -286,6 +291,7 @@ class ChunkServer:
         self._read_files = read_files
         self._on_uploaded = on_uploaded
         self._on_unreadable = on_unreadable
+        self._on_slot_free = on_slot_free
         self._slots = UploadSlots(uploads_max)
         self._expected = _Expected()
         self._rate = RateLimit(upload_rate_max_bytes_per_s)
@@ -394,6 +400,8 @@ class ChunkServer:
             upload = _upload(request)
             if not (self._admit(upload) and self._begin(connection, upload, request)):
                 connection.send_header(BUSY, 0, socket.MSG_DONTWAIT)
+                if isinstance(request, ChunkRequest):
+                    self._slots.choke(connection.identity, request.version_id)
         except (OSError, RemoteError) as error:
             _log.debug("a peer's connection ended: %s", error)
             self._close(connection)
@@ -435,6 +443,9 @@ class ChunkServer:
             self._watch(connection)
         else:
             self._close(connection)
+
+        for identity, version_id in self._slots.take_choked():
+            self._on_slot_free(identity, version_id)
         if not future.cancelled() and not isinstance(future.exception(), DiskHangs):
             future.result()  # a bug goes to the loop's exception handler
 
@@ -459,6 +470,7 @@ class ChunkServer:
                 poll.register(connection.sock, select.POLLIN)
                 poll.register(wake_fd, select.POLLIN)
                 while request is not None:
+                    began_s = time.monotonic()
                     if isinstance(request, ChunkRequest):
                         self._answer(connection, file, request)
                     else:
@@ -468,7 +480,7 @@ class ChunkServer:
                         return True  # a waiting request takes over this slot
                     request = connection.next_request()  # a pipelined one is here already
                     if request is None and self._expected.wait(
-                        upload, poll, wake_fd, connection.sock
+                        upload, poll, wake_fd, connection.sock, self._next_request_s(began_s)
                     ):
                         request = connection.next_request()
                     if request is not None:
@@ -479,6 +491,12 @@ class ChunkServer:
             _log.debug("an upload ended: %s", error)
             return False
         return True
+
+    def _next_request_s(self, began_s: float) -> float:
+        """How long to keep the slot for the peer whose last upload began at ``began_s``."""
+        if self._slots.has_choked:
+            return idle_after_s(time.monotonic() - began_s)
+        return NEXT_REQUEST_S
 
     def _answer(self, connection: _Inbound, file: _OpenSource, request: ChunkRequest) -> None:
         try:

@@ -647,6 +647,7 @@ class Have(Message, tag="have", omit_defaults=True):
     * ``first``: the sender restarts its announcements and may have lost chunks that it announced
       before. (It sends no ``Gone`` to peers that sent one.)
     * ``runs``: the sender's data port serves several chunks in one request.
+    * ``unchoke``: the sender has refused a request of the receiver, and now has a free upload slot.
     """
 
     version_id: VersionId
@@ -658,6 +659,7 @@ class Have(Message, tag="have", omit_defaults=True):
     again: bool = False
     first: bool = False
     runs: bool = False
+    unchoke: bool = False
 
 
 class Gone(Message, tag="gone"):

@@ -191,6 +191,7 @@ class Downloads:
     ) -> None:
         layout = download.layout
         download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted))
+        download.share_window(*self.flights.others_than(version_id))
         buffer_bytes = min(download.run_length * layout.chunk_size_bytes, layout.size_bytes)
         capacity = self.flights.capacity(buffer_bytes)
         requests = download.requests(now_s, capacity)

@@ -403,6 +403,14 @@ class PeerBusy:
 
 
 @dataclass(slots=True)
+class UploadSlotFree:
+    """This node has refused a request of ``node``, and now has a free upload slot."""
+
+    version_id: bytes
+    node: str
+
+
+@dataclass(slots=True)
 class PeerUnreachable:
     """The chunk request was refused, reset, stalled or missed its deadline."""
 
@@ -576,6 +584,7 @@ NodeEvent: TypeAlias = (
     | ChunkCorrupt
     | ChunkAbsent
     | PeerBusy
+    | UploadSlotFree
     | PeerUnreachable
     | RunProgressed
     | FilesArrived

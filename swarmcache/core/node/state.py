@@ -125,6 +125,8 @@ class NodeState:
                 self._reads.handle(event, now_s, effects)
             case ev.TimePassed():
                 self._handle_time(now_s, effects)
+            case ev.UploadSlotFree():
+                self.swarms.unchoke(event.node, event.version_id, effects)
             case ev.ReaderDetached():
                 if (lease := self.leases.detach(event.lease_id)) is not None:
                     self._downloads.end_io(lease.version_id, effects)
@@ -327,6 +329,9 @@ class NodeState:
                 if download is None:
                     return
                 if download.peer_has(node, message.chunks, message.digests, runs=message.runs):
+                    self._downloads.advance(version_id, now_s, effects)
+                if message.unchoke:
+                    download.peer_unchoked(node)
                     self._downloads.advance(version_id, now_s, effects)
                 if message.complete:
                     download.peer_completed(node)

@@ -145,6 +145,12 @@ class Swarms:
             self._greet(neighbour, version_id, now_s, effects)
         return fetching.download
 
+    def unchoke(self, node: str, version_id: bytes, effects: list[NodeEffect]) -> None:
+        """Tell a refused neighbour of a free upload slot, if both are still in the swarm."""
+        neighbour = self._neighbours.get(node)
+        if neighbour is not None and neighbour.up and version_id in neighbour.versions:
+            effects.append(SendToPeer(node, Have(version_id, [], b"", unchoke=True)))
+
     def part(self, node: str, version_id: bytes, now_s: float) -> None:
         """Remove a neighbour from one swarm."""
         self._neighbours.part(node, version_id, now_s)

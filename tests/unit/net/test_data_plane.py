@@ -104,6 +104,7 @@ async def serving(
     read_files: Callable[[Sequence[bytes]], Sequence[SmallFile]] = lambda version_ids: [],
     uploaded: list[tuple[bytes, int, bytes]] | None = None,
     unreadable: list[bytes] | None = None,
+    on_slot_free: Callable[[bytes, bytes], None] = lambda peer, version_id: None,
 ) -> AsyncIterator[tuple[str, int]]:
     server = ChunkServer(
         keyring,
@@ -113,6 +114,7 @@ async def serving(
         upload_rate_max_bytes_per_s=rate,
         on_uploaded=lambda *what: None if uploaded is None else uploaded.append(what),
         on_unreadable=lambda what: None if unreadable is None else unreadable.append(what),
+        on_slot_free=on_slot_free,
     )
     port = await server.start("127.0.0.1", 0)
     try:
@@ -582,6 +584,33 @@ async def test_a_full_server_replies_busy(path: Path) -> None:
                 assert ours == CHUNK_BYTES or isinstance(ours, PeerBusy)
 
 
+async def test_a_refused_peer_is_unchoked_when_the_slot_is_idle(path, monkeypatch):
+    monkeypatch.setattr(chunk_server, "NEXT_REQUEST_S", 600)
+    begun, resume = threading.Event(), threading.Event()
+    unchoked = asyncio.Queue()
+
+    def held_back():
+        begun.set()
+        resume.wait(60)
+
+    async with serving(
+        lambda _: Source(path, LAYOUT, held_back),
+        uploads_max=1,
+        on_slot_free=lambda *what: unchoked.put_nowait(what),
+    ) as peer:
+        with fetching() as first, fetching() as second:
+            served = asyncio.wrap_future(fetch(first, peer, deadline_s=60, stall_s=60))
+            assert await asyncio.to_thread(begun.wait, 60)
+            with pytest.raises(PeerBusy):
+                await asyncio.wrap_future(fetch(second, peer))
+            assert unchoked.empty()
+
+            resume.set()
+            await served
+
+            assert await asyncio.wait_for(unchoked.get(), 20) == (b"node-1", VERSION)
+
+
 async def test_a_low_rate_limit_reduces_the_upload_slots(
     path: Path,
 ) -> None:
@@ -610,7 +639,7 @@ async def test_a_prompt_receiver_keeps_its_slot_and_no_source_stays_open(
 ):
     monkeypatch.setattr(chunk_server, "SOURCE_REUSE_S", reuse_s)
     opened = []
-    monkeypatch.setattr(chunk_server, "NEXT_REQUEST_MS", 60_000)
+    monkeypatch.setattr(chunk_server, "NEXT_REQUEST_S", 60)
     slots: list[object] = []
     serve = ChunkServer._serve
 
@@ -645,7 +674,7 @@ async def test_a_prompt_receiver_keeps_its_slot_and_no_source_stays_open(
 async def test_the_slot_of_a_pausing_peer_goes_to_a_new_request(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunk_server, "NEXT_REQUEST_MS", 60_000)
+    monkeypatch.setattr(chunk_server, "NEXT_REQUEST_S", 60)
     async with serving(lambda _: Source(path, LAYOUT), uploads_max=1) as peer:
         with fetching(threads=1) as one, fetching(threads=1) as other:
             await asyncio.wrap_future(fetch(one, peer))

@@ -119,6 +119,8 @@ class Download:
         self._picker = ChunkPicker(self.chunk_count, rng)
         self._rng = rng
         self._window = window
+        self._share = window  # of the window, beside the node's other downloads
+        self._has_failures = False
         self._last_source: PeerView | None = None
         self._rack = RackView(rack)
         self._bringing = 0  # requested from other racks, not yet announced in this one
@@ -261,6 +263,12 @@ class Download:
         if peer is not None:
             peer.complete = True
 
+    def peer_unchoked(self, node: str) -> None:
+        """The neighbour has a free upload slot again."""
+        peer = self.peers.get(node)
+        if peer is not None:
+            peer.choked = False
+
     def peer_is_complete(self, node: str) -> bool:
         """This neighbour holds every chunk."""
         peer = self.peers.get(node)
@@ -331,6 +339,7 @@ class Download:
         if peer is not None:
             peer.replied()
             peer.failures = 0
+            peer.choked = False
             peer.busy_backoff_s = 0.0
             peer.service_s = smooth(peer.service_s, service_s)
             if peer.source and peer.service_s < SLOW_FACTOR * self._service_s:
@@ -350,12 +359,13 @@ class Download:
             self._forget_chunks(peer, peer.mask & run)
 
     def peer_busy(self, chunk: int, node: str, now_s: float) -> None:
-        """The peer has no free upload slot: back off briefly."""
+        """The peer has no free upload slot: wait until it reports one, and for a backoff."""
         stream = self._stream_of.get((chunk, node))
         self._end_request(chunk, node, now_s)
         peer = self.peers.get(node)
         if peer is not None:
             peer.replied()
+            peer.choked = True
             peer.depth = 1
             if stream is not None and stream.requests:
                 return  # the refusals of one pipeline count as one
@@ -366,12 +376,14 @@ class Download:
     def peer_failed(self, chunk: int, node: str, now_s: float, reason: str = "failed") -> None:
         """The request stalled, was reset or was refused: back off exponentially."""
         elapsed_s = self._end_request(chunk, node, now_s)
+        self._has_failures = True
         peer = self.peers.get(node)
         if peer is None:
             return
         if not peer.error:
             peer.failing_since_s = now_s - elapsed_s
         peer.responsive = False
+        peer.choked = False
         peer.depth = 1
         peer.error = reason
         # Concurrent requests fail together, which counts as one failure.
@@ -396,12 +408,24 @@ class Download:
         size_bytes = run_bytes(bytes_per_s, work_bytes, self._neighbours_most)
         self.run_length = run_length(size_bytes, self.layout.chunk_size_bytes)
 
+    def share_window(self, other_streams: int, other_downloads: int) -> None:
+        """Limit the streams to an equal share of the window, or to what the others leave of it.
+
+        Peers have one window of upload slots each, so in a crowd further streams would be refused.
+        Once a request has failed, more peers may be gone, and they must not be tried one by one.
+        """
+        equal_share = math.ceil(self._window / (other_downloads + 1))
+        unused = self._window - other_streams
+        self._share = self._window if self._has_failures else max(equal_share, unused)
+
     def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
         """The requests to send now: the first of up to ``streams_max`` new streams, then those that
         fill the pipelines. They count as in flight from here on."""
         requests: list[FetchChunk] = []
         while len(requests) < streams_max and len(self._streams) < self._streams_max:
-            request = self._next_request(now_s) or self._next_hedge(now_s)
+            is_within_share = len(self._streams) < self._share + bool(self._retried)
+            request = self._next_request(now_s) if is_within_share else None
+            request = request or self._next_hedge(now_s)
             if request is None:
                 break
             requests.append(request)
@@ -452,6 +476,14 @@ class Download:
     @property
     def _streams_max(self) -> int:
         return self._window + bool(self._retried)
+
+    @property
+    def _is_starving(self) -> bool:
+        """It has no stream, or lacks more than one. It then asks choked peers too, after a backoff.
+
+        Only by asking can a node that lags behind take over a slot; see ``upload_slots.py``.
+        """
+        return len(self._streams) < max(self._share - 1, 1)
 
     def _haves(self, mask: int) -> list[Have]:
         chunks = chunks_in(mask)
@@ -569,10 +601,12 @@ class Download:
         wanted from other racks."""
         peers = self.peers.values()
         may_retry = len(self._streams) < self._window
+        is_starving = self._is_starving
         usable = [
             peer
             for peer in peers
             if peer.not_before_s <= now_s
+            and (is_starving or not peer.choked)
             and peer.source
             and peer.mask & (wanted if peer.near else elsewhere)
             and (may_retry or not peer.error)

@@ -47,6 +47,11 @@ class InFlight:
         left_bytes = self._buffers_bytes_max - self._total_bytes
         return min(STREAMS_MAX - len(self._requests), left_bytes // buffer_bytes)
 
+    def others_than(self, version_id: bytes) -> tuple[int, int]:
+        """The streams of all other downloads, and how many downloads have any."""
+        owners = [owner for owner, _ in self._requests if owner != version_id]
+        return len(owners), len(set(owners))
+
     def begin(self, request: FetchChunk, buffer_bytes: int, now_s: float) -> None:
         """Account for a request that is being sent."""
         if not self._flights:

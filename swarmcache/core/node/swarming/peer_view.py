@@ -21,7 +21,8 @@ class PeerView:
       when there are chunks to announce to it.
     * ``source``: it is not distrusted. ``near``: it is in this node's rack.
     * ``busy``: it had no free upload slot when it was added. ``busy_backoff_s``: the current
-      backoff from a busy peer; 0 once it delivers.
+      backoff from a busy peer; 0 once it delivers. ``choked``: it has refused the last request, and
+      has not reported a free slot since.
     * ``streams``: the streams to it, each with up to ``depth`` requests. ``service_s``: a stream's
       smoothed time per chunk. ``turnaround_s``: smoothed too; see ``streams.py``.
     * ``responsive``: it replied to the last request that ended. ``error``: why requests have been
@@ -36,6 +37,7 @@ class PeerView:
     runs: bool = False
     source: bool = True
     busy: bool = False
+    choked: bool = False
     streams: int = 0
     depth: int = 1
     turnaround_s: float = 0.0

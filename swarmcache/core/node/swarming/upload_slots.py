@@ -12,6 +12,9 @@ A receiver without a slot would starve, however. So one extra request may wait, 
 behind one that is being served, or if no other upload is of the same file version. It takes over
 the next free slot, and that slot's previous receiver asks another peer.
 
+A refused receiver is *choked*, as in BitTorrent. It is *unchoked*, and may ask again, when a slot
+has stayed free for longer than its last receiver needs to send another request.
+
 Invariant: at most ``uploads_max`` requests are served, and at most ``WAITING_MAX`` wait.
 """
 
@@ -25,6 +28,17 @@ WAITING_MAX = 1
 # 16. A receiver without chunks lags behind any that has one; otherwise it could get nothing of a
 # short file for seconds.
 LAG_CHUNKS = 2
+# A slot is idle when it has been free for this fraction of its last upload's duration. A receiver
+# that needs more than a tenth of that between two requests pipelines them; see ``streams.py``.
+IDLE_FRACTION = 0.25
+IDLE_MIN_S = 0.002
+IDLE_MAX_S = 0.1
+CHOKED_MAX = 256  # a receiver that is forgotten asks again when it has no other source
+
+
+def idle_after_s(upload_s: float) -> float:
+    """How long after an upload of this duration a slot that is still free counts as idle."""
+    return min(max(IDLE_FRACTION * upload_s, IDLE_MIN_S), IDLE_MAX_S)
 
 
 @dataclass(slots=True, eq=False)
@@ -42,6 +56,7 @@ class UploadSlots:
         assert uploads_max > 0, "a node needs an upload slot"
         self._uploads_max = uploads_max
         self._uploads: dict[Upload, None] = {}
+        self._choked: dict[tuple[bytes, bytes], None] = {}
 
     @property
     def full(self) -> bool:
@@ -52,6 +67,11 @@ class UploadSlots:
     def waiting(self) -> bool:
         """A request waits for the next free slot."""
         return len(self._uploads) > self._uploads_max
+
+    @property
+    def has_choked(self) -> bool:
+        """A refused receiver waits to hear of a free slot."""
+        return bool(self._choked)
 
     def admit(self, upload: Upload) -> bool:
         """Whether the request is served or may wait. Otherwise the reply is "busy"."""
@@ -66,6 +86,22 @@ class UploadSlots:
     def leave(self, upload: Upload) -> None:
         """Remove an upload that has ended, has stopped waiting or has already lost its slot."""
         self._uploads.pop(upload, None)
+
+    def choke(self, receiver: bytes, version_id: bytes) -> None:
+        """Remember that a receiver's request for this file version was refused."""
+        if len(self._choked) < CHOKED_MAX:
+            self._choked[receiver, version_id] = None
+
+    def take_choked(self) -> list[tuple[bytes, bytes]]:
+        """The receivers to unchoke, each with its file version; none unless a slot is free.
+
+        Most of them have found another source meanwhile, so all are told at once.
+        """
+        if self.full:
+            return []
+        choked = list(self._choked)
+        self._choked.clear()
+        return choked
 
     def _may_wait(self, upload: Upload) -> bool:
         alone = True

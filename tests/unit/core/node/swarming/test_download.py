@@ -602,6 +602,59 @@ def test_the_busy_backoff_shrinks_with_the_chunk_time(took_s: float, wait_s: flo
     assert asked(download, took_s + 1.01 * wait_s) == [(1, "a")]
 
 
+def refused_by_one_of_four() -> tuple[Download, dict[str, int]]:
+    """Each peer has one chunk, and "a" refuses. Also returns the chunk of each peer."""
+    download = fresh(4, peers="abcd")
+    for chunk, node in enumerate("abcd"):
+        announce(download, node, chunk)
+    chunks = {node: chunk for chunk, node in asked(download)}
+    download.peer_busy(chunks["a"], "a", 0.0)
+    return download, chunks
+
+
+def test_a_busy_peer_is_not_asked_again_until_it_unchokes() -> None:
+    download, chunks = refused_by_one_of_four()
+    assert asked(download, 60.0) == []
+
+    download.peer_unchoked("a")
+
+    assert asked(download, 60.0) == [(chunks["a"], "a")]
+
+
+def test_a_download_that_runs_out_of_sources_asks_a_busy_peer_again() -> None:
+    download, chunks = refused_by_one_of_four()
+
+    download.chunk_arrived(chunks["b"], "b", 0.1)
+
+    assert asked(download, 0.1) == [(chunks["a"], "a")]
+
+
+@pytest.mark.parametrize(
+    ("other_streams", "other_downloads", "streams"), [(0, 0, 4), (1, 1, 3), (4, 1, 2), (15, 15, 1)]
+)
+def test_the_downloads_of_a_node_share_one_window(other_streams, other_downloads, streams):
+    download = fresh(8, peers="abcd")
+    for node in "abcd":
+        announce(download, node, *range(8))
+
+    download.share_window(other_streams, other_downloads)
+
+    assert len(asked(download)) == streams
+
+
+def test_after_a_failure_a_download_tries_its_other_peers_at_once() -> None:
+    download = fresh(8, peers="abcd")
+    for node in "abcd":
+        announce(download, node, *range(8))
+    download.share_window(15, 15)
+    [(chunk, failing)] = asked(download)
+
+    download.peer_failed(chunk, failing, 2.0)
+    download.share_window(15, 15)
+
+    assert {node for _, node in asked(download, 2.0)} == set("abcd") - {failing}
+
+
 def test_the_busy_backoff_grows_while_the_peer_stays_busy() -> None:
     download = fresh(1, peers="a")
     announce(download, "a", 0)

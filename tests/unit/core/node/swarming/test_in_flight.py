@@ -14,7 +14,7 @@ from tests.unit.core.node.test_state import CHUNK_BYTES, HIGHER, Bench, digest, 
 
 def test_requests_in_flight_are_limited_over_all_downloads_and_none_starves() -> None:
     bench = Bench()
-    files = [version(f"file {number}", chunks=20) for number in range(4)]
+    files = [version(f"file {number}", chunks=20) for number in range(STREAMS_MAX + 4)]
     peers = [NodeAddress(f"n{number}:1", 2) for number in range(3)]
     for number, file in enumerate(files):
         bench.begin(file, number + 1)
