@@ -18,7 +18,7 @@ from benchmarks.datasets import KIB, MIB, SMALL_FILE_BYTES, Dataset
 from benchmarks.report import Figure, Options, Spread, in_turns
 
 NODE_COUNTS = (8, 16)
-ALL_LINKS_MBIT = 640  # divided among the nodes, so that two cores can fill all links
+ALL_LINKS_MBIT = 320  # divided among the nodes, so that two cores can fill all links
 SIZE_MIB = 64
 RUNS = 1
 RIVAL = "tar pipeline"
