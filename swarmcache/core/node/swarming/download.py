@@ -50,6 +50,7 @@ from swarmcache.core.node.swarming.runs import (
     smooth,
 )
 from swarmcache.core.node.swarming.streams import Stream, pipeline_depth
+from swarmcache.core.node.swarming.upload_slots import LAG_CHUNKS
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
 # The peer that has just delivered is preferred, unless it is this many times slower than average.
@@ -366,6 +367,7 @@ class Download:
         if peer is not None:
             peer.replied()
             peer.choked = True
+            peer.lead_when_choked = (peer.mask & self._missing).bit_count()
             peer.depth = 1
             if stream is not None and stream.requests:
                 return  # the refusals of one pipeline count as one
@@ -479,11 +481,15 @@ class Download:
 
     @property
     def _is_starving(self) -> bool:
-        """It has no stream, or lacks more than one. It then asks choked peers too, after a backoff.
-
-        Only by asking can a node that lags behind take over a slot; see ``upload_slots.py``.
-        """
+        """It has no stream, or lacks more than one. It then asks busy peers after a backoff."""
         return len(self._streams) < max(self._share - 1, 1)
+
+    def _has_fallen_behind(self, peer: PeerView) -> bool:
+        """Whether a busy peer's lead has grown since it refused.
+
+        A node that lags behind may take over a slot, but only by asking; see ``upload_slots.py``.
+        """
+        return (peer.mask & self._missing).bit_count() > peer.lead_when_choked + LAG_CHUNKS
 
     def _haves(self, mask: int) -> list[Have]:
         chunks = chunks_in(mask)
@@ -606,7 +612,7 @@ class Download:
             peer
             for peer in peers
             if peer.not_before_s <= now_s
-            and (is_starving or not peer.choked)
+            and (is_starving or not peer.choked or self._has_fallen_behind(peer))
             and peer.source
             and peer.mask & (wanted if peer.near else elsewhere)
             and (may_retry or not peer.error)

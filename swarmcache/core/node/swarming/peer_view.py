@@ -22,7 +22,7 @@ class PeerView:
     * ``source``: it is not distrusted. ``near``: it is in this node's rack.
     * ``busy``: it had no free upload slot when it was added. ``busy_backoff_s``: the current
       backoff from a busy peer; 0 once it delivers. ``choked``: it has refused the last request, and
-      has not reported a free slot since.
+      has not reported a free slot since. ``lead_when_choked``: the missing chunks that it had then.
     * ``streams``: the streams to it, each with up to ``depth`` requests. ``service_s``: a stream's
       smoothed time per chunk. ``turnaround_s``: smoothed too; see ``streams.py``.
     * ``responsive``: it replied to the last request that ended. ``error``: why requests have been
@@ -38,6 +38,7 @@ class PeerView:
     source: bool = True
     busy: bool = False
     choked: bool = False
+    lead_when_choked: int = 0
     streams: int = 0
     depth: int = 1
     turnaround_s: float = 0.0

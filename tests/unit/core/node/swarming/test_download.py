@@ -604,7 +604,7 @@ def test_the_busy_backoff_shrinks_with_the_chunk_time(took_s: float, wait_s: flo
 
 def refused_by_one_of_four() -> tuple[Download, dict[str, int]]:
     """Each peer has one chunk, and "a" refuses. Also returns the chunk of each peer."""
-    download = fresh(4, peers="abcd")
+    download = fresh(8, peers="abcd")
     for chunk, node in enumerate("abcd"):
         announce(download, node, chunk)
     chunks = {node: chunk for chunk, node in asked(download)}
@@ -619,6 +619,16 @@ def test_a_busy_peer_is_not_asked_again_until_it_unchokes() -> None:
     download.peer_unchoked("a")
 
     assert asked(download, 60.0) == [(chunks["a"], "a")]
+
+
+def test_a_download_that_falls_behind_a_busy_peer_asks_it_again() -> None:
+    download, _ = refused_by_one_of_four()
+    announce(download, "a", 4, 5)
+    assert asked(download, 0.1) == []
+
+    announce(download, "a", 6)
+
+    assert [node for _, node in asked(download, 0.1)] == ["a"]
 
 
 def test_a_download_that_runs_out_of_sources_asks_a_busy_peer_again() -> None:
