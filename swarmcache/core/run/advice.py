@@ -1,5 +1,9 @@
 """Chooses the ``--mount`` options that would cache what a job has read from file servers.
 
+What the job's next run may write must stay the original too. So a path is named without advice if
+it is in the *series* of a written one, which differs only in its numbers, as checkpoints do. So is
+a file with the directory and suffix of a written one.
+
 Pure logic. Invariant: no advised path has a written one at or below it, or a home directory.
 """
 
@@ -7,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
+from itertools import groupby, takewhile
 from typing import NamedTuple
 
 from swarmcache.core.directories.recency import with_ancestors
@@ -19,6 +24,7 @@ _NAMED_FILES_MAX = 3
 # A parent stands for its subdirectories if this many are read, and half of all; or if many are.
 _SIBLINGS_MIN, _SIBLINGS_MANY = 4, 16
 _WILDCARDS = frozenset(b"*?[")
+_DIGITS = frozenset(b"0123456789")
 
 
 class Finding(NamedTuple):
@@ -59,7 +65,10 @@ class _Reads:
         written = {path for node in reads for path in node.written}.union(surroundings.logs)
         homes = {node.home for node in reads}
         self._unmountable = {above for path in written | homes for above in with_ancestors(path)}
-        self._written_kinds = {(_parent_of(path), _suffix_of(path)) for path in written}
+        self._written_series = set(map(_series_of, written))
+        self._written_by_kind: dict[tuple[bytes, bytes], list[bytes]] = defaultdict(list)
+        for path in written:
+            self._written_by_kind[_parent_of(path), _suffix_of(path)].append(path)
 
         bases = {prefix for node in reads for prefix in node.base_pythons}
         covered = {prefix + part for prefix in bases for part in (b"/bin", b"/lib")}
@@ -123,7 +132,11 @@ class _Reads:
         return not finding.is_mountable, is_file, -(size_bytes or 0), finding.path
 
     def _whole(self, path: bytes) -> Finding:
-        return Finding(path, len(self._readers[path]), path not in self._unmountable)
+        is_mountable = path not in self._unmountable and not self._is_in_written_series(path)
+        return Finding(path, len(self._readers[path]), is_mountable)
+
+    def _is_in_written_series(self, path: bytes) -> bool:
+        return _is_in_any(_series_of(path), self._written_series)
 
     def _is_broad(self, directory: bytes) -> bool:
         return directory in self._mount_points or directory == self._working_directory
@@ -150,6 +163,10 @@ class _Reads:
             return []
 
         whole = self._whole(directory)
+        paths = [directory + b"/" + name for name in sizes]
+        if whole.is_mountable and any(map(self._is_in_written_series, paths)):
+            return [whole._replace(is_mountable=False)]
+
         has_unread_children = self._subdirectories.get(directory) and not has_read_children
         if whole.is_mountable and not (has_unread_children or self._is_broad(directory)):
             return [whole]
@@ -157,25 +174,51 @@ class _Reads:
         pattern = self._pattern(directory, sizes)
         if pattern is not None:
             return [Finding(pattern, whole.nodes)]
-        return [whole] if is_much else self._large_files(directory, sizes)
+        large_files = [] if is_much else self._large_files(directory, sizes)
+        if any(finding.is_mountable for finding in large_files):
+            return large_files
+        return [whole] if is_much or not whole.is_mountable else large_files
 
     def _large_files(self, directory: bytes, sizes: dict[bytes, int]) -> list[Finding]:
-        """Without those that resemble what the job writes there, as an earlier checkpoint does."""
-        return [
-            self._whole(directory + b"/" + name)
-            for name, size_bytes in sizes.items()
-            if size_bytes >= SIZE_MIN_BYTES
-            if (directory, _suffix_of(name)) not in self._written_kinds
-        ]
+        found = []
+        for name, size_bytes in sizes.items():
+            if size_bytes < SIZE_MIN_BYTES:
+                continue
+
+            finding = self._whole(directory + b"/" + name)
+            if (directory, _suffix_of(name)) in self._written_by_kind:
+                finding = finding._replace(is_mountable=False)
+            found.append(finding)
+        return found
 
     def _pattern(self, directory: bytes, sizes: dict[bytes, int]) -> bytes | None:
         """One that matches most of the files that were read, and none that was written."""
         ((suffix, count),) = Counter(map(_suffix_of, sorted(sizes))).most_common(1)
         if not suffix or count <= max(_NAMED_FILES_MAX, len(sizes) // 2):
             return None
-        if (directory, suffix) in self._written_kinds or not _WILDCARDS.isdisjoint(suffix):
+
+        written = self._written_by_kind.get((directory, suffix), [])
+        stem = _common_stem([name for name in sizes if name.endswith(suffix)]) if written else b""
+        start = directory + b"/" + stem
+        if any(path.startswith(start) for path in written):
             return None
-        return directory + b"/*" + suffix
+        if self._is_in_written_series(directory) or not _WILDCARDS.isdisjoint(stem + suffix):
+            return None
+        return start + b"*" + suffix
+
+
+def _common_stem(names: list[bytes]) -> bytes:
+    """What all names begin with, up to the first number: the names may be a sample."""
+    stem = bytes(takewhile(lambda byte: byte not in _DIGITS, names[0]))
+    while not all(name.startswith(stem) for name in names):
+        stem = stem[:-1]
+    return stem
+
+
+def _series_of(path: bytes) -> bytes:
+    """What paths have in common that differ only in their numbers."""
+    stretches = groupby(path, _DIGITS.__contains__)
+    return b"".join(b"0" if is_number else bytes(stretch) for is_number, stretch in stretches)
 
 
 def _is_in_any(path: bytes, directories: Collection[bytes]) -> bool:

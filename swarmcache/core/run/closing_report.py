@@ -28,7 +28,7 @@ _Used = tuple[Input, Usage]
 def closing_report(
     plan: Plan, outcome: Outcome, surroundings: Surroundings, waited_s: float, *, succeeded: bool
 ) -> list[str]:
-    """``succeeded``: the command has, so it has opened all that it needs."""
+    """``succeeded``: the command has, so it has opened and written all that it needs."""
     if not outcome.observations:
         return []
 
@@ -37,7 +37,7 @@ def closing_report(
     lines = [f"the job waited {_duration(waited_s)} {awaited}"] if used else []
     lines += _lines_of_opened([each for each in used if each[1].opened_files])
     lines += _lines_of_unopened([each for each in used if not each[1].opened_files], succeeded)
-    return lines + _lines_of_other_reads(plan, outcome, surroundings)
+    return lines + _lines_of_other_reads(plan, outcome, surroundings, succeeded)
 
 
 # --- the inputs -----------------------------------------------------------------------------------
@@ -139,7 +139,9 @@ def _listed(paths: Sequence[bytes]) -> str:
 # --- the other reads ------------------------------------------------------------------------------
 
 
-def _lines_of_other_reads(plan: Plan, outcome: Outcome, surroundings: Surroundings) -> list[str]:
+def _lines_of_other_reads(
+    plan: Plan, outcome: Outcome, surroundings: Surroundings, succeeded: bool
+) -> list[str]:
     input_paths = set(outcome.observations[0].input_paths)
     recent_work = set(plan.options.recent_work) - input_paths
 
@@ -159,8 +161,12 @@ def _lines_of_other_reads(plan: Plan, outcome: Outcome, surroundings: Surroundin
     places = ", ".join(_place(finding, outcome.nodes) for finding in shown)
     line = f"read from the file server: {places}{_more(len(found) - len(shown))}"
     options = [f"--mount {_quoted(finding.path)}" for finding in shown if finding.is_mountable]
-    if options:
+    if not succeeded:  # it may have ended before it saved the checkpoint that it has read
+        line += "; the job has ended early, so mount only what it never writes"
+    elif options:
         line += f"; add {' '.join(options)}"
+    else:
+        line += "; mount only what the job never writes"
     return [f"also {line}" if plan.options.inputs else line]
 
 

@@ -133,6 +133,34 @@ def test_the_advice_is_the_narrowest_path_that_covers_the_reads():
     assert advised(reads({b"/nfs/runs": {b"1.pt": MIB}}, written=[b"/nfs/runs/2.pt"])) == []
 
 
+@pytest.mark.parametrize("written", [b"/nfs/out/step-10", b"/nfs/out/step-10/a.pt"])
+@pytest.mark.parametrize("names", [[b"a.pt"], [b"a.pt", b"b.pt", b"c.pt", b"d.pt", b"e.pt"]])
+def test_the_checkpoint_that_a_job_resumes_from_is_named_but_not_advised(written, names):
+    all_written = [written.replace(b"a.pt", name) for name in names]
+    of_node = reads({b"/nfs/out/step-9": dict.fromkeys(names, MIB)}, written=all_written)
+
+    (finding,) = findings([of_node], SURROUNDINGS, lambda _: False)
+
+    assert is_within(finding.path, b"/nfs/out/step-9") and not finding.is_mountable
+
+
+def test_a_result_with_the_suffix_of_the_inputs_does_not_hide_them():
+    parts = {b"part-1%d.npy" % number: MIB for number in range(6)}
+    written = [b"/nfs/data/result.npy"]
+    assert advised(reads({b"/nfs/data": parts}, written=written)) == [b"/nfs/data/part-*.npy"]
+
+    (line,) = report(Observation([], reads({b"/nfs/data": {b"X.npy": MIB}}, written=written)))
+    assert line.endswith("server: /nfs/data/X.npy; mount only what the job never writes")
+
+
+def test_a_job_that_has_failed_gets_no_options_to_add():
+    observation = Observation([], reads({b"/nfs/out": {b"last.pt": MIB}}))
+
+    (line,) = report(observation, succeeded=False)
+
+    assert "/nfs/out/last.pt" in line and "--mount" not in line
+
+
 def test_a_venv_stands_for_its_files_and_its_base_python():
     directories = {b"/nfs/venv/lib/x": samples(), b"/nfs/python/lib": {b"libpython.so": MIB}}
     environments = [b"/nfs/venv", b"/nfs/python/lib/python3.11"]
