@@ -377,9 +377,11 @@ def test_late_announcements_do_not_delay_a_file_of_few_chunks() -> None:
 @pytest.mark.slow
 def test_a_single_reader_uploads_most_chunks_only_once() -> None:
     """Otherwise its uplink is the bottleneck: sending every chunk twice halves the efficiency."""
-    result = flash_crowd(ClusterSettings(nodes=40, seed=1, slots_max=1), 24 * MiB)
+    clusters = [ClusterSettings(nodes=40, seed=seed, slots_max=1) for seed in range(1, 9)]
 
-    assert result.efficiency > 0.57
+    efficiencies = [flash_crowd(cluster, 24 * MiB).efficiency for cluster in clusters]
+
+    assert sum(efficiencies) / len(efficiencies) > 0.57  # single seeds differ by 0.05
 
 
 @pytest.mark.slow
