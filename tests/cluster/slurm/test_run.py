@@ -262,7 +262,9 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
     ], text
     assert len(re.findall(r"^/var/tmp/.*/python-env-\w+/venv$", text, re.MULTILINE)) == 4, text
     assert len(re.findall(r"(?m)^swarmcache \d", text)) == 4 and text.endswith("exit 0\n"), text
-    assert text.count("swarmcache: ") == 3 and "swarmcache: node4: no daemon" in text, text
+    assert (
+        without_report(text).count("swarmcache: ") == 3 and "swarmcache: node4: no daemon" in text
+    ), text
     assert site.leftovers() == []
 
 
@@ -433,7 +435,7 @@ def test_nodes_that_cannot_share_a_mount_say_so_once(site):
     assert "swarmcache: node1, node2, node3 and 1 more: got nothing from peers" in text
     text = wait_for_text(sharded, "over")
     assert all(copies_in(text, shard) for shard in shards)
-    assert text.count("swarmcache: ") == 2, "only the choices and the summary"
+    assert without_report(text).count("swarmcache: ") == 2, "only the choices and the summary"
     site.wait_until_clean()
 
 
