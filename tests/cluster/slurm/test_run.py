@@ -435,7 +435,7 @@ def test_nodes_that_cannot_share_a_mount_say_so_once(site):
     assert "swarmcache: node1, node2, node3 and 1 more: got nothing from peers" in text
     text = wait_for_text(sharded, "over")
     assert all(copies_in(text, shard) for shard in shards)
-    assert without_report(text).count("swarmcache: ") == 2, "only the choices and the summary"
+    assert text.count("swarmcache: ") == 2, "only the choices and the summary"
     site.wait_until_clean()
 
 
