@@ -113,7 +113,7 @@ class _Site:
         return {**training.times(output, nodes), **load, training.CORES_BUSY: _busy_percent(output)}
 
     def _mount_home(self, nodes: int) -> None:
-        """Mount it anew, so that nothing is cached.
+        """Mount it again, so that nothing is cached.
 
         The server creates files as root, so this mount shows them as the user's.
         """

@@ -26,7 +26,7 @@ class OverQuota(NoSpace):
 class Revised:
     """``snapshot`` is ``scanned`` with the ``originals``, which are reasons by name.
 
-    If it ``is_portion``, it has further links to originals, which a later attempt chooses anew.
+    If it ``is_portion``, it has further links to originals, which a later attempt chooses again.
     """
 
     scanned: Snapshot
