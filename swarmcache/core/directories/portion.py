@@ -18,6 +18,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
 from swarmcache.core.directories.layout import layout_of
+from swarmcache.core.directories.recency import parent_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Segment, Snapshot
 from swarmcache.protocol.directories import Quota
 
@@ -83,7 +84,7 @@ def left_out(
     mtimes_ns: dict[bytes, int] = {}
     for entry in snapshot.entries():
         name = entry.name
-        if _parent_of(name) not in split or name in taken or name in split:
+        if parent_of(name) not in split or name in taken or name in split:
             continue
 
         if entry.kind is Kind.DIRECTORY and name in cached:
@@ -144,7 +145,7 @@ class _Tree:
     def pieces_in(self, directory: bytes) -> Iterator[Piece]:
         for segment in self._segments_around(directory):
             for entry in segment.entries():
-                if _is_piece(entry) and _parent_of(entry.name) == directory:
+                if _is_piece(entry) and parent_of(entry.name) == directory:
                     yield self._directories.get(entry.name) or self._alone(entry)
 
     def _segments_around(self, directory: bytes) -> list[Segment]:
@@ -167,7 +168,7 @@ class _Tree:
     def _add_up(self) -> None:
         for entry in self._snapshot.entries():
             piece = self._alone(entry)
-            self._entry_counts[_parent_of(entry.name)] += 1
+            self._entry_counts[parent_of(entry.name)] += 1
             if piece.is_directory:
                 piece.is_environment = self._path_of(entry.name) in self._environments
                 self._directories[entry.name] = piece
@@ -180,7 +181,7 @@ class _Tree:
                 self._add_to_parent(directory, self.latest_ns[directory.name])
 
     def _add_to_parent(self, piece: Piece, latest_ns: int) -> None:
-        parent = self._directories[_parent_of(piece.name)]
+        parent = self._directories[parent_of(piece.name)]
         parent.size_bytes += piece.size_bytes
         parent.cached_bytes += piece.cached_bytes
         self.latest_ns[parent.name] = max(self.latest_ns[parent.name], latest_ns)
@@ -215,7 +216,3 @@ def stored_bytes(data_bytes: int, *, is_large: bool) -> int:
 def _is_piece(entry: Entry) -> bool:
     """Links take little room and stay as they are. A hard link follows its target."""
     return entry.kind in (Kind.FILE, Kind.DIRECTORY)
-
-
-def _parent_of(name: bytes) -> bytes:
-    return name.rpartition(b"/")[0]

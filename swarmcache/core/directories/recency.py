@@ -196,6 +196,11 @@ def is_within(path: bytes, directory: bytes) -> bool:
     return path == directory or path.startswith(directory.rstrip(b"/") + b"/")
 
 
+def parent_of(path: bytes) -> bytes:
+    """The directory of a path or a relative name; empty at the top."""
+    return path.rpartition(b"/")[0]
+
+
 def with_ancestors(path: bytes) -> Iterator[bytes]:
     """An absolute path and the directories above it, without ``/``."""
     while path:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import groupby, takewhile
 from typing import NamedTuple
 
-from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.core.directories.recency import parent_of, with_ancestors
 from swarmcache.core.run.observations import NAMES_MAX, ServerReads
 
 # Smaller files, such as scripts and settings, are not worth an option.
@@ -68,7 +68,7 @@ class _Reads:
         self._written_series = set(map(_series_of, written))
         self._written_by_kind: dict[tuple[bytes, bytes], list[bytes]] = defaultdict(list)
         for path in written:
-            self._written_by_kind[_parent_of(path), _suffix_of(path)].append(path)
+            self._written_by_kind[parent_of(path), _suffix_of(path)].append(path)
 
         bases = {prefix for node in reads for prefix in node.base_pythons}
         covered = {prefix + part for prefix in bases for part in (b"/bin", b"/lib")}
@@ -107,7 +107,7 @@ class _Reads:
         children: dict[bytes, set[bytes]] = defaultdict(set)  # those with reads at or below them
         for directory in self._sizes:
             for path in with_ancestors(directory):
-                children[_parent_of(path)].add(path)
+                children[parent_of(path)].add(path)
 
         parents = [path for path, read in children.items() if self._stands_for(path, len(read))]
         found = [self._whole(path) for path in (*self._environments, *parents)]
@@ -121,7 +121,7 @@ class _Reads:
         outermost = {
             finding.path: finding
             for finding in reversed(found)
-            if not _is_in_any(_parent_of(finding.path), wholes)
+            if not _is_in_any(parent_of(finding.path), wholes)
         }
         return sorted(outermost.values(), key=self._rank)
 
@@ -223,10 +223,6 @@ def _series_of(path: bytes) -> bytes:
 
 def _is_in_any(path: bytes, directories: Collection[bytes]) -> bool:
     return any(above in directories for above in with_ancestors(path))
-
-
-def _parent_of(path: bytes) -> bytes:
-    return path.rpartition(b"/")[0]
 
 
 def _suffix_of(path: bytes) -> bytes:
