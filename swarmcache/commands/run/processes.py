@@ -62,7 +62,11 @@ def python_module(name: str) -> list[str]:
 
 
 def _using_code_archive(last_part: int) -> str:
-    """One line of Python that precedes a program's imports. A node may have another release."""
+    """One line of Python that precedes a program's imports.
+
+    It ignores any error, since a node may have a release without the archive. The program then
+    imports as usual.
+    """
     file = code_archive.__file__
     program = (
         "from importlib.machinery import SourceFileLoader\n"
