@@ -220,7 +220,7 @@ def test_a_node_whose_var_tmp_is_on_the_file_server_has_its_socket_elsewhere(sit
     try:
         task = f"swarmcache get {file}; ls {shared} | grep swarmcache-{UID}-job; true"
         _, output = site.submit(f"swarmcache run -- srun sh -c '{task}'; echo over")
-        _, *paths, total, _ = wait_for_text(output, "over").splitlines()
+        _, *paths, total, _ = without_report(wait_for_text(output, "over")).splitlines()
     finally:
         node.run(["umount", "--lazy", "/var/tmp"])
 
