@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks import (
+from benchmarks.cases import (
     api,
     compare,
     compare_directory,
@@ -34,12 +34,13 @@ from benchmarks import (
     whole_job,
     width,
 )
-from benchmarks.datasets import SHAPES
-from benchmarks.local_cluster import clean_environment
-from benchmarks.report import Figure, Options, Skipped, machine, table
-from benchmarks.tools import TOOLS
+from benchmarks.tools.datasets import SHAPES
+from benchmarks.tools.local_cluster import clean_environment
+from benchmarks.tools.report import Figure, Options, Skipped, machine, table
+from benchmarks.tools.rivals import TOOLS
 from swarmcache.base.quantities import parse_size
-from tests.support.box import NODES_MAX
+from testbed.box import NODES_MAX
+from testbed.slow_server import SlowServerUnavailable
 
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,
@@ -97,7 +98,7 @@ def main() -> int:
         print(f"measuring: {name}", file=sys.stderr, flush=True)
         try:
             figures += BENCHMARKS[name](options)
-        except Skipped as reason:
+        except (Skipped, SlowServerUnavailable) as reason:
             skipped[name] = str(reason)
         except Exception:  # run the remaining ones; the exit code reports the failure
             traceback.print_exc()

@@ -22,9 +22,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks import training
-from benchmarks.report import table
-from benchmarks.training import RSYNC, Job, Result
+from benchmarks.tools import training
+from benchmarks.tools.report import table
+from benchmarks.tools.training import RSYNC, Job, Result
 
 JOB = Job(model_mib=2048, samples=20_000, sample_kib=110, modules=training.NUMPY)
 

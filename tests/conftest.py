@@ -15,7 +15,7 @@ from hypothesis import settings
 
 from swarmcache.client.connection import local_socket
 from swarmcache.storage.cache_dir import CacheDir
-from tests.support.box import missing
+from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache
 
 pytest_plugins = ["tests.support.nfs"]
@@ -74,7 +74,8 @@ def _order_modules(items: list[pytest.Item]) -> None:
 
 
 def _folder(path: Path) -> str:
-    return path.relative_to(Path(__file__).parent).parts[0]
+    """The folder below tests/ or benchmarks/."""
+    return path.relative_to(REPOSITORY).parts[1]
 
 
 def _skip_box_tests_if_unavailable(items: list[pytest.Item]) -> None:

@@ -25,7 +25,7 @@ from swarmcache.protocol.control import PLACED_AT_ONCE_MAX, REASON_CODES_MAX
 
 LINE_MAX_BYTES = 64 * 1024
 # Files per lookup. At this size the fixed costs (a tracker query, some transactions) are negligible
-# for hits (see benchmarks/api.py) and for fetches. Each file takes a descriptor in the client and
+# for hits (see the benchmark `api`) and for fetches. Each file takes a descriptor in the client and
 # the daemon; the kernel allows 253 per message (SCM_MAX_FD).
 LOOK_UP_MAX = 192
 

@@ -11,10 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import training, training_task
-from benchmarks.report import Figure, Spread, in_turns, table
-from tests.support import slurm
-from tests.support.box import SFTP_PORT, Box, require
+from testbed import slurm
+from testbed.box import SFTP_PORT, Box, require
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -86,26 +84,9 @@ def test_a_user_measures_cold_runs_on_the_node_that_wrote_the_files(tmp_path: Pa
         assert re.search(r"run --mount: time to the end .* no cache: ", done.stdout)
         reads = [each for each in box.file_server.reads() if each.path.endswith("/model")]
         models = {Path(each.path) for each in reads}
-        assert len(models) == len(training.VARIANTS)
-        assert min(map(box.file_server.bytes_read, models)) >= training.MIB
+        assert len(models) == 4  # each variant of the job has its own
+        assert min(map(box.file_server.bytes_read, models)) >= 1 << 20
         assert os.listdir(box.export) == os.listdir(node.disk) == []
-
-
-def test_the_training_rejects_a_corrupt_file(tmp_path: Path) -> None:
-    file = tmp_path / "model"
-    training_task.write_checked(file, training.MIB + 100)
-    training_task.read_checked(file)
-    os.truncate(file, training.MIB + 99)
-
-    with pytest.raises(ValueError, match="model is corrupt"):
-        training_task.read_checked(file)
-
-
-def test_each_epoch_divides_all_samples_anew() -> None:
-    first, second = (list(training_task.batches(41, rank, 2)) for rank in (0, 1))
-
-    assert [sorted([*a, *b]) for a, b in zip(first, second, strict=True)] == [list(range(41))] * 3
-    assert len(set(map(frozenset, first))) == 3
 
 
 def test_an_unknown_name_lists_the_known_ones() -> None:
@@ -113,38 +94,3 @@ def test_an_unknown_name_lists_the_known_ones() -> None:
 
     assert done.returncode == 2
     assert "pairs: expected one of compare, swarm, pair" in done.stderr
-
-
-def test_the_table_marks_a_missed_target() -> None:
-    slow = Figure(
-        "a hit",
-        Spread.of([30.0, 40.0, 20.0]),
-        "ms",
-        "nothing",
-        Spread.of([10.0]),
-        "ratio <= 2",
-        False,
-    )
-
-    cells = re.split(r" {2,}", table([slow]).splitlines()[2])
-    assert cells == [
-        "a hit",
-        "30.0 (20.0..40.0) ms",
-        "nothing: 10.0 ms",
-        "3.00",
-        "ratio <= 2",
-        "NOT MET",
-    ]
-
-
-def test_measurements_take_turns_at_going_first() -> None:
-    order: list[str] = []
-
-    def note(name: str) -> float:
-        order.append(name)
-        return float(len(order))
-
-    first, second = in_turns(lambda: note("a"), lambda: note("b"), 2)
-
-    assert order == ["a", "b", "b", "a"]
-    assert (first, second) == ([1.0, 4.0], [2.0, 3.0])

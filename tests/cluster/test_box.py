@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import (
+from testbed.box import (
     Access,
     Box,
     Burst,
@@ -550,7 +550,7 @@ def test_nothing_is_left_after_the_test_run_was_killed(able, tmp_path, namespace
     program = """
 import sys
 from pathlib import Path
-from tests.support.box import Box
+from testbed.box import Box
 with Box(hosts=2, directory=Path(sys.argv[1])) as box:
     box.nodes[0].start(["setsid", "-f", "sleep", "1005"]).wait(9)
     hosts = [*box.nodes, box.head, box.fs]
@@ -587,7 +587,7 @@ def test_concurrent_boxes_are_isolated(able: None, tmp_path: Path) -> None:
 
 
 def test_without_root_the_reason_is_named(box: Box) -> None:
-    program = "from tests.support.box import missing; print(missing())"
+    program = "from testbed.box import missing; print(missing())"
     repository = Path(__file__).parents[2]
     done = box.nodes[0].run([sys.executable, "-c", program], uid=1234, directory=repository)
     assert done.stdout == "['not root']\n"

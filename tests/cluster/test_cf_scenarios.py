@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import require, wait_until
+from testbed.box import require, wait_until
 from tests.support.cf_cluster import (
     FILE_BYTES,
     LONG_BYTES,

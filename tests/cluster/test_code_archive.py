@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.installation import install
-from benchmarks.slow_server import SlowServer
-from tests.support.box import require
+from testbed.box import require
+from testbed.installation import install
+from testbed.slow_server import SlowServer
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

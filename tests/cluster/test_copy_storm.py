@@ -15,7 +15,7 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.base.locations import COPY_PREFIX
-from tests.support.box import REPOSITORY, Box, Cluster, Host, Process
+from testbed.box import REPOSITORY, Box, Cluster, Host, Process
 from tests.support.copy_clients import IN_MIDDLE, IN_QUEUE, Ended, Plan
 from tests.support.swarm_helpers import Swarm, digest_of
 

@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from benchmarks.dashboard import busy_tracker, serving
 from swarmcache.base.clock import now_s
 from swarmcache.base.version import software_version
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost, TimePassed
 from swarmcache.protocol.control import Join, NodeAddress, Register
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.dashboard import busy_tracker, serving
 from tests.support.browser import Browser
 from tests.support.local_daemons import LocalDaemons
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 import pytest
 
 from swarmcache.base.version import software_version
-from tests.support.box import Box
+from testbed.box import Box
 from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

@@ -21,7 +21,7 @@ import pytest
 from swarmcache.core.failover import order_of
 from swarmcache.core.gossip.datagram_auth import KEY_TAG_BYTES
 from swarmcache.protocol.auth import ClusterKey
-from tests.support.box import Box, Cluster, Host, Process, wait_until
+from testbed.box import Box, Cluster, Host, Process, wait_until
 from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

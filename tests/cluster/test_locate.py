@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import Box, Host, wait_until
+from testbed.box import Box, Host, wait_until
 from tests.support.swarm_helpers import PATIENCE_S, TRANSFER_S, Swarm
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

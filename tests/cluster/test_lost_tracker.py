@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import Box, Host, wait_until
+from testbed.box import Box, Host, wait_until
 from tests.support.swarm_helpers import MIB, PATIENCE_S, Swarm
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

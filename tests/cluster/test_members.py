@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.box import Box, Host, wait_until
+from testbed.box import Box, Host, wait_until
 from tests.support.swarm_helpers import PATIENCE_S, Swarm
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from testbed.box import wait_until
 from tests.integration.daemon.test_metrics import SMALL_CACHE_WITH_METRICS, metrics_url, too_large
-from tests.support.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 
 pytestmark = pytest.mark.box

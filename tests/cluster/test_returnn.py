@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import require
+from testbed.box import require
 from tests.support.cf_cluster import CfCluster
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

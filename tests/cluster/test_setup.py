@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.box import Box, Host, Process, wait_until
+from testbed.box import Box, Host, Process, wait_until
 from tests.support.swarm_helpers import PATIENCE_S
 from tests.support.wheel import build_wheel, install_wheel
 

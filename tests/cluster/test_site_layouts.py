@@ -15,7 +15,7 @@ from swarmcache.base.locations import job_of
 from swarmcache.commands.run.workspace.directories import cache_bases
 from swarmcache.core.run.networks import Interface, ranked
 from swarmcache.protocol.run import Options, Plan
-from tests.support.box import require
+from testbed.box import require
 
 # The child is forked, although other tests may have left threads.
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.peer import THREADS_PER_OWNER
-from tests.support.box import Box, wait_until
+from testbed.box import Box, wait_until
 from tests.support.swarm_helpers import (
     CHUNK_BYTES,
     FLIPPING_DAEMON,

@@ -1,8 +1,8 @@
 import pytest
 
+from testbed.fork_server import forking_in
 from tests.compat import processes
 from tests.compat.frozen import RELEASES
-from tests.support.fork_server import forking_in
 
 WITHOUT_DIRECTORIES = {"efa461f"}  # 0.2.0 cached the files of a directory singly
 BEFORE_0_4 = {"efa461f", "a3ec5a5"}  # without encryption, ``run --share`` and ``hf://`` names

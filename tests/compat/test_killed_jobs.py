@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
+from testbed import fork_server
 from tests.compat import adapter, jobs, processes, stored
 from tests.compat.conftest import BEFORE_0_4
 from tests.compat.frozen import RELEASES, listing, load
-from tests.support import fork_server
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from swarmcache.peer import THREADS_PER_PLACE
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import has_open
 from tests.support.faulty_disk import Fault
 from tests.support.local_daemons import (

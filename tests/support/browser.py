@@ -17,7 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
 
 PATIENCE_S = 60.0
 OPTIONS = [

@@ -23,7 +23,7 @@ from pathlib import Path
 from swarmcache.commands.cf.install import install
 from swarmcache.storage.index.database import LOG_SIZE_MAX_BYTES
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import Box, Host, Process, wait_until
+from testbed.box import Box, Host, Process, wait_until
 from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 
 FILE_BYTES = MIB

@@ -46,12 +46,12 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.commands.app import build_app, run
 from swarmcache.errors import SwarmcacheError
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import libc, open_pidfd
+from testbed.box import libc, open_pidfd
+from testbed.fork_server import Forked
 from tests.support.cache_checks import missing, strays
 from tests.support.changing_sources import Sources, digest_at, digest_of
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import REPOSITORY
-from tests.support.fork_server import Forked
 
 NODES = 3
 JOBS_MAX = 10

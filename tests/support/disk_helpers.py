@@ -23,7 +23,7 @@ from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
-from tests.support import fork_server
+from testbed import fork_server
 
 # The scripts import everything from here.
 __all__ = [

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.box import SFTP_SERVER, require, wait_until
+from testbed.box import SFTP_SERVER, require, wait_until
 from tests.support.loop_disks import LoopDisk, mounted
 
 TIMEOUT_S = 60.0

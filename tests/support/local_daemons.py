@@ -21,9 +21,9 @@ from typing import Any
 
 import swarmcache
 from swarmcache.client.daemon_client import Client
-from tests.support import fork_server
-from tests.support.box import wait_until
-from tests.support.fork_server import NO_CERTIFICATES, Forked
+from testbed import fork_server
+from testbed.box import wait_until
+from testbed.fork_server import NO_CERTIFICATES, Forked
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
 # For a child process, what the fixture ``_no_swarms_of_others`` does for a test's own.

@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.storage.fs.disk_calls import sync_file_system
-from tests.support.box import wait_until
+from testbed.box import wait_until
 
 # mkfs refuses to make an XFS smaller than 300 MiB since xfsprogs 5.19.
 XFS_MIN_MIB = 300

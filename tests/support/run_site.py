@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import Box, require, wait_until
-from tests.support.slurm import PATH, TIMEOUT_S, UID, Slurm, missing_programs
+from testbed.box import Box, require, wait_until
+from testbed.slurm import PATH, TIMEOUT_S, UID, Slurm, missing_programs
 
 # Each node's own disk. The hosts of a box share /tmp, and their /var/tmp is a tmpfs.
 SCRATCH, SCRATCH_MIB = "/run/scratch", 128

@@ -21,7 +21,7 @@ from blake3 import blake3
 
 from swarmcache.client.daemon_client import Client
 from swarmcache.errors import DaemonUnavailable
-from tests.support.box import Box, Cluster, Host, Process, wait_until
+from testbed.box import Box, Cluster, Host, Process, wait_until
 
 MIB = 1024 * 1024
 # Size of the chunks of all files up to 128 MiB.

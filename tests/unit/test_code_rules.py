@@ -91,7 +91,7 @@ def test_no_module_uses_a_forbidden_name():
 
 
 def test_functions_and_lines_are_short():
-    folders = ("swarmcache", "simulations", "tests", "benchmarks")
+    folders = ("swarmcache", "simulations", "tests", "testbed", "benchmarks")
     files = [file for folder in folders for file in (ROOT / folder).glob("**/*.py")]
 
     assert {file: found for file in files if (found := too_long(file.read_text()))} == {}

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.box import Box, Host, wait_until
+from testbed.box import Box, Host, wait_until
 from tests.support.swarm_helpers import CHUNK_BYTES, MIB, PATIENCE_S, Swarm, digest_of
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import change_index, left_in_partial
 from tests.support.local_daemons import LocalDaemons, LocalNode
 from tests.support.loop_disks import LoopDisk, loop_disk

@@ -18,9 +18,9 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.commands.demo import processes
 from swarmcache.commands.demo.processes import Program
 from swarmcache.errors import DaemonUnavailable, DiskFailed
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.fork_server import forking_in
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
-from tests.support.fork_server import forking_in
 from tests.support.loop_disks import LoopDisk, loop_disk
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

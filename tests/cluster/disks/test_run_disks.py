@@ -2,10 +2,10 @@
 
 import pytest
 
+from testbed.box import wait_until
 from tests.cluster.disks.test_lost_disks import MIB, PATIENCE_S, setting
 from tests.integration.run.test_run_mount import crowd, originals_under, put
 from tests.integration.run.test_run_watch import started
-from tests.support.box import wait_until
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

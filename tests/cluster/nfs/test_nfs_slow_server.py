@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.nfs import MARKS
 
 pytestmark = MARKS

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import REPOSITORY, Box, Cluster
+from testbed.box import REPOSITORY, Box, Cluster
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from testbed.box import REPOSITORY
+from testbed.slurm import SYSTEM_PATH, UID
 from tests.support import nfs
-from tests.support.box import REPOSITORY
 from tests.support.closing_report import without_report
 from tests.support.mock_hub import fill_cache
 from tests.support.run_site import SCRATCH, SSH, SSHD, copies_in, site_with, text_of, wait_for_text
-from tests.support.slurm import SYSTEM_PATH, UID
 
 pytestmark = [*nfs.MARKS, pytest.mark.conda]
 

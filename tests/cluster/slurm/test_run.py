@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import SFTP_PORT, wait_until
+from testbed.box import SFTP_PORT, wait_until
+from testbed.slurm import SYSTEM_PATH, UID, USER
 from tests.support.closing_report import without_report
 from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
-from tests.support.slurm import SYSTEM_PATH, UID, USER
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

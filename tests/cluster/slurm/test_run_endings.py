@@ -5,9 +5,9 @@ import os
 import pytest
 
 from swarmcache.core.run.lifetime import SILENCE_MAX_S
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.slurm import TIMEOUT_S, UID, is_older_than
 from tests.support.run_site import copies_in, site_with, text_of, wait_for_text
-from tests.support.slurm import TIMEOUT_S, UID, is_older_than
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.slurm import TIMEOUT_S, UID
 from tests.support.reference import DOCS
 from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
-from tests.support.slurm import TIMEOUT_S, UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

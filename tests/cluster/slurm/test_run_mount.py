@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
+from testbed.slurm import UID
 from tests.support.closing_report import without_report
 from tests.support.run_site import site_with, wait_for_text
-from tests.support.slurm import UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
 

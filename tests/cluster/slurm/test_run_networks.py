@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from testbed.slurm import PATH
 from tests.support.run_site import SCRATCH, site_with, wait_for_text
-from tests.support.slurm import PATH
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

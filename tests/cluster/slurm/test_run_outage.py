@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.slurm import UID
 from tests.support.run_site import SCRATCH, site_with
-from tests.support.slurm import UID
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
 

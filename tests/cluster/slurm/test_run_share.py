@@ -7,9 +7,9 @@ import os
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.slurm import TIMEOUT_S
 from tests.support.run_site import copies_in, site_with, wait_for_text
-from tests.support.slurm import TIMEOUT_S
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import Box, Host, require, wait_until
-from tests.support.slurm import TIMEOUT_S, UID, USER, Slurm, missing_programs
+from testbed.box import Box, Host, require, wait_until
+from testbed.slurm import TIMEOUT_S, UID, USER, Slurm, missing_programs
 from tests.support.swarm_helpers import MIB, Swarm
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

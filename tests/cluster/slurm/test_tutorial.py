@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
+from testbed.slurm import TIMEOUT_S
 from tests.support.run_site import site_with
-from tests.support.slurm import TIMEOUT_S
 from tests.support.tutorial import TUTORIAL, follow
 
 pytestmark = pytest.mark.box

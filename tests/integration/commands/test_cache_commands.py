@@ -30,7 +30,7 @@ from swarmcache.protocol.local import (
     Working,
 )
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon

@@ -18,7 +18,7 @@ from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.app import run
 from swarmcache.protocol.local import CachedFile, Ls
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 

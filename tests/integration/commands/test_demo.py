@@ -17,7 +17,7 @@ from typing import IO
 import pytest
 
 import swarmcache
-from tests.support.box import wait_until
+from testbed.box import wait_until
 
 pytestmark = pytest.mark.slow
 

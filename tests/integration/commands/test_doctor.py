@@ -22,7 +22,7 @@ from swarmcache.commands.doctor.checks import examine
 from swarmcache.commands.doctor.findings import LISTED_MAX, Report
 from swarmcache.disk import Cache
 from swarmcache.protocol.local import Failed, NodeStatus
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import (
     ME,
     a_file,

@@ -21,7 +21,7 @@ from swarmcache.client.locate import (
     rank_hosts,
 )
 from swarmcache.errors import DaemonUnavailable, DirectoryUnusable, SourceUnreadable
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
 

@@ -24,7 +24,7 @@ from swarmcache.commands.cache.prefetch import run_prefetch
 from swarmcache.daemon.handlers.prefetch import SILENCE_MAX_S
 from swarmcache.protocol.local import PREFETCH_FILES_MAX, Answer, CachedFile, End, Ls, Placed
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import Asked, ScriptedDaemon

@@ -22,7 +22,7 @@ from swarmcache.commands.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
 from swarmcache.core.tracker.events import CloseSession
 from swarmcache.core.tracker.state import TrackerState
 from swarmcache.net.direct import is_this_host
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode, Server
 
 pytestmark = pytest.mark.slow

@@ -32,7 +32,7 @@ from swarmcache.client.files.exchanges import SMALL_MAX_BYTES
 from swarmcache.errors import UsageError
 from swarmcache.protocol.local import Answer, End, OfferReplica, Slot, WriteSlot
 from swarmcache.storage.fs.user_tree import acl_for
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.hanging_disks import served_directory
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons

@@ -22,8 +22,8 @@ from swarmcache.errors import ConfigError
 from swarmcache.net.metrics import daemon_metrics, tracker_metrics
 from swarmcache.protocol import noise
 from swarmcache.protocol.run import Options, Plan, Stop, encode
-from tests.support import fork_server
-from tests.support.box import wait_until
+from testbed import fork_server
+from testbed.box import wait_until
 from tests.support.local_daemons import (
     COMMAND,
     PATIENCE_S,

@@ -13,7 +13,7 @@ from swarmcache.core.gossip.datagram_auth import ENVELOPE_BYTES
 from swarmcache.core.gossip.records import EPOCH_MAX
 from swarmcache.daemon.cluster import peers_file
 from swarmcache.daemon.cluster.peers_file import PEERS_MAX, PeersFile
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, LocalDaemons, LocalNode
 
 PATIENCE_S = 30.0

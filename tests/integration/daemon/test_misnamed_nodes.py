@@ -25,7 +25,7 @@ from swarmcache.protocol.control import (
     decode_from_tracker,
     encode,
 )
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import EndedEarly, LocalDaemons, LocalNode
 from tests.support.versions import shared_version
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 UNITS = PACKAGE_PARENT / "swarmcache/commands/setup/units"

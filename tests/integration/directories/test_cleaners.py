@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 CLEANERS = {

@@ -25,7 +25,7 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
 )
 from swarmcache.protocol.directories import Scan
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
 

@@ -27,8 +27,8 @@ from swarmcache.protocol.directories import (
     Tick,
     encode_frame,
 )
+from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
-from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

@@ -17,8 +17,8 @@ from swarmcache import Client
 from swarmcache.client.directories import agent, packs
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
 from swarmcache.errors import SourceChanged
+from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
-from tests.support.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]

@@ -14,7 +14,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.storage.directories.lifetime.open_paths import UsedPaths
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

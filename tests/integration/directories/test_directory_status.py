@@ -9,8 +9,8 @@ import pytest
 from swarmcache import Client
 from swarmcache.commands.status.tables import Limits, status_lines
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
+from testbed.box import wait_until
 from tests.integration.directories.test_directories import put
-from tests.support.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
 LARGE = PACKED_FILE_MAX_BYTES + 1

@@ -26,7 +26,7 @@ from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, Connectio
 from swarmcache.client.files.source import open_source
 from swarmcache.protocol.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]

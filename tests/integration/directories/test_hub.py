@@ -15,7 +15,7 @@ import swarmcache
 from swarmcache import aio
 from swarmcache.client.hub import lock, resolver
 from swarmcache.commands.app import run
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_hub import TOKEN, MockHub, blob_of, content_of, fill_cache
 

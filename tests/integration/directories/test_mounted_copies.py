@@ -10,7 +10,7 @@ import pytest
 from swarmcache import Client
 from swarmcache.client.connection.cache_client import remove_denied
 from swarmcache.daemon.stored.interface import POSTPONED
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]

@@ -18,7 +18,7 @@ import pytest
 from swarmcache.client.connection.local_socket import Connection, release_line
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.messages import get_line
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import has_open
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
 

@@ -11,7 +11,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.errors import ReasonCode
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 

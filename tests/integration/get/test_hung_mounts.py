@@ -33,8 +33,8 @@ from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.commands.get.main import prepare_get
 from swarmcache.filesystem import SwarmcacheFileSystem
+from testbed.box import wait_until
 from tests.support import hung_paths
-from tests.support.box import wait_until
 from tests.support.hung_paths import HungPaths
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons, LocalNode
 

@@ -12,7 +12,7 @@ import pytest
 import typer.main
 
 from swarmcache.commands.app import build_app
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S
 from tests.support.wheel import build_wheel
 

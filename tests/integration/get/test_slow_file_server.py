@@ -18,7 +18,7 @@ from swarmcache import Client
 from swarmcache.client.directories import packs, scan
 from swarmcache.client.files import exchanges
 from swarmcache.errors import ReasonCode
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.client.files import exchanges
 from swarmcache.client.files.messages import look_up_line
 from swarmcache.client.files.source import open_source
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import LocalDaemons, LocalNode
 

@@ -30,7 +30,7 @@ from swarmcache.client.files import exchanges
 from swarmcache.protocol.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Progress, Rm, Unpin
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import Asked, ScriptedDaemon, caching_in

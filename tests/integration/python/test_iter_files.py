@@ -9,7 +9,7 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

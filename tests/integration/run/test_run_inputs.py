@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.closing_report import without_report
 from tests.support.local_daemons import LocalDaemons
 from tests.support.mock_hub import MockHub, commit_of, fill_cache

@@ -8,10 +8,10 @@ import pytest
 
 from swarmcache.api import Client
 from swarmcache.commands.run.writes import Writes
+from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE
 from tests.integration.run.test_run_mount import crowd, put
 from tests.integration.run.test_run_node_cache import Job
-from tests.support.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.core.run.mounts import BUDGET
+from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE, node, run  # noqa: F401
-from tests.support.box import wait_until
 from tests.support.closing_report import without_report
 from tests.support.mock_hub import fill_cache
 

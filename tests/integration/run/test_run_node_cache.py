@@ -10,8 +10,8 @@ import pytest
 
 from swarmcache.base.procfs import processes_of
 from swarmcache.core.run.private_copies import SMALL_MAX_BYTES
+from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE, pack
-from tests.support.box import wait_until
 
 pytestmark = pytest.mark.slow
 

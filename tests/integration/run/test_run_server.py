@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.protocol.run import Join, Problem, decode_report, encode
-from tests.support.fork_server import Forked
+from testbed.fork_server import Forked
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 import pytest
 
 from swarmcache.base.job_mounts import find_record
+from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE
 from tests.integration.run.test_run_mount import put
 from tests.integration.run.test_run_node_cache import Job
-from tests.support.box import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 

@@ -20,7 +20,7 @@ import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from tests.support.box import REPOSITORY, wait_until, without_progress
+from testbed.box import REPOSITORY, wait_until, without_progress
 
 HERE = Path(__file__).resolve().parent
 PACKAGES = Path(sys.prefix, "nfs-guest")

@@ -47,7 +47,7 @@ from swarmcache.protocol.local import (
 from swarmcache.protocol.local import (
     Progress as DaemonProgress,
 )
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.no_threads import refuse_call_threads

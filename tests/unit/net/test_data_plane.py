@@ -49,7 +49,7 @@ from swarmcache.protocol.auth import (
 )
 from swarmcache.protocol.data import REQUEST_BYTES, RESPONSE_BYTES, ChunkRequest
 from swarmcache.runtime.executor import current_call
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors, opened_since
 
 KEY = Keyring([ClusterKey.from_secret(b"a secret")])

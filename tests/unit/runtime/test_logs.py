@@ -12,7 +12,7 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.runtime import logs as server_log
 from swarmcache.runtime.logs import PERIOD_S, REPEATS_MAX, ServerLog
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 
 

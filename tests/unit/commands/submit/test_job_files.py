@@ -12,7 +12,7 @@ import pytest
 
 from swarmcache.commands.submit.job_files import DryRun, rewrite
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
-from tests.support.box import wait_until
+from testbed.box import wait_until
 
 pytestmark = pytest.mark.slow
 LookInto = Callable[..., list[str]]

@@ -53,7 +53,7 @@ from swarmcache.protocol.local import (
     Working,
     encode_request,
 )
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, open_cache
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode

@@ -33,7 +33,7 @@ from swarmcache.protocol.local import (
     Get,
     Progress,
 )
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 
 GET = b'{"op": "get", "path": "L25mcy9m"}\n'

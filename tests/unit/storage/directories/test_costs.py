@@ -12,7 +12,7 @@ import pytest
 from swarmcache.base import procfs
 from swarmcache.disk import User
 from swarmcache.storage.directories.lifetime import open_paths
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.watched_disk import watched
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import ME, MIB, Tree, content, store

@@ -24,7 +24,7 @@ from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.lifetime import removal
 from swarmcache.storage.directories.scrub import scrub_stalest
 from swarmcache.storage.fs import disk_calls
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import (
     ME,

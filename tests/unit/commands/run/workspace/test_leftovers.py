@@ -19,7 +19,7 @@ from swarmcache.commands.run import reports
 from swarmcache.commands.run.workspace import leftovers
 from swarmcache.commands.run.workspace.directories import stable_directory
 from swarmcache.protocol import run as messages
-from tests.support.box import wait_until
+from testbed.box import wait_until
 from tests.support.users import ANN
 
 PREFIX = swarm_prefix(os.geteuid())

@@ -1,0 +1,1 @@
+"""The benchmarks. `benchmarks/__main__.py` lists them by name."""

@@ -1,0 +1,1 @@
+"""The charts of the manual, drawn from the JSON output of benchmarks."""

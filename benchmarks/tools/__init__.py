@@ -1,0 +1,1 @@
+"""What the benchmarks share: clusters, datasets, reports, and the rivals of swarmcache."""

@@ -1,0 +1,87 @@
+"""The test cluster (``testbed/box.py``) for benchmarks: delayed links, disks in memory."""
+
+from __future__ import annotations
+
+import filecmp
+import json
+import os
+import select
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from benchmarks.tools import delayed_link
+from benchmarks.tools.report import Skipped
+from testbed.box import Box, Cluster, Host, Process, missing, open_pidfd, wait_until
+
+ROUND_TRIP_MS = 0.5
+START_MAX_S = 30.0
+TRANSFER_MAX_S = 3600.0
+
+
+@contextmanager
+def delayed_box(
+    nodes: int,
+    rate_mbit: int,
+    round_trip_ms: float,
+    attr_timeout_s: float = 0.0,
+    server_latency_ms: float = 0.0,
+) -> Iterator[Box]:
+    """A box whose links have MTU 1500. Without delays it has no delay lines. Raises Skipped."""
+    lacks = missing() + [f"{each} is missing" for each in delayed_link.missing()]
+    if lacks:
+        raise Skipped(f"no test cluster: {'; '.join(lacks)}")
+    with (
+        tempfile.TemporaryDirectory(dir="/dev/shm", prefix="swarmcache-bench-") as memory,
+        tempfile.TemporaryDirectory(prefix="swarmcache-bench-") as disk,  # /dev/shm may be noexec
+    ):
+        program = Path(disk, "delayline")
+        source = Path(__file__).with_name("delayline.c")
+        subprocess.run(["cc", "-O2", "-o", program, source], check=True)
+        delay_line = (program, round_trip_ms) if round_trip_ms or server_latency_ms else None
+        with Box(
+            nodes,
+            rate_mbit,
+            directory=Path(memory),
+            attr_timeout_s=attr_timeout_s,
+            delay_line=delay_line,
+            server_latency_ms=server_latency_ms,
+        ) as box:
+            yield box
+
+
+def start_swarmcache(box: Box, command: Path | None = None) -> Cluster:
+    """Start the tracker and the daemons with default settings, and wait until all are connected."""
+    cluster = Cluster(box, forked=False, installed=command)
+    cluster.start()
+    for node in box.nodes:
+        wait_until(partial(_is_connected, cluster, node), START_MAX_S, f"{node.name} to connect")
+    return cluster
+
+
+def _is_connected(cluster: Cluster, node: Host) -> bool:
+    status = cluster.command(node, "status", "--json")
+    wait_for_all([status])
+    return bool(json.loads(status.stdout)["node"]["tracker_connected"])
+
+
+def wait_for_all(processes: Sequence[Process]) -> None:
+    """Return the moment the last process exits. Raises TimeoutError, ChildProcessError."""
+    deadline_s = time.monotonic() + TRANSFER_MAX_S
+    for process in processes:
+        if process.returncode is None:
+            pidfd = open_pidfd(process.pid)  # Popen.wait polls, up to 50 ms apart
+            select.select([pidfd], [], [], max(0.0, deadline_s - time.monotonic()))
+            os.close(pidfd)
+        if process.wait(0) != 0:
+            raise ChildProcessError(f"{process!r}: {process.stderr[-2000:]}")
+
+
+def check_copy(copy: Path, file: Path) -> None:
+    """Raise ChildProcessError unless ``copy`` is another file with the content of ``file``."""
+    if copy == file or not filecmp.cmp(copy, file, shallow=False):
+        raise ChildProcessError(f"{copy} is not a copy of {file}")
