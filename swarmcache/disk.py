@@ -24,7 +24,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, Manifest, SmallFile
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.errors import CacheDirUnusable, DiskFailed, NoSpace
-from swarmcache.protocol.control import DiskStatus, ReplicaPlace
+from swarmcache.protocol.control import DiskStatus, Evictions, ReplicaPlace
 from swarmcache.runtime.executor import BulkheadPool
 from swarmcache.storage import directory_catalog as catalog
 from swarmcache.storage.cache_dir import CacheDir, Removal
@@ -451,19 +451,44 @@ class Cache:
         places = sorted(
             self._placement.candidates(version), key=lambda each: each is not reserved_on
         )
+
+        def begin_on(directory: CacheDir, may_evict: bool) -> Partial:
+            return directory.begin(version, chunk_size_bytes, user, may_evict=may_evict)
+
+        begun = self._reserve(begin_on, places, [version], chunk_size_bytes, user)
+        self._note_fetching([version])
+        return begun
+
+    def _note_fetching(self, versions: Iterable[FileVersion]) -> None:
+        self._hooks.evictions.fetching((each.version_id, each.stored_bytes) for each in versions)
+
+    def _reserve(
+        self,
+        begin_on: Callable[[CacheDir, bool], Result],
+        places: Sequence[CacheDir],
+        versions: Sequence[FileVersion],
+        chunk_size_bytes: int,
+        user: str,
+    ) -> Result:
+        """Begin files on the first disk that has room, or else where the oldest copies are."""
         no_space: NoSpace | None = None
         failed: DiskFailed | None = None
         for may_evict in (False, True):
             no_space = None
+            if may_evict:
+                places = self._placement.for_eviction(places, versions, chunk_size_bytes, user)
             for directory in places:
                 try:
                     with directory.gate.visit():
-                        return directory.begin(version, chunk_size_bytes, user, may_evict=may_evict)
+                        begun = begin_on(directory, may_evict)
                 except NoSpace as error:
                     no_space = no_space or error
                 except DiskFailed as error:  # lost or not, another disk may take the file
                     self._disks.probe(directory)
                     failed = failed or error
+                else:
+                    self._placement.placed(versions)
+                    return begun
         if no_space is None and failed is not None and self._disks.in_use:
             raise failed
         raise no_space or self._disks.nothing_left()
@@ -480,8 +505,8 @@ class Cache:
     ) -> list[FileBatch]:
         """Reserve space for small files: one batch per target directory.
 
-        See ``CacheDir.begin_batch``. With several disks nothing is evicted; the caller begins such
-        files one by one instead. Raises NoSpace unless all fit, DiskFailed, LocalError.
+        See ``CacheDir.begin_batch``. A batch that does not fit on its disk is placed like one file.
+        Raises NoSpace unless all fit, DiskFailed, LocalError.
         """
         self._disks.probe_suspects()
         if not self._disks.in_use:
@@ -489,20 +514,24 @@ class Cache:
         batches: list[FileBatch] = []
         with ExitStack() as stack:
             for directory, some in self._placement.by_directory(versions).items():
-                may_evict = len(self._disks.in_use) == 1
-                try:
-                    with directory.gate.visit():
-                        batch = directory.begin_batch(
-                            some, chunk_size_bytes, user, may_evict=may_evict
-                        )
-                except DiskFailed:
-                    self._disks.probe(directory)
-                    raise
+                batch = self._begin_batch(directory, some, chunk_size_bytes, user)
                 if batch is not None:
                     stack.callback(batch.close)
                     batches.append(batch)
             stack.pop_all()
+        self._note_fetching(version for batch in batches for version in batch.versions)
         return batches
+
+    def _begin_batch(
+        self, target: CacheDir, versions: Sequence[FileVersion], chunk_size_bytes: int, user: str
+    ) -> FileBatch | None:
+        def begin_on(directory: CacheDir, may_evict: bool) -> FileBatch | None:
+            # What the target has already must not be stored on a second disk.
+            new = versions if directory is target else self.new_among(versions)
+            return directory.begin_batch(new, chunk_size_bytes, user, may_evict=may_evict)
+
+        places = sorted(self._disks.in_use, key=lambda each: each is not target)
+        return self._reserve(begin_on, places, versions, chunk_size_bytes, user)
 
     def keep_together(self, tree: bytes, path: bytes) -> None:
         """See ``Placement.keep_together``."""
@@ -598,6 +627,11 @@ class Cache:
         """
         more = self._disks.require(lambda each: each.retention.drop_unused(time.time(), now_s()))
         return any(list(more))
+
+    @property
+    def evictions(self) -> Evictions:
+        """The evictions for space since the cache was opened. Does not block."""
+        return self._hooks.evictions.totals
 
     def status(self) -> DiskStatus:
         """The space on all disks together. Raises LocalError."""

@@ -30,7 +30,7 @@ from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
 from swarmcache.errors import LocalError
 from swarmcache.net.http import serving_http
-from swarmcache.protocol.status import Cluster, Directory, Histogram, Node
+from swarmcache.protocol.status import Cluster, Directory, Evictions, Histogram, Node
 from swarmcache.runtime.logs import announce
 
 Describe = Callable[[], Iterable[Metric]]
@@ -106,6 +106,7 @@ def daemon_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("hit_bytes", "Size of the files that were already cached.", status["hit_bytes"])
     yield _by_reason("fallbacks", "Original paths that jobs got.", status["fallbacks"])
     yield _get_durations(status["get_durations"])
+    yield from _evictions("", status["evictions"])
     yield _counter(
         "peer_received_bytes", "Bytes received from peers.", sum(status["received_bytes"].values())
     )
@@ -131,9 +132,27 @@ def _get_durations(durations: Mapping[str, Histogram]) -> Metric:
     text = "Time from the request for a file or directory to the daemon's answer."
     family = HistogramMetricFamily("swarmcache_get_duration_seconds", text, labels=["outcome"])
     for outcome, each in durations.items():
-        bounds = [*map(str, each["bounds_s"]), "+Inf"]
-        family.add_metric([outcome], list(zip(bounds, each["counts"], strict=True)), each["sum_s"])
+        family.add_metric([outcome], _buckets(each), each["sum_s"])
     return family
+
+
+def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
+    bounds = [*map(str, histogram["bounds_s"]), "+Inf"]
+    return list(zip(bounds, histogram["counts"], strict=True))
+
+
+def _evictions(prefix: str, evictions: Evictions) -> Iterator[Metric]:
+    yield _counter(f"{prefix}evictions", "Copies evicted for space.", evictions["count"])
+    text = "Size of the copies evicted for space."
+    yield _counter(f"{prefix}evicted_bytes", text, evictions["evicted_bytes"])
+    text = "Bytes fetched again after their eviction."
+    yield _counter(f"{prefix}refetched_bytes", text, evictions["refetched_bytes"])
+    yield HistogramMetricFamily(
+        f"swarmcache_{prefix}eviction_age_seconds",
+        "Time from the last use of a copy to its eviction.",
+        buckets=_buckets(evictions["ages"]),
+        sum_value=evictions["ages"]["sum_s"],
+    )
 
 
 def _disks(directories: Sequence[Directory]) -> Iterator[Metric]:
@@ -183,6 +202,7 @@ def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     yield _by_reason(
         "cluster_fallbacks", "Original paths that jobs got on all nodes.", statistics["fallbacks"]
     )
+    yield from _evictions("cluster_", statistics["evictions"])
     for field, text in {
         "slots_max": "The limit on concurrent transfers with the file server.",
         "slots_used": "Slots in use.",

@@ -54,6 +54,8 @@ PROGRESS_MAX = 8
 # A read lease that has lasted this long is slow: twice what the tracker sizes a range for.
 SLOW_READ_S = 1.0
 REASON_CODES_MAX = 64  # leaves room for those of later versions
+# The upper bounds of the classes of ``Evictions.by_age``, which has one more for the rest.
+EVICTION_AGES_S = (60, 600, 3600, 3 * 3600, 12 * 3600, 86400, 7 * 86400, 30 * 86400)
 
 VersionId = Annotated[bytes, Meta(min_length=32, max_length=32)]
 # ``path_digests.path_digest``
@@ -116,6 +118,18 @@ class NodeTotals(Struct, frozen=True):
     from_peers_bytes: Count = 0
 
 
+class Evictions(Struct, frozen=True, omit_defaults=True):
+    """Copies that were evicted for space, and the bytes that were fetched again afterwards.
+
+    ``by_age`` counts the copies by the time since their last use, and may omit trailing zeros.
+    """
+
+    evicted_bytes: Count = 0
+    refetched_bytes: Count = 0
+    by_age: Annotated[tuple[Count, ...], Meta(max_length=len(EVICTION_AGES_S) + 1)] = ()
+    age_sum_s: Count = 0
+
+
 class NodeIncrease(Struct, frozen=True, omit_defaults=True):
     """The growth of further counters since the node last reported them.
 
@@ -124,6 +138,7 @@ class NodeIncrease(Struct, frozen=True, omit_defaults=True):
 
     hit_bytes: Count = 0
     fallbacks: Annotated[dict[Name, Count], Meta(max_length=REASON_CODES_MAX)] = {}
+    evictions: Evictions | msgspec.UnsetType = msgspec.UNSET
 
 
 class Holders(Struct, frozen=True):

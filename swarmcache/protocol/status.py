@@ -66,6 +66,15 @@ class Histogram(TypedDict):
     sum_s: float
 
 
+class Evictions(TypedDict):
+    """Copies that were evicted for space. ``ages``: the times since their last use."""
+
+    count: int
+    evicted_bytes: int
+    refetched_bytes: int  # fetched again after an eviction
+    ages: Histogram
+
+
 class TrackerSession(TypedDict):
     tracker: str
     tracker_connected: bool
@@ -112,6 +121,7 @@ class Node(TrackerSession):
     read_bytes: int
     hit_bytes: int
     fallbacks: dict[str, int]  # by ``errors.ReasonCode``
+    evictions: Evictions
     shortage: Shortage | None
     get_durations: dict[str, Histogram]  # by outcome
     uploaded_bytes: int
@@ -157,6 +167,7 @@ class ConnectedNode(Disk):
     node: str
     name: str
     connected_s: float
+    disks_lost: int  # its cache directories that are out of use
     replicas: int
     leases: int
     key_tags: list[str]
@@ -239,6 +250,7 @@ class Statistics(TypedDict):
     hits: int
     hit_bytes: int
     fallbacks: dict[str, int]  # by ``errors.ReasonCode``
+    evictions: Evictions
     from_peers_chunks: int
     from_peers_bytes: int
     nodes: int

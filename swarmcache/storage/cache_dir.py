@@ -52,6 +52,7 @@ from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.eviction.evictor import Evictor
 from swarmcache.storage.eviction.postponed import finish_removals
 from swarmcache.storage.eviction.retention import Retention
+from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.fs.disk_gate import DiskGate
 from swarmcache.storage.fs.user_tree import User, UserTree
@@ -598,6 +599,11 @@ class CacheDir:
         return self.account.reserved_bytes() + sum(size.size_bytes for size in sizes)
 
     # --- eviction -----------------------------------------------------------------------------
+
+    @property
+    def evictions(self) -> EvictionLog:
+        """That of the node, which all its disks share."""
+        return self.evictor.hooks.evictions
 
     def hold(self, version_id: bytes) -> None:
         """Protect a file version, cached or not, from eviction until ``release``."""

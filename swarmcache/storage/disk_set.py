@@ -81,6 +81,7 @@ class DiskSet:
     ) -> None:
         self.hooks = EvictionHooks()
         self.trees = DirectoryStore(lambda: self.in_use)
+        self._several = len(directories) + len(lost) > 1
         self._take_over(directories)
         self._use(directories)
         self.why_lost = dict(lost)
@@ -285,6 +286,8 @@ class DiskSet:
         self.all = tuple(directories)
         for directory in self.all:
             directory.evictor.hooks = self.hooks
+            if self._several:
+                directory.account.where = f"on the disk of {directory.path}"
         self.trees.holds.set_disks([each.registry for each in self.all])
         self.roots = tuple(os.fsencode(each.path) + b"/" for each in self.all)
 

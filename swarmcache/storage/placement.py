@@ -1,7 +1,8 @@
 """On which disk of a node a file is, or goes.
 
 New files go to the disk with the most free space, but the files of one source directory stay
-together while they fit, because callers rely on the shape of the tree.
+together while they fit, because callers rely on the shape of the tree. If no disk has room, they go
+to the one with the oldest victims (``disk_order.py``).
 """
 
 from __future__ import annotations
@@ -11,9 +12,11 @@ import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 
-from swarmcache.chunks import FileVersion
+from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.disk_set import DiskSet
+from swarmcache.storage.space import OVERHEAD_BYTES, Demand, inodes_needed
 
 # Source directories whose disk is remembered; more than are fetched concurrently. For the others
 # the index has the answer once they have files.
@@ -21,6 +24,9 @@ HOMES_MAX = 4096
 # File versions whose directory is remembered, which saves querying the other indexes (6 us each, in
 # a 14 us lookup). About 10 MB when full.
 FOUND_MAX = 1 << 16
+# The size of a tree that is fetched file by file is unknown. Its disk is chosen as for this part of
+# the least room that a disk can make.
+TREE_FRACTION = 1 / 16
 
 
 class Placement:
@@ -30,6 +36,7 @@ class Placement:
         self._disks = disks
         self._homes: OrderedDict[bytes, CacheDir] = OrderedDict()  # by source directory
         self._found: dict[bytes, CacheDir] = {}  # where a version was last found
+        self._of_trees: OrderedDict[bytes, None] = OrderedDict()  # paths; see ``keep_together``
         self._lock = threading.Lock()
 
     def likely(self, version_id: bytes) -> Sequence[CacheDir]:
@@ -76,6 +83,46 @@ class Placement:
             home = self._homes.get(source_directory, order[0])
         return sorted(order, key=lambda directory: directory is not home)
 
+    def for_eviction(
+        self,
+        places: Sequence[CacheDir],
+        versions: Sequence[FileVersion],
+        chunk_size_bytes: int,
+        user: str,
+    ) -> Sequence[CacheDir]:
+        """Reorder the ``candidates`` of files that fit nowhere without an eviction. Slow.
+
+        The order stays for a download that resumes, and for the files of ``keep_together``.
+        """
+        if len(places) < 2:
+            return places
+        first = versions[0]
+        with self._lock:
+            of_tree = first.path in self._of_trees
+        if of_tree or any(self._disks.ask(lambda each: each.knows(first.version_id))):
+            return places
+
+        files = [(each, ChunkLayout(each.size_bytes, chunk_size_bytes)) for each in versions]
+        inodes = inodes_needed([version.path for version in versions])
+
+        def demand_on(directory: CacheDir) -> tuple[CacheDir, Demand]:
+            size_bytes = sum(directory.partials.wanted_bytes(*file) for file in files)
+            size_bytes += (len(files) - 1) * OVERHEAD_BYTES
+            return directory, Demand(first, size_bytes, inodes, len(files), user)
+
+        demands = dict(self._disks.ask(demand_on))
+        return eviction_order(
+            {directory: demands[directory] for directory in places if directory in demands},
+            lambda directory: _has_siblings(directory, first.path),
+        )
+
+    def placed(self, versions: Sequence[FileVersion]) -> None:
+        """These files have their room, which ends ``keep_together`` for them."""
+        if self._of_trees:
+            with self._lock:
+                for version in versions:
+                    self._of_trees.pop(version.path, None)
+
     def by_directory(self, versions: Sequence[FileVersion]) -> dict[CacheDir, list[FileVersion]]:
         """Group the files by target directory."""
         if len(self._disks.in_use) == 1:
@@ -92,7 +139,7 @@ class Placement:
         """Place ``path`` on the same disk as the rest of the source directory ``tree``.
 
         That is the disk already chosen for the tree, or else the one with most of its files, for as
-        long as they fit. Raises LocalError.
+        long as they fit. That disk also evicts for them. Raises LocalError.
         """
         if len(self._disks.in_use) < 2:
             return
@@ -103,8 +150,19 @@ class Placement:
             )
             if not ranks:
                 return
-            home = self._home(tree, next(iter(ranks)))
+            best, (file_count, _) = next(iter(ranks.items()))
+            home = self._home(tree, best if file_count else self._for_new_tree(tree, list(ranks)))
         self._home(os.path.dirname(path), home, override=True)
+        with self._lock:
+            self._of_trees[path] = None
+            if len(self._of_trees) > HOMES_MAX:
+                self._of_trees.popitem(last=False)
+
+    def _for_new_tree(self, tree: bytes, places: Sequence[CacheDir]) -> CacheDir:
+        """The first of these disks that has room, or else the one with the oldest victims."""
+        smallest_bytes = min(self._disks.ask(lambda each: each.attainable_bytes()), default=0)
+        demand = Demand(FileVersion(tree, 0, 0), int(smallest_bytes * TREE_FRACTION))
+        return eviction_order(dict.fromkeys(places, demand))[0]
 
     def ranked(
         self, rank: Callable[[CacheDir], tuple[int, ...]]
@@ -125,3 +183,9 @@ class Placement:
             if len(self._homes) > HOMES_MAX:
                 self._homes.popitem(last=False)
             return home
+
+
+def _has_siblings(directory: CacheDir, path: bytes) -> bool:
+    """Whether a disk has or downloads files of the same source directory. Raises LocalError."""
+    downloading = map(os.path.dirname, directory.account.open_paths())
+    return os.path.dirname(path) in downloading or directory.index.count_beside(path) > 0

@@ -133,6 +133,7 @@ class SpaceAccount:
         self._fd = directory_fd
         self._index = index
         self.limits = limits
+        self.where = "on this node"  # for messages; it names the disk if the node has several
         # Also keeps two reservations from counting on the same free space.
         self.lock = threading.RLock()
         self.open_paths: Callable[[], list[bytes]] = list  # the sources of the open partial files
@@ -248,7 +249,7 @@ class SpaceAccount:
             limit, remedy = self._tighter(allowed, free, demand.size_bytes, removal_helps)
             raise NoSpace(
                 f"not enough free space: {shown} needs {rounded_size(demand.size_bytes)}, but"
-                f" {limit} leaves {rounded_size(max(0, min(allowed, free)))} on this node"
+                f" {limit} leaves {rounded_size(max(0, min(allowed, free)))} {self.where}"
                 f" ({self._sum_text(allowed, free)})",
                 remedy=remedy,
             )
@@ -257,7 +258,7 @@ class SpaceAccount:
             limit, remedy = self._tighter(allowed, free, demand.size_bytes, self._replicas()[0] > 0)
             raise NoSpace(
                 f"not enough free inodes: {shown} needs {-min(allowed, free)} more than"
-                f" {limit} leaves on this node",
+                f" {limit} leaves {self.where}",
                 remedy=remedy,
             )
 
@@ -354,7 +355,7 @@ class SpaceAccount:
         return NoSpace(
             f"{os.fsdecode(demand.version.path)} would put user {demand.user}"
             f" {rounded_size(over_bytes)} above cache.max_usage_per_user"
-            f" ({rounded_size(self.user_max_bytes() or 0)}) on this node"
+            f" ({rounded_size(self.user_max_bytes() or 0)}) {self.where}"
             + (f": {why}" if why else ""),
             remedy="remove copies with 'swarmcache rm', or have the limit raised",
             reason_code=ReasonCode.USER_LIMIT,

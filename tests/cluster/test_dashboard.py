@@ -13,7 +13,14 @@ import pytest
 from swarmcache.base.clock import now_s
 from swarmcache.base.version import software_version
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost, TimePassed
-from swarmcache.protocol.control import Join, NodeAddress, Register
+from swarmcache.protocol.control import (
+    Evictions,
+    Heartbeat,
+    Join,
+    NodeAddress,
+    NodeIncrease,
+    Register,
+)
 from testbed.box import wait_until
 from testbed.dashboard import busy_tracker, serving
 from tests.support.browser import Browser
@@ -89,6 +96,20 @@ async def watch(state, check):
     """Serve the dashboard of a tracker without connections while ``check`` uses the browser."""
     async with serving(state) as url:
         await asyncio.to_thread(check, url)
+
+
+async def test_the_page_shows_evictions_and_their_ages(browser):
+    state = busy_tracker(1, 0)
+    increase = NodeIncrease(evictions=Evictions(8 << 30, 3 << 30, (0, 0, 5)))
+
+    async with serving(state) as url:
+        state.handle(MessageReceived(0, Heartbeat(now_s(), increase=increase)), now_s())
+        await asyncio.to_thread(browser.open, url)
+        await asyncio.to_thread(browser.wait_for_text, "#eviction-figures", "8.0 GiB in 5 copies")
+
+        assert browser.texts("#eviction-figures b") == ["8.0 GiB", "3.0 GiB"]
+        assert browser.texts("#eviction-ages li")[2].split() == ["Up", "to", "1", "h", "5"]
+        assert browser.console() == []
 
 
 async def test_text_from_nodes_stays_text(browser):

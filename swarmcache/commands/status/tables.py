@@ -6,6 +6,7 @@ Every key is read with a default, because the daemon or the tracker may be older
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -48,7 +49,8 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         yield from limits.text("This host runs the tracker and no daemon.")
     else:
         yield from _this_node(node, limits)
-    nodes = _all_nodes(status.get("members") or [], (cluster or {}).get("nodes", []))
+    connected = (cluster or {}).get("nodes", [])
+    nodes = _all_nodes(status.get("members") or [], connected, node or {})
     if nodes or cluster is not None:
         yield from limits.text(f"Cluster: {_nodes_summary(nodes)}")
     if cluster is None:
@@ -58,6 +60,7 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         cluster = {}
     yield from _encryption(node, cluster, limits)
     yield from _fallbacks("in the cluster", cluster.get("statistics", {}), limits)
+    yield from _evictions("in the cluster", cluster.get("statistics", {}), limits)
     for each in cluster.get("turned_away", []):
         yield from limits.text(f"Rejected by the tracker: {each['reason']}", ERROR)
     names = _node_names(nodes)
@@ -89,6 +92,7 @@ def _this_node(node: Fields, limits: Limits) -> Iterator[Line]:
         elif len(directories) > 1:
             yield from limits.text(f"  {each.get('path')}: {_disk_text(each, [each])}")
     yield from _fallbacks("on this node", node, limits)
+    yield from _evictions("on this node", node, limits)
     if distrusted := ", ".join(str(peer.get("node")) for peer in peers if peer.get("distrusted")):
         text = f"Temporarily avoided after sending corrupt chunks: {distrusted}"
         yield from limits.text(text, ERROR)
@@ -135,6 +139,31 @@ def _fallbacks(where: str, counters: Fields, limits: Limits) -> Iterator[Line]:
         yield from limits.text(f"Fallbacks to the original path {where}: {reasons}", WARNING)
 
 
+def _evictions(where: str, counters: Fields, limits: Limits) -> Iterator[Line]:
+    """Nothing, if there were none."""
+    evictions = counters.get("evictions", {})
+    count = evictions.get("count", 0)
+    if not (count or evictions.get("refetched_bytes")):
+        return
+
+    evicted, refetched = _sizes(evictions, "evicted_bytes", "refetched_bytes")
+    text = f"Evicted {where}: {count} {'copy' if count == 1 else 'copies'}, {evicted}"
+    if count:
+        text += f", median age {_median_text(evictions['ages'])}"
+    yield from limits.text(f"{text}; fetched again: {refetched}")
+
+
+def _median_text(ages: Fields) -> str:
+    """The bounds of the histogram's class that has the median."""
+    bounds = [duration_text(bound_s) for bound_s in ages["bounds_s"]]
+    index = bisect_left(ages["counts"], ages["counts"][-1] / 2)
+    if index == 0:
+        return f"under {bounds[0]}"
+    if index == len(bounds):
+        return f"over {bounds[-1]}"
+    return f"{bounds[index - 1]} to {bounds[index]}"
+
+
 # --- nodes ----------------------------------------------------------------------------------------
 
 NODE_COLUMNS = (
@@ -157,20 +186,31 @@ NODE_COLUMNS = (
     Column("address", left=True, optional=True),
 )
 # The states of nodes and disks that need attention, worst first.
-PROBLEMS = {"dead": ERROR, "sick": ERROR, "suspect": WARNING, "full": WARNING}
+PROBLEMS = {"dead": ERROR, "sick": ERROR, "lost": ERROR, "suspect": WARNING, "full": WARNING}
 
 
-def _all_nodes(members: Sequence[Fields], connected: Sequence[Fields]) -> list[Fields]:
-    """Merge the gossip records with the tracker's view, and sort the nodes for display."""
+def _all_nodes(members: Sequence[Fields], connected: Sequence[Fields], own: Fields) -> list[Fields]:
+    """Merge the gossip records, the tracker's view and this node's, and sort them for display."""
     nodes = {each.get("node"): dict(each) for each in members}
     for each in connected:
         node = nodes.setdefault(each.get("node"), {"state": "connected"})
         node.update({key: value for key, value in each.items() if node.get(key) is None})
+    if own.get("address") in nodes:
+        lost = [each for each in own.get("directories", []) if each.get("lost")]
+        nodes[own["address"]]["disks_lost"] = len(lost)
     return sorted(nodes.values(), key=_node_order)
 
 
 def _problem(node: Fields) -> str:
-    return next((each for each in PROBLEMS if each in (node.get("state"), node.get("disk"))), "")
+    states = (node.get("state"), node.get("disk"), "lost" if node.get("disks_lost") else None)
+    return next((each for each in PROBLEMS if each in states), "")
+
+
+def _disk_state(node: Fields) -> str | None:
+    """Gossip calls a node's disk sick only when none is left, and otherwise describes the rest."""
+    if node.get("disks_lost") and node.get("disk") != "sick":
+        return f"{node['disks_lost']} lost"
+    return node.get("disk")
 
 
 def _node_order(node: Fields) -> tuple[int, list[str | int]]:
@@ -209,7 +249,8 @@ def _node_row(node: Fields, names: Mapping[str, str]) -> Row:
     address, age_s, connected_s = node["node"], node.get("age_s"), node.get("connected_s")
     cells = [
         names[address],
-        *map(node.get, ("state", "disk")),
+        node.get("state"),
+        _disk_state(node),
         *_sizes(node, "used_bytes", "free_bytes", "capacity_bytes"),
         node.get("version"),
         None if age_s is None else duration_text(age_s),
@@ -327,6 +368,7 @@ def statistics_lines(statistics: Fields, limits: Limits) -> Iterator[Line]:
         f" ({_count(statistics['nodes'], 'node')} connected now):"
     )
     yield from _fallbacks("in the cluster", statistics, limits)
+    yield from _evictions("in the cluster", statistics, limits)
     totals = [
         ["file requests", statistics["requests"], None],
         ["cache hits", statistics["hits"], *_sizes(statistics, "hit_bytes")],

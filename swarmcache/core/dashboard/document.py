@@ -10,6 +10,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from swarmcache.protocol.control import EVICTION_AGES_S
+
 
 class NodeCondition(StrEnum):
     """A node has the first of these that applies."""
@@ -89,6 +91,7 @@ class Period(Struct):
     steps: int
     series: dict[str, list[int]]
     fallbacks: dict[str, int]  # by reason, over all steps
+    evictions_by_age: list[int]  # over all steps; see ``Document.eviction_ages_s``
 
 
 class Document(Struct):
@@ -104,3 +107,4 @@ class Document(Struct):
     transfers: list[Transfer]
     transfer_count: int
     nodes: list[NodeRow]
+    eviction_ages_s: tuple[int, ...] = EVICTION_AGES_S

@@ -13,23 +13,32 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from swarmcache.core.dashboard.document import Period
+from swarmcache.core.eviction_figures import AGE_CLASSES
 from swarmcache.protocol.status import Statistics
 
 # The seconds per step and the steps of each ring: 5 minutes, and 1, 6 and 24 hours.
 RINGS = ((5, 60), (30, 120), (180, 120), (720, 120))
-SERIES = ("file_server_bytes", "peer_bytes", "hit_bytes", "requests", "hits", "fallbacks")
+SERIES = (
+    *("file_server_bytes", "peer_bytes", "hit_bytes", "requests", "hits", "fallbacks"),
+    *("evicted_bytes", "refetched_bytes"),
+)
 
 
 @dataclass(slots=True)
 class Step:
-    """The increase of the counters in some time. ``fallbacks``: by reason."""
+    """The increase of the counters in some time.
+
+    ``fallbacks``: by reason. ``evictions``: by the index of their age class.
+    """
 
     counters: Counter[str] = field(default_factory=Counter)
     fallbacks: Counter[str] = field(default_factory=Counter)
+    evictions: Counter[int] = field(default_factory=Counter)
 
     def add(self, other: Step) -> None:
         self.counters.update(other.counters)
         self.fallbacks.update(other.fallbacks)
+        self.evictions.update(other.evictions)
 
 
 class Ring:
@@ -53,12 +62,14 @@ class Ring:
         return total
 
     def describe(self) -> Period:
+        total = self.total()
         return Period(
             step_s=self._step_s,
             end_at_s=(self._current + 1) * self._step_s,
             steps=len(self._steps),
             series={name: [step.counters[name] for step in self._steps] for name in SERIES},
-            fallbacks=dict(self.total().fallbacks),
+            fallbacks=dict(total.fallbacks),
+            evictions_by_age=[total.evictions[index] for index in range(AGE_CLASSES)],
         )
 
 
@@ -89,6 +100,7 @@ class History:
         for shorter, longer in pairwise(ring.total() for ring in self._rings):
             assert shorter.counters <= longer.counters, "a longer ring has lost an increase"
             assert shorter.fallbacks <= longer.fallbacks, "a longer ring has lost a fallback"
+            assert shorter.evictions <= longer.evictions, "a longer ring has lost an eviction"
 
 
 def _increase(before: Statistics, after: Statistics) -> Step:
@@ -100,10 +112,17 @@ def _increase(before: Statistics, after: Statistics) -> Step:
         hits=after["hits"] - before["hits"],
         fallbacks=fallbacks.total(),
     )
+    for name in ("evicted_bytes", "refetched_bytes"):
+        counters[name] = after["evictions"][name] - before["evictions"][name]
     # By file server, because the tracker forgets idle ones and their counters.
     earlier = {server["name"]: server for server in before["file_servers"]}
     for server in after["file_servers"]:
         last = earlier.get(server["name"], {"read_bytes": 0, "ran_out": 0})
         counters["file_server_bytes"] += max(server["read_bytes"] - last["read_bytes"], 0)
         counters["expired_leases"] += max(server["ran_out"] - last["ran_out"], 0)
-    return Step(counters, fallbacks)
+    return Step(counters, fallbacks, _evictions_by_age(after) - _evictions_by_age(before))
+
+
+def _evictions_by_age(statistics: Statistics) -> Counter[int]:
+    cumulative = pairwise([0, *statistics["evictions"]["ages"]["counts"]])
+    return Counter({index: upper - lower for index, (lower, upper) in enumerate(cumulative)})

@@ -73,6 +73,7 @@ class DiskEvents:
                 self._swarms.load(event, now_s, effects)
             case ev.DiskMeasured():
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
+                self._session.evictions = event.evictions or self._session.evictions
 
     def _handle_space(
         self, event: ev.SpaceReserved | ev.ChunksRecovered, now_s: float, effects: list[NodeEffect]

@@ -19,6 +19,7 @@ from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import (
     BetweenNodes,
     DiskStatus,
+    Evictions,
     FromTracker,
     GroupOfPacks,
     Holders,
@@ -524,6 +525,7 @@ class DiskMeasured:
 
     disk: DiskStatus
     lost: int = 0  # the number of cache directories that are out of use
+    evictions: Evictions | None = None  # since the daemon started
 
 
 @dataclass(slots=True)

@@ -17,12 +17,14 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import UNSET
 
+from swarmcache.core.eviction_figures import combined
 from swarmcache.core.node.events import NodeEffect, SendToTracker, WarnHung
 from swarmcache.errors import REASON_CODES, known_reason_code
 from swarmcache.protocol.control import (
     LOADS_MAX,
     REPLICAS_MAX,
     DiskStatus,
+    Evictions,
     Heartbeat,
     HeldLease,
     HeldWrite,
@@ -81,8 +83,9 @@ class Session:
         self.hit_bytes = 0
         self.fallbacks = dict.fromkeys(REASON_CODES, 0)
         self._fallbacks_due = False
-        # The last two counters as the current tracker knows them, and as the real tracker does.
-        self._reported = self._reported_to_tracker = NodeIncrease()
+        self.evictions = Evictions()
+        # The last three counters as the current tracker knows them, and as the real tracker does.
+        self._reported = self._reported_to_tracker = NodeIncrease(evictions=self.evictions)
 
     def send(self, message: ToTracker, effects: list[NodeEffect]) -> None:
         """Send a message if the tracker is connected."""
@@ -170,7 +173,7 @@ class Session:
         """Send the heartbeat if it is due."""
         if self._heartbeat_at_s is not None and self._heartbeat_at_s <= now_s:
             heartbeat = Heartbeat(now_s, self.disk, self.totals())
-            if self._fallbacks_due or self.hit_bytes != self._reported.hit_bytes:
+            if self._has_increase():
                 heartbeat.increase = self._take_increase()
             heartbeat.progress = self._progress() or UNSET
             heartbeat.disks_lost = self.disks_lost or UNSET
@@ -240,10 +243,22 @@ class Session:
     def _unreported_fallbacks(self) -> dict[str, int]:
         return dict(Counter(self.fallbacks) - Counter(self._reported.fallbacks))
 
+    def _has_increase(self) -> bool:
+        return (
+            self._fallbacks_due
+            or self.hit_bytes != self._reported.hit_bytes
+            or self.evictions != self._reported.evictions
+        )
+
     def _take_increase(self) -> NodeIncrease:
         hit_bytes = self.hit_bytes  # read once, since other threads add to it
-        increase = NodeIncrease(hit_bytes - self._reported.hit_bytes, self._unreported_fallbacks())
-        self._reported = NodeIncrease(hit_bytes, dict(self.fallbacks))
+        reported = self._reported.evictions or Evictions()
+        increase = NodeIncrease(
+            hit_bytes - self._reported.hit_bytes,
+            self._unreported_fallbacks(),
+            UNSET if self.evictions == reported else combined(self.evictions, reported, -1),
+        )
+        self._reported = NodeIncrease(hit_bytes, dict(self.fallbacks), self.evictions)
         if not self._stood_in:
             self._reported_to_tracker = self._reported
         self._fallbacks_due = False

@@ -5,8 +5,8 @@ counted when it ends with a grant, unless its length is zero.
 
 Nodes report hits and bytes from peers as totals of their incarnation. The tracker adds the increase
 since the node's previous report. The first report of a node or incarnation, and one with a smaller
-total, only sets the baseline, so no restart counts anything twice or backwards. Fallbacks and the
-bytes of hits arrive as increases, and need no baseline.
+total, only sets the baseline, so no restart counts anything twice or backwards. Fallbacks,
+evictions and the bytes of hits arrive as increases, and need no baseline.
 
 Invariants: counters never decrease; a claim waits only while it is queued and holds no slot.
 """
@@ -18,9 +18,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, TypeVar
 
+from swarmcache.core.eviction_figures import combined, describe_evictions
 from swarmcache.core.tracker.slot_ledger import LedgerWatch
 from swarmcache.errors import REASON_CODES, known_reason_code
-from swarmcache.protocol.control import NodeIncrease, NodeTotals
+from swarmcache.protocol.control import Evictions, NodeIncrease, NodeTotals
 from swarmcache.protocol.status import ServerReport, Statistics
 
 # Baselines are kept for this many nodes, including lost ones, at 100 bytes each.
@@ -174,6 +175,7 @@ class TrackerStatistics:
         self._nodes_reported = NodeCounters()
         self._fallbacks: Counter[str] = Counter()
         self._fallbacks_reported: Counter[str] = Counter()
+        self._evictions = self._evictions_reported = Evictions()
         self._files_by_holders: Counter[int] = Counter()
         self._replicas = 0
 
@@ -220,6 +222,8 @@ class TrackerStatistics:
         self._nodes.hit_bytes += increase.hit_bytes
         for code, count in increase.fallbacks.items():
             self._fallbacks[known_reason_code(code)] += count
+        if increase.evictions:
+            self._evictions = combined(self._evictions, increase.evictions)
         self.schedule_report()
 
     def holders_changed(self, before: int, after: int, files: int = 1) -> None:
@@ -247,8 +251,10 @@ class TrackerStatistics:
         servers = {name: server.take_increase() for name, server in self._servers.items()}
         fallbacks = self._fallbacks - self._fallbacks_reported
         self._fallbacks_reported = self._fallbacks.copy()
+        evictions = combined(self._evictions, self._evictions_reported, -1)
+        self._evictions_reported = self._evictions
         period_s = self.now_s - self._reported_s
-        report = self._describe(period_s, node_count, increase, fallbacks, servers)
+        report = self._describe(period_s, node_count, increase, fallbacks, evictions, servers)
         self._reported_s = self.now_s
         return report
 
@@ -256,7 +262,9 @@ class TrackerStatistics:
         """The totals of this tracker process."""
         servers = {name: server.counters for name, server in self._servers.items()}
         period_s = self.now_s - self._started_s
-        return self._describe(period_s, node_count, self._nodes, self._fallbacks, servers)
+        return self._describe(
+            period_s, node_count, self._nodes, self._fallbacks, self._evictions, servers
+        )
 
     def _describe(
         self,
@@ -264,6 +272,7 @@ class TrackerStatistics:
         node_count: int,
         nodes: NodeCounters,
         fallbacks: Counter[str],
+        evictions: Evictions,
         servers: Mapping[str, ServerCounters],
     ) -> Statistics:
         files = self._files_by_holders.total()
@@ -273,6 +282,7 @@ class TrackerStatistics:
             "hits": nodes.hits,
             "hit_bytes": nodes.hit_bytes,
             "fallbacks": {code: fallbacks[code] for code in REASON_CODES},
+            "evictions": describe_evictions(evictions),
             "from_peers_chunks": nodes.from_peers_chunks,
             "from_peers_bytes": nodes.from_peers_bytes,
             "nodes": node_count,
@@ -325,6 +335,11 @@ def statistics_line(report: Statistics) -> str:
     ]
     if fallbacks := [f"{count} {code}" for code, count in report["fallbacks"].items() if count]:
         parts.append(f"fallbacks: {', '.join(fallbacks)}")
+    if (evictions := report["evictions"])["count"] or evictions["refetched_bytes"]:
+        parts.append(
+            f"{evictions['count']} evictions with {evictions['evicted_bytes']} bytes,"
+            f" {evictions['refetched_bytes']} bytes fetched again"
+        )
     parts += [_server_text(server) for server in report["file_servers"] if _active(server)]
     return f"in {report['period_s']:.0f} s: {'; '.join(parts)}"
 

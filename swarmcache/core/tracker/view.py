@@ -60,6 +60,7 @@ class TrackerView:
             "free_bytes": node.disk.free_bytes,
             "used_bytes": node.disk.used_bytes,
             "file_count": node.disk.file_count,
+            "disks_lost": node.disks_lost,
             "replicas": self.replicas.count(node.address.node),
             "leases": len(node.leases),
             "key_tags": node.key_tags,

@@ -9,6 +9,7 @@ import msgspec
 from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
+from swarmcache.core.eviction_figures import describe_evictions
 from swarmcache.core.groups import Group
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.queries.members import member_fields
@@ -111,6 +112,7 @@ class StatusHandler:
             "uploaded_bytes": context.traffic.uploaded_bytes,
             "hit_bytes": context.state.session.hit_bytes,
             "fallbacks": context.state.session.fallbacks.copy(),
+            "evictions": describe_evictions(context.cache.evictions),
             "shortage": self._shortage,
             "get_durations": context.outcomes.durations(),
             "uploads": self._chunk_server.uploads,

@@ -125,7 +125,7 @@ class Maintenance:
             if (directories := await self._attempt(self._cache.directories, failure)) is not None:
                 self.directories = directories
                 lost = sum(bool(each.lost) for each in directories)
-                self._submit(DiskMeasured(together(directories), lost))
+                self._submit(DiskMeasured(together(directories), lost, self._cache.evictions))
             await asyncio.sleep(DISK_STATUS_S)
 
     async def _keep_limits(self) -> None:

@@ -15,6 +15,12 @@ export function unitOf(bytes) {
   return [1024 ** power, UNITS[power]];
 }
 
+// The axis of a chart whose bars are the bytes of `step_s` seconds.
+export const rateAxis = (step_s) => (largest) => {
+  const [unit, name] = unitOf(largest / step_s);
+  return { unit: unit * step_s, suffix: ` ${name}/s`, tickMin: 0.1 };
+};
+
 export function size(bytes) {
   const [unit, name] = unitOf(bytes);
   const value = bytes / unit;

@@ -1,8 +1,9 @@
-// The parts of the page that cover a period: the summary, the traffic chart and the fallbacks.
+// The parts of the page that cover a period: the summary, the traffic, fallbacks and evictions.
 
 import { Chart } from "./chart.js";
 import { byId, choice, empty, html, meter, onChoice, render } from "./dom.js";
-import { counted, duration, number, percent, size, sum, unitOf } from "./format.js";
+import { showEvictions } from "./evictions.js";
+import { counted, duration, number, percent, rateAxis, size, sum } from "./format.js";
 
 const SOURCES = [
   { key: "file_server_bytes", kind: "server", label: "File servers" },
@@ -54,6 +55,7 @@ export function showTraffic(latest) {
   showSummary(period);
   showSources(period);
   showFallbacks(period);
+  showEvictions(period, data);
 }
 
 function showSummary(period) {
@@ -89,10 +91,7 @@ function showSources(period) {
     started_at_s: data.started_at_s,
     series: SOURCES.filter(({ key }) => !hiddenSources.has(key))
       .map((source) => ({ ...source, values: period.series[source.key] })),
-    axis(largest) {
-      const [unit, name] = unitOf(largest / period.step_s);
-      return { unit: unit * period.step_s, suffix: ` ${name}/s`, tickMin: 0.1 };
-    },
+    axis: rateAxis(period.step_s),
     describe: size,
     emptyText: hiddenSources.size ? "No traffic from these sources" : "No traffic in this period",
   });

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.disk_order import Forecaster
 from swarmcache.storage.downloads.partial_files import PartialFiles
+from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.fs.disk_gate import DiskGate
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
@@ -31,6 +33,12 @@ class Disk(Protocol):
 
     @property
     def downloads(self) -> Reserver: ...
+
+    @property
+    def evictor(self) -> Forecaster: ...
+
+    @property
+    def evictions(self) -> EvictionLog: ...
 
     def attainable_bytes(self, user: str = "") -> int:
         """The space available after evicting all that may be evicted."""

@@ -25,12 +25,14 @@ from weakref import WeakKeyDictionary
 
 from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.storage.directories.building.admission import Allowance
+from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.disk import Disk
+from swarmcache.storage.directories.ghost_keys import extraction_key
 from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
+from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.fs.user_tree import User
 
 EXTRACTIONS_ROOT = b"/.swarmcache-private"
@@ -78,7 +80,11 @@ class Extractions:
         blank = Record(user, root, Scope.EXTRACTION, source=source, archive=name)
         refusal: NoSpace | None = None
         for may_evict in (False, True):
-            for directory in self._store.places(blank):
+            places = self._store.places(blank)
+            if may_evict:
+                demand = demand_for(blank, size_bytes, inodes)
+                places = eviction_order(dict.fromkeys(places, demand))
+            for directory in places:
                 cached = directory.registry.acquire(copy(blank))
                 try:
                     with ExitStack() as stack, directory.gate.visit():
@@ -172,6 +178,7 @@ class ExtractionBuild:
                 record.marks, record.complete, record.used_s = marks, True, time.time()
             # The time of use tells a restarted daemon that a job may have the path.
             disk.save(self._cached)
+        self._directory.evictions.fetching([(extraction_key(record), size_bytes)])
         self._end()
         return self.path
 

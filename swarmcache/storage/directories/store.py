@@ -13,10 +13,11 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import copy
 
+from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
-from swarmcache.errors import DiskFailed, LocalError, NoSpace, SourceChanged
+from swarmcache.errors import DiskFailed, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
@@ -31,6 +32,7 @@ from swarmcache.storage.directories.records.record import (
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
+from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.fs.user_tree import User
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
@@ -255,9 +257,13 @@ class DirectoryStore:
         return build
 
     def _admit(self, builds: list[Build], user: User) -> Build:
-        """Choose a disk: first one with free room, then one with enough after eviction."""
-        refusal: LocalError | None = None
+        """Choose a disk: first one with free room, then the one with the oldest victims."""
+        refusal: NoSpace | None = None
         for room in Room:
+            if room is Room.EVICTED:
+                by_disk = {build.directory: build for build in builds}
+                demands = {directory: build.demand for directory, build in by_disk.items()}
+                builds = [by_disk[directory] for directory in eviction_order(demands)]
             if room is Room.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
                 break
             for build in builds:
@@ -268,7 +274,14 @@ class DirectoryStore:
                 except NoSpace as error:
                     refusal = error
         assert refusal is not None, "no disk was tried"
-        raise refusal
+        if len(self._directories()) < 2:
+            raise refusal
+        small = rounded_size(builds[0].own_bytes)
+        raise NoSpace(
+            f"{refusal.problem}; a directory's small files, here {small}, must fit on one disk",
+            remedy=refusal.remedy,
+            reason_code=refusal.reason_code,
+        ) from refusal
 
     def _fits_on_all_disks(self, build: Build, user: User) -> bool:
         directories = self._directories()

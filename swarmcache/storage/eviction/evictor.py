@@ -29,9 +29,11 @@ from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
+from swarmcache.storage.directories.ghost_keys import ghost_keys
 from swarmcache.storage.directories.records.record import copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.victims import CountElsewhere, Kept, Search, in_slices
+from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
@@ -57,15 +59,20 @@ class EvictionHooks:
     # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
     # until it ends, and what earlier jobs have left may go at once.
     job_start_s: float | None = None
+    evictions: EvictionLog = field(default_factory=EvictionLog)
 
 
 @dataclass(frozen=True, slots=True)
 class _Goal:
-    """What an eviction is for. ``limited``: the user whose charge must fall, if not the usage."""
+    """What an eviction is for. ``limited``: the user whose charge must fall, if not the usage.
+
+    ``for_space``: the disk is short of room, so the victims count in the ``EvictionLog``.
+    """
 
     measure: Measure = Measure.DISK_BYTES
     demand: Demand | None = None
     limited: str = ""
+    for_space: bool = False
 
 
 class Evictor:
@@ -87,6 +94,10 @@ class Evictor:
         self.hooks = EvictionHooks()
         self._pass_lock = threading.Lock()
         links.newest_evictable_s = self.newest_s
+        links.on_outdated = self._note_outdated
+
+    def _note_outdated(self, version_id: bytes) -> None:
+        self.hooks.evictions.outdated(version_id)
 
     def newest_s(self) -> float:
         """Copies that were used after this time are young."""
@@ -180,6 +191,37 @@ class Evictor:
         _, replicas_bytes, _, _ = self._index.kept(self.newest_s())
         return replicas_bytes + directories_bytes
 
+    def oldest_replicas(self) -> list[tuple[float, bytes]]:
+        """The last uses and version ids of the first candidates. Raises LocalError."""
+        page = next(self._index.eviction_pages(self.newest_s()), [])
+        return [(used_s, version_id) for used_s, version_id, _ in page]
+
+    def ask_elsewhere(self, version_ids: Sequence[bytes]) -> None:
+        """Find out which of these replicas other nodes have, for the searches that follow."""
+        if self.hooks.count_elsewhere is not None:
+            self.hooks.count_elsewhere(version_ids)
+
+    def victims_for(self, demand: Demand) -> list[Candidate]:
+        """The copies that would be evicted for ``demand``, without those of the last resort.
+
+        Evicts nothing. Slow. Raises NoSpace if they are not enough, LocalError.
+        """
+        account, victims = self._account, []
+        self._registry.charges.settle()
+        over_bytes = max(0, account.over_user_limit(demand))
+        if over_bytes:
+            victims += self._search(None, Measure.CHARGED_BYTES).for_limit(over_bytes, demand.user)
+
+        missing_bytes, bytes_measure = account.missing_bytes(demand)
+        shortfalls = [(missing_bytes - over_bytes, bytes_measure), account.missing_files(demand)]
+        for shortfall, measure in shortfalls:
+            in_packs = sum(measure.of(size) for _, size in self._registry.packs.spare.sizes())
+            missing = shortfall - in_packs - self._registry.trash.amount(measure, "")
+            if missing > 0:
+                goal = _Goal(measure, demand)
+                victims += self._choose(self._search(None, measure), missing, goal, ())
+        return victims
+
     def make_room(
         self,
         wanted: int,
@@ -195,7 +237,9 @@ class Evictor:
         the share go next. Slow. Raises NoSpace, which says what protects the rest, or LocalError
         if the disk fails.
         """
-        goal = _Goal(measure, demand)
+        goal = _Goal(measure, demand, for_space=True)
+        for version_id in outdated:
+            self._note_outdated(version_id)
         with self._pass_lock:
             packs, in_packs = [], 0
             for version_id, stored_bytes in self._registry.packs.spare.sizes():
@@ -292,7 +336,14 @@ class Evictor:
         rest -= self._registry.trash.amount(goal.measure, goal.limited)
         if going and rest > 0:
             self._choose(self._search(None, goal.measure), rest, goal, going)
-        return _amount(self._take_from(goal.limited, list(going), math.inf), goal)
+        taken = self._take_from(goal.limited, list(going), math.inf)
+        self._log_replicas(taken, goal)
+        return _amount(taken, goal)
+
+    def _log_replicas(self, evicted: Iterable[Replica], goal: _Goal, used_s: float = 0.0) -> None:
+        """``used_s``: the last use of the directory that held them."""
+        for replica in evicted if goal.for_space else ():
+            self.hooks.evictions.replica_evicted(replica, max(replica.last_used_s, used_s))
 
     def drop_unused(self, since_s: float, now_s: float, files_max: int) -> tuple[int, int]:
         """Remove replicas last used by ``since_s``, regardless of free space.
@@ -372,11 +423,16 @@ class Evictor:
             from_user = user if own_only else ""
             taken.extend(self._take_from(from_user, version_ids, max(newest_s, used_s)))
 
+        cached = self._registry.get(directory_id)
         freed = self.directories.evict(directory_id, newest_s, take_large, even_pinned=even_pinned)
-        if freed is None:
+        if cached is None or freed is None:
             return 0
         if not goal.limited:  # a link frees no space
             taken = [each for each in taken if self._index.find(each.version_id) is None]
+        record = cached.record
+        if goal.for_space and record.used_s and not record.superseded:  # a job could have used it
+            self.hooks.evictions.evicted(ghost_keys(record), freed.size_bytes, record.used_s)
+            self._log_replicas(taken, goal, record.used_s)
         return goal.measure.of(freed.size_bytes, copies_for(freed.inodes)) + _amount(taken, goal)
 
     def _make_room(self, wanted: int, goal: _Goal) -> None:
@@ -396,7 +452,9 @@ class Evictor:
                 for directory_id in cached_dirs:
                     freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
                 replicas = [each for each in ids if each not in cached_dirs]
-                freed += _amount(self._take_from(goal.limited, replicas, newest_s), goal)
+                taken = self._take_from(goal.limited, replicas, newest_s)
+                self._log_replicas(taken, goal)
+                freed += _amount(taken, goal)
             wanted -= freed
             # Only for debugging: a full cache does it for every new file.
             log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)

@@ -36,6 +36,7 @@ class UserLinks:
         self._objects = store.objects
         self._scratch_fd = store.partials.fd  # on the same file system, and private to the daemon
         self.newest_evictable_s: Callable[[], float] = time.time  # ``Evictor`` sets it
+        self.on_outdated: Callable[[bytes], None] = lambda version_id: None
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
         # See ``single_files.make_way``.
         self.displace: Callable[[User, Replica, Seen | None], list[int]] = lambda *_: []
@@ -151,6 +152,7 @@ class UserLinks:
         self._objects.set_read(replica.version_id, old_s)
         self._store.uses.forget(replica.version_id)
         self._index.retire(replica.version_id, last_user, old_s)
+        self.on_outdated(replica.version_id)
 
     def _link_one(self, replica: Replica, user: User, seen: Seen | None) -> str:
         path = self._tree.path(user, replica.path)

@@ -251,6 +251,11 @@ def test_a_lost_disk_affects_only_its_own_files(
         lost, rest = sorted(node.status()["node"]["directories"], key=lambda each: not each["lost"])
         assert (lost["path"], rest["path"]) == tuple(map(str, here.roots))
         assert rest["disk"]["file_count"] == 6
+        if lose is LoopDisk.unmount:  # once is enough, since it takes a heartbeat
+            node.wait_for(
+                lambda status: any(each["disks_lost"] for each in status["cluster"]["nodes"]),
+                "the tracker to list the lost disk",
+            )
         if lose is LoopDisk.unmount:
             assert list(here.disks[0].path.iterdir()) == [], "written below the mount point"
         node.stop()

@@ -18,6 +18,7 @@ from swarmcache.base.units import HostPort
 from swarmcache.commands.app import run
 from swarmcache.errors import REASON_CODES, LocalError
 from swarmcache.net.metrics import CACHE_S, serving_metrics
+from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons, Server
 from tests.support.reference import DOCS
 
@@ -96,6 +97,29 @@ def test_tracker_and_daemons_export_their_counters(local: LocalDaemons, tmp_path
     documented = set(re.findall(r"`(swarmcache_\w+)`", (DOCS / "reference/metrics.md").read_text()))
     exported = {name for server in (a, tracker) for name in family_names(server)}
     assert documented == {name for name in exported if name.startswith("swarmcache_")}
+
+
+@pytest.mark.slow
+def test_evictions_reach_the_status_and_the_metrics_of_node_and_tracker(local, tmp_path):
+    sources = [tmp_path / f"{SECRET_NAME}-{number}" for number in range(2)]
+    for source in sources:
+        source.write_bytes(b"x" * 2_000_000)
+    tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
+    room_for_one = "[cache]\nmax_usage = '11MiB'\nmin_age = '0s'\n"
+    node = local.start_daemon("a", f"[daemon]\nmetrics = '127.0.0.1:0'\n{room_for_one}")
+
+    for source in (*sources, sources[0]):
+        node.get(source)
+
+    own = node.status()["node"]["evictions"]
+    assert (own["count"], own["refetched_bytes"]) == (2, 2_000_000)
+    wait_until(lambda: node.status()["cluster"]["statistics"]["evictions"] == own, 60, "heartbeat")
+    for server, prefix in ((node, "swarmcache"), (tracker, "swarmcache_cluster")):
+        samples = figures(server)
+        assert samples[f"{prefix}_evictions_total"] == 2
+        assert samples[f"{prefix}_evicted_bytes_total"] == own["evicted_bytes"] >= 4_000_000
+        assert samples[f"{prefix}_refetched_bytes_total"] == 2_000_000
+        assert samples[f"{prefix}_eviction_age_seconds_bucket 600.0"] == 2
 
 
 def test_the_manual_has_the_scrape_configuration_and_all_reasons_and_alerts(capsys) -> None:

@@ -78,6 +78,8 @@ def values(kind: inspect.Type) -> st.SearchStrategy[Any]:
             return st.one_of([values(each) for each in kind.types])
         case inspect.ListType():
             return st.lists(values(kind.item_type), max_size=4)
+        case inspect.VarTupleType():
+            return st.lists(values(kind.item_type), max_size=4).map(tuple)
         case inspect.DictType():
             any_value = isinstance(kind.value_type, inspect.AnyType)
             value = plain if any_value else values(kind.value_type)

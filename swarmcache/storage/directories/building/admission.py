@@ -10,6 +10,13 @@ from swarmcache.storage.directories.records.record import Record, copies_for
 from swarmcache.storage.space import OVERHEAD_BYTES, Demand
 
 
+def demand_for(record: Record, size_bytes: int, inodes: int) -> Demand:
+    """The room that these bytes and inodes of a copy need."""
+    copies = copies_for(inodes)
+    total_bytes = size_bytes + copies * OVERHEAD_BYTES
+    return Demand(FileVersion(record.root, 0, 0), total_bytes, inodes, copies, record.user.name)
+
+
 class Allowance:
     """A reservation that shrinks. Thread-safe."""
 
@@ -23,10 +30,7 @@ class Allowance:
         may_evict: bool,
     ) -> None:
         """Raises NoSpace, having evicted nothing if eviction cannot make enough room."""
-        copies = copies_for(inodes)
-        total_bytes = size_bytes + copies * OVERHEAD_BYTES
-        version = FileVersion(record.root, 0, 0)
-        demand = Demand(version, total_bytes, inodes, copies, record.user.name)
+        demand = demand_for(record, size_bytes, inodes)
         self._partials = directory.partials
         self._reservation = directory.downloads.reserve(
             demand, {b"": size_bytes}, may_evict=may_evict

@@ -29,7 +29,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
-from swarmcache.storage.directories.building.admission import Allowance
+from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
@@ -49,7 +49,7 @@ from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.disk_calls import clone
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.space import INODES_PER_COPY
+from swarmcache.storage.space import INODES_PER_COPY, Demand
 
 
 @dataclass(frozen=True)
@@ -143,6 +143,13 @@ class Build:
         """The room that the rest needs, if the copies that it shares files with stay."""
         return self._needed(self._common.total).size_bytes
 
+    @property
+    def demand(self) -> Demand:
+        """The room that all of it needs, on the same condition."""
+        own = self._needed(self._common.total)
+        inodes = own.inodes + INODES_PER_COPY * len(self._plan.downloads)
+        return demand_for(self._record, own.size_bytes + self.download_bytes, inodes)
+
     def _needed(self, shared: Size) -> Size:
         """What is missing on the disk or what the charges grow by, whichever is more."""
         plan, record = self._plan, self._record
@@ -218,6 +225,8 @@ class Build:
             self._own.inodes - plan.missing_inodes.total(),
         )
         self._others_held.close()
+        packs = [(record.packs[i], record.pack_sizes.get(i, 0)) for i in self.segments]
+        self.directory.evictions.fetching(packs)
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)

@@ -11,6 +11,8 @@ from rich.cells import cell_len
 
 from swarmcache.commands.status.tables import Limits, status_lines
 from swarmcache.commands.terminal.layout import Column, Row, table
+from swarmcache.core.eviction_figures import describe_evictions
+from swarmcache.protocol.control import Evictions
 
 LUSTRE = "10.141.0.11@o2ib,10.141.0.12@o2ib:10.141.0.13@o2ib:/scratch"
 SHARD = "/lustre/projects/speech-2024/corpora/librispeech/features/logmel-80/train-960/shard-0.hdf"
@@ -209,3 +211,34 @@ def test_no_line_of_a_table_is_too_wide(rows: list[tuple[str, str]], width: int)
 
     assert max(cell_len(line.text) for line in lines) <= width
     assert sum("1.0 GiB" in line.text for line in lines) == len(rows)
+
+
+def test_a_node_that_has_lost_one_of_its_disks_is_not_ok() -> None:
+    members = [member(name) for name in ("fine", "other", "own")]
+    directories = [{"path": "/a", "lost": ""}, {"path": "/b", "lost": "it is not mounted"}]
+    status = {
+        "node": {"address": members[2]["node"], "directories": directories},
+        "members": members,
+        "cluster": {"nodes": [{"node": members[1]["node"], "disks_lost": 2}]},
+    }
+
+    lines = [" ".join(line.text.split()) for line in status_lines(status, Limits(200))]
+
+    assert "lost: /b: it is not mounted" in lines
+    rows = [line.partition(" 5.0 GiB")[0] for line in lines[-3:]]
+    assert rows == ["other alive 2 lost", "own alive 1 lost", "fine alive ok"]
+
+
+def test_evictions_are_shown_with_their_median_age() -> None:
+    own, everywhere = Evictions(GIB, 0, (1,)), Evictions(8 * GIB, 3 * GIB, (1, 0, 0, 3, 1))
+    status = {
+        "node": {"evictions": describe_evictions(own)},
+        "cluster": {"statistics": {"evictions": describe_evictions(everywhere)}},
+    }
+
+    lines = [line.text for line in status_lines(status, Limits(200))]
+
+    assert [line for line in lines if line.startswith("Evicted")] == [
+        "Evicted on this node: 1 copy, 1.0 GiB, median age under 60s; fetched again: 0 B",
+        "Evicted in the cluster: 5 copies, 8.0 GiB, median age 60m to 3h; fetched again: 3.0 GiB",
+    ]

@@ -4,17 +4,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.core.dashboard.history import RINGS, History
+from swarmcache.core.eviction_figures import describe_evictions
+from swarmcache.protocol.control import Evictions
 
 START_S = 1_800_000_000.0
 
 
-def totals(peer_bytes=0, fallbacks=None, **read_bytes):
+def totals(peer_bytes=0, fallbacks=None, evictions=None, **read_bytes):
     return {
         "from_peers_bytes": peer_bytes,
         "hit_bytes": 0,
         "requests": 0,
         "hits": 0,
         "fallbacks": fallbacks or {},
+        "evictions": describe_evictions(evictions or Evictions()),
         "file_servers": [
             {"name": name, "read_bytes": size_bytes, "ran_out": 0}
             for name, size_bytes in read_bytes.items()
@@ -43,6 +46,17 @@ def test_each_step_holds_the_increase_that_was_recorded_during_it(samples):
             sum(increase for at_s, increase in recorded if start_s <= at_s < start_s + step_s)
             for start_s in starts_s
         ]
+
+
+def test_a_period_has_only_its_own_evictions():
+    history = History(totals(), START_S)
+    history.record(totals(evictions=Evictions(100, 0, (1, 1))), START_S + 1)
+    history.record(totals(evictions=Evictions(500, 70, (1, 2, 3))), START_S + 1000)
+
+    history.check()
+    minutes, hour, *_ = history.describe()
+    assert (minutes.evictions_by_age[:4], hour.evictions_by_age[:4]) == ([0, 1, 3, 0], [1, 2, 3, 0])
+    assert [sum(minutes.series[key]) for key in ("evicted_bytes", "refetched_bytes")] == [400, 70]
 
 
 def test_a_forgotten_file_server_takes_no_bytes_back():

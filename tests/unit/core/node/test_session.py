@@ -6,6 +6,7 @@ import pytest
 
 from swarmcache.core.node.events import (
     AnnounceReplicas,
+    DiskMeasured,
     FallbacksCounted,
     KeysChanged,
     SendToTracker,
@@ -14,6 +15,8 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.protocol.control import (
     LOADS_MAX,
+    DiskStatus,
+    Evictions,
     Heartbeat,
     Join,
     NodeIncrease,
@@ -107,6 +110,19 @@ def test_fallbacks_are_reported_once_within_a_second_and_later_heartbeats_do_not
     assert increases(bench, 1.0) == [NodeIncrease(500, {"timeout": 3, "other": 4})]
     later = sent(Heartbeat, bench.wait_until(bench.now_s + 30.0))
     assert [b"increase" in encode(beat) for beat in later] == [False] * 3
+
+
+def test_each_eviction_is_reported_once() -> None:
+    bench = Bench()
+    first = Evictions(100, 0, (1,), 30)
+    bench.apply(DiskMeasured(DiskStatus(), 0, first))
+    assert increases(bench, 30.0) == [NodeIncrease(evictions=first)]
+
+    bench.apply(DiskMeasured(DiskStatus(), 0, Evictions(300, 50, (1, 1), 130)))
+    assert increases(bench, 30.0) == [NodeIncrease(evictions=Evictions(200, 50, (0, 1), 100))]
+
+    bench.apply(FallbacksCounted({"timeout": 1}))
+    assert increases(bench, 30.0) == [NodeIncrease(0, {"timeout": 1})]
 
 
 def test_the_tracker_learns_of_the_fallbacks_during_its_absence() -> None:

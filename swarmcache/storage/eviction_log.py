@@ -1,0 +1,56 @@
+"""Counts a node's evictions for space, and the fetches that they cause, on all of its disks.
+
+Files are recognised by their version id, the small files of a directory or list by the ids of their
+packs, and an extraction by its user and the version of its archive. So a source that has changed
+since its eviction is not fetched *again*.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable
+
+from swarmcache.core.directories.snapshot import is_synthetic
+from swarmcache.core.eviction_figures import EvictionCounter, GhostList
+from swarmcache.protocol.control import Evictions
+from swarmcache.storage.index.rows import Replica
+
+# For 32,768 versions. They are among the first victims, so few wait at any time.
+OUTDATED_SETS = 1 << 12
+
+
+class EvictionLog:
+    """Thread-safe. No call blocks."""
+
+    def __init__(self) -> None:
+        self._counter = EvictionCounter()
+        self._outdated = GhostList(OUTDATED_SETS)
+        self._lock = threading.Lock()
+
+    @property
+    def totals(self) -> Evictions:
+        return self._counter.totals
+
+    def outdated(self, version_id: bytes) -> None:
+        """The source of a replica has changed, so no larger disk would make it useful."""
+        with self._lock:
+            self._outdated.add(version_id)
+
+    def replica_evicted(self, replica: Replica, used_s: float) -> None:
+        """Ignores snapshots and packs, and outdated versions."""
+        with self._lock:
+            outdated = self._outdated.take(replica.version_id)
+        if not (outdated or is_synthetic(replica.path)):
+            self.evicted([replica.version_id], replica.stored_bytes, used_s)
+
+    def evicted(self, keys: Iterable[bytes], size_bytes: int, used_s: float) -> None:
+        """Count one copy, which was last used at ``used_s``."""
+        with self._lock:
+            self._counter.evicted(keys, size_bytes, time.time() - used_s)
+
+    def fetching(self, sizes: Iterable[tuple[bytes, int]]) -> None:
+        """These files, packs or extractions are being fetched: keys and bytes."""
+        with self._lock:
+            for key, size_bytes in sizes:
+                self._counter.fetched(key, size_bytes)
