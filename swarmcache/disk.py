@@ -616,6 +616,10 @@ class Cache:
         self._disks.for_each(lambda each: each.retention.check_clock(time.time(), now_s()))
         self._disks.for_each(lambda each: each.flush())
 
+    def close_unused_files(self) -> None:
+        """Close the replicas that are kept open for peers, unless they are being sent."""
+        self._disks.for_each(lambda each: each.store.sources.uncache_unused())
+
     def keep_limits(self) -> None:
         """Evict until each disk is within its limits; see ``CacheDir.keep_limits``."""
         self._disks.for_each(lambda each: each.keep_limits())

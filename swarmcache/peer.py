@@ -153,8 +153,7 @@ class Daemon:
     @property
     def transferred_bytes(self) -> int:
         """All that it has read, received and sent."""
-        traffic = self._traffic
-        return traffic.read_bytes + traffic.received_bytes.total() + traffic.uploaded_bytes
+        return self._traffic.total_bytes
 
     def free_memory(self) -> None:
         """Give back what it keeps only to speed up further transfers."""

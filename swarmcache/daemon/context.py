@@ -76,6 +76,10 @@ class Traffic:
     read_bytes: int = 0  # from file servers
     uploaded_bytes: int = 0
 
+    @property
+    def total_bytes(self) -> int:
+        return self.read_bytes + self.received_bytes.total() + self.uploaded_bytes
+
 
 @dataclass(slots=True)
 class Context:

@@ -1,7 +1,7 @@
 """Thread pools for calls that may hang. ``core/bulkheads.py`` decides which call runs when.
 
-Threads start on demand, and some are kept idle for reuse. They are daemon threads, so a hung call
-does not keep the process from exiting.
+Threads start on demand, and end soon after their work, except one of each pool. They are daemon
+threads, so a hung call does not keep the process from exiting.
 
 A hung call can be abandoned: its caller gets an error and a new thread replaces its thread, which
 exits when the call returns.
@@ -14,8 +14,9 @@ import logging
 import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import Executor, Future, InvalidStateError
+from contextlib import suppress
 from dataclasses import dataclass
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from swarmcache.core.bulkheads import Bulkheads
@@ -30,6 +31,8 @@ CLOSE_S = 2.0
 # How long ``ThreadPool.shutdown`` waits: longer than any call that is not hung. Calls still running
 # then end with the process.
 SHUTDOWN_S = 10.0
+# How long an idle thread waits for a call. Starting another takes a ten-thousandth of that.
+IDLE_S = 1.0
 
 
 @dataclass(slots=True, eq=False)
@@ -67,6 +70,9 @@ class Call:
         return True
 
 
+Inbox = SimpleQueue[Call | None]  # of one thread; None ends it
+
+
 class _Current(threading.local):
     call: Call | None = None
 
@@ -83,7 +89,8 @@ class BulkheadPool:
     """A thread pool with a bulkhead per owner. Thread-safe.
 
     At most ``owner_max`` calls of one owner run concurrently, and ``place_max`` of them at one
-    place. At most ``idle_max`` idle threads are kept.
+    place. At most ``idle_max`` threads are idle. They end after ``IDLE_S``, but the last one stays,
+    so that the pool still works when the process can start no more threads.
     """
 
     def __init__(self, name: str, owner_max: int, place_max: int, idle_max: int = 16) -> None:
@@ -91,8 +98,7 @@ class BulkheadPool:
         self._idle_max = idle_max
         self._bulkheads: Bulkheads[Call] = Bulkheads(owner_max, place_max)
         self._changed = threading.Condition()
-        self._idle = 0
-        self._next: SimpleQueue[Call | None] = SimpleQueue()
+        self._idle: list[Inbox] = []  # a stack, so that surplus threads get no calls and end
         self._closed = False
 
     def submit(
@@ -140,9 +146,8 @@ class BulkheadPool:
         with self._changed:
             self._closed = True
             dropped = self._bulkheads.drop_waiting()
-            for _ in range(self._idle):
-                self._next.put(None)
-            self._idle = 0
+            while self._idle:
+                self._idle.pop().put(None)
         for call in dropped:
             call.future.cancel()
         with self._changed:
@@ -152,10 +157,12 @@ class BulkheadPool:
     def _begin(self, call: Call) -> None:
         """Hand a call to a thread. If this raises NoThread, the call still counts as running."""
         if self._idle:
-            self._idle -= 1
+            inbox = self._idle.pop()
         else:
+            inbox = Inbox()
+            thread = threading.Thread(target=self._work, args=[inbox], daemon=True, name=self._name)
             try:
-                threading.Thread(target=self._work, daemon=True, name=self._name).start()
+                thread.start()
             except RuntimeError as error:
                 if self._bulkheads.postpone(call.owner, call.place, call):
                     log.warning(
@@ -165,7 +172,7 @@ class BulkheadPool:
                 log.error("cannot start a %s thread, so the call fails: %s", self._name, error)
                 raise NoThread(f"the daemon has too few threads: {error}") from error
         # not a thread argument, which would stay referenced until the thread exits
-        self._next.put(call)
+        inbox.put(call)
 
     def _replace_thread(self, call: Call) -> None:
         """Release the bulkhead of an abandoned call, and start the next call in another thread."""
@@ -177,8 +184,8 @@ class BulkheadPool:
                 except NoThread as error:
                     following.abandon(error)
 
-    def _work(self) -> None:
-        call = self._next.get()
+    def _work(self, inbox: Inbox) -> None:
+        call = inbox.get()
         while call is not None:
             _current.call = call
             if not call.run():
@@ -186,7 +193,7 @@ class BulkheadPool:
             following = self._after(call)
             _current.call = None
             del call  # do not keep its result alive while idle
-            call = following if following is not None else self._wait_for_call()
+            call = following if following is not None else self._wait_for_call(inbox)
 
     def _after(self, call: Call) -> Call | None:
         with self._changed:
@@ -195,13 +202,20 @@ class BulkheadPool:
                 self._changed.notify_all()
             return following
 
-    def _wait_for_call(self) -> Call | None:
+    def _wait_for_call(self, inbox: Inbox) -> Call | None:
         """Wait for the next call. Returns None if the thread should exit."""
         with self._changed:
-            if self._closed or self._idle >= self._idle_max:
+            if self._closed or len(self._idle) >= self._idle_max:
                 return None
-            self._idle += 1
-        return self._next.get()
+            self._idle.append(inbox)
+        with suppress(Empty):
+            return inbox.get(timeout=IDLE_S)
+
+        with self._changed:
+            if inbox in self._idle and len(self._idle) > 1:
+                self._idle.remove(inbox)
+                return None
+        return inbox.get()
 
 
 class ThreadPool(Executor):

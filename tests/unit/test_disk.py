@@ -188,6 +188,24 @@ def test_each_call_reaches_the_disk_that_has_the_file(two: Cache) -> None:
     assert two.status().file_count == 1
 
 
+def test_a_replica_stays_open_only_while_it_is_sent(two: Cache) -> None:
+    version, data = a_file(9000)
+    fill(two.begin(version, CHUNK_BYTES), data).publish([ME])
+    first = two.open_source(version.version_id)
+    two.close_unused_files()
+    second = two.open_source(version.version_id)
+    assert second.fd == first.fd
+    fd = first.fd
+    first.close()
+    second.close()
+    assert os.pread(fd, 9000, 0) == data
+
+    two.close_unused_files()
+
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(fd)
+
+
 # --- losing a disk --------------------------------------------------------------------------------
 
 

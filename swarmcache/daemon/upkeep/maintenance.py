@@ -17,6 +17,7 @@ from swarmcache.daemon.upkeep.disk_health import DiskWatch
 from swarmcache.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
 from swarmcache.daemon.upkeep.scrub import Scrubber, Stopped
 from swarmcache.daemon.upkeep.shortages import Shortages
+from swarmcache.daemon.upkeep.spare_resources import release_when_due
 from swarmcache.disk import Partial, together
 from swarmcache.errors import LocalError
 from swarmcache.storage.eviction.retention import PASS_S
@@ -71,6 +72,7 @@ class Maintenance:
         spawn(self._keep_limits())
         spawn(self._remove_trash())
         spawn(self.shortages.watch())
+        spawn(release_when_due(self._context))
         if (max_age_s := self._context.config.cache.max_age_s) is not None:
             spawn(self._expire(min(PASS_S, max_age_s / 4)))
         self._scrubber.start()

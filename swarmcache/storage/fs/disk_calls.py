@@ -309,6 +309,11 @@ class SharedFile:
         self._users = 1
         self._lock = threading.Lock()
 
+    @property
+    def shared(self) -> bool:
+        """Whether it has more than one reference."""
+        return self._users > 1
+
     def retain(self) -> bool:
         """Add a reference, which needs a ``release``. False if the file is already closed."""
         with self._lock:

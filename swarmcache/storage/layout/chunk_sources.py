@@ -118,6 +118,14 @@ class OpenReplicas:
         if kept is not None:
             kept.file.release()
 
+    def uncache_unused(self) -> None:
+        """Drop the replicas that no chunk source has open."""
+        with self._lock:
+            unused = [version_id for version_id, kept in self._kept.items() if not kept.file.shared]
+            files = [self._kept.pop(version_id).file for version_id in unused]
+        for file in files:
+            file.release()
+
     def uncache_all(self) -> None:
         """Drop all replicas from this cache."""
         with self._lock:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import TypeAlias
 
 import pytest
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 
 from swarmcache.core.bulkheads import Bulkheads
 from swarmcache.errors import NoThread
+from swarmcache.runtime import executor
 from swarmcache.runtime.executor import BulkheadPool, Call, current_call
 
 OWNER_MAX, PLACE_MAX = 3, 2
@@ -243,3 +245,32 @@ def test_call_waits_for_its_owners_threads_at_the_thread_limit(
     hangs.may_end.set()
 
     assert waiting.result(DEADLINE_S) == "its turn"
+
+
+def test_surplus_threads_end_although_single_calls_keep_coming(hangs, monkeypatch):
+    monkeypatch.setattr(executor, "IDLE_S", 0.05)
+    pool = BulkheadPool("surplus", 8, 8)
+    burst = [pool.submit(1, None, hangs) for _ in range(8)]
+    started = [thread for thread in threading.enumerate() if thread.name == "surplus"]
+    assert len(started) == 8
+    hangs.may_end.set()
+    wait(burst)
+
+    deadline_s = time.monotonic() + DEADLINE_S
+    while sum(thread.is_alive() for thread in started) > 2:
+        assert time.monotonic() < deadline_s
+        pool.submit(1, None, time.sleep, 0.001).result(DEADLINE_S)
+    pool.close()
+
+
+def test_the_last_idle_thread_stays(monkeypatch):
+    monkeypatch.setattr(executor, "IDLE_S", 0.001)
+    pool = BulkheadPool("last", 1, 1)
+    thread = pool.submit(1, None, threading.current_thread).result(DEADLINE_S)
+
+    thread.join(0.05)
+
+    assert pool.submit(1, None, threading.current_thread).result(DEADLINE_S) is thread
+    pool.close()
+    thread.join(DEADLINE_S)
+    assert not thread.is_alive()
