@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 import traceback
 from collections.abc import Callable
@@ -29,6 +30,7 @@ from benchmarks.cases import (
     single,
     sizes,
     slow_reads,
+    soak,
     swarm,
     tracker_scale,
     whole_job,
@@ -67,8 +69,9 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "many_files": many_files.measure,
     "tracker_scale": tracker_scale.measure,
     "dashboard": dashboard.measure,
+    "soak": soak.measure,
 }
-FOR_ANY_INSTALLATION = ("compare_directory", "directory_swarm", "width")
+FOR_ANY_INSTALLATION = ("compare_directory", "directory_swarm", "width", "soak")
 
 
 def main() -> int:
@@ -89,6 +92,8 @@ def main() -> int:
         arguments.installation,
         server_rates_mbit=arguments.server_mbit,
         no_wait=arguments.no_wait,
+        minutes=arguments.minutes,
+        seed=arguments.seed,
     )
     figures: list[Figure] = []
     skipped: dict[str, str] = {}
@@ -157,6 +162,8 @@ def _parse() -> argparse.Namespace:
         metavar="VENV",
         help=f"measure another swarmcache; for {', '.join(FOR_ANY_INSTALLATION)}",
     )
+    parser.add_argument("--minutes", type=float, help=f"of soak; default: {soak.MINUTES:g}")
+    parser.add_argument("--seed", type=int, default=1, help="of soak")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, as a smoke test")
     arguments = parser.parse_args()
     _check(parser, arguments)
@@ -177,6 +184,8 @@ def _check(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> No
         parser.error(f"--server-mbit: expected at least {swarm.RATE_MIN_MBIT}")
     if arguments.size_mib is not None and arguments.size_mib < 1:
         parser.error("--size-mib: expected at least 1")
+    if arguments.minutes is not None and not 0 < arguments.minutes < math.inf:
+        parser.error("--minutes: expected a number above 0")
     if not all(arguments.file_sizes):
         parser.error("--file-sizes: expected at least 1 byte")
     if not all(0 <= each <= 1000 for each in arguments.round_trip_ms):

@@ -39,6 +39,8 @@ class Options:
     installation: Path | None = None
     server_rates_mbit: Sequence[int] = ()
     no_wait: bool = False
+    minutes: float | None = None
+    seed: int = 1
 
     @property
     def command(self) -> Path:

@@ -1,0 +1,83 @@
+"""Permanent daemons under a long seeded load: are all bytes right, and does anything grow?
+
+Five users on three nodes get changing sources through caches that evict all the time. Clients, the
+tracker and two of the daemons are killed and suspended. The third daemon is sampled between the
+rounds. The tracker is killed only in the first half, so that its growth shows in the second.
+
+The logs and ``samples.jsonl`` are written as the run goes, into a directory that stays.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from benchmarks.cases.soak import users
+from benchmarks.cases.soak.datasets import MIB
+from benchmarks.cases.soak.rounds import ACTIVITIES, FAULT, Rounds
+from benchmarks.cases.soak.samples import Sample, growth_figures, medians_table, take_sample
+from benchmarks.cases.soak.site import Site
+from benchmarks.tools.report import Figure, Options, Skipped, Spread
+
+MINUTES = 5.0
+CACHE_BYTES = 200 * MIB  # about two minutes of downloads
+PAUSE_S = 6.0  # after each round, so that all processes together take about 0.3 cores
+ROUNDS_MIN = len(ACTIVITIES) // 2  # each activity once
+
+
+def measure(options: Options) -> list[Figure]:
+    """Raises Fault at the end if any user got a wrong result, or a server logged a traceback."""
+    if os.geteuid() != 0:
+        raise Skipped("it needs root, to act as several users")
+    duration_s = 60 * (options.minutes or (0 if options.quick else MINUTES))
+    pause_s = 0.0 if options.quick else PAUSE_S
+    logs = Path(tempfile.mkdtemp(prefix="soak-logs-"))
+    print(f"logs and samples: {logs}", file=sys.stderr, flush=True)
+
+    with ExitStack() as stack:
+        stack.callback(os.umask, os.umask(0o022))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="soak-")))
+        directory.chmod(0o755)
+        site = Site(directory.resolve(), logs, options.command, CACHE_BYTES)
+        site.start(stack)
+
+        events = stack.enter_context((logs / "events.log").open("w", buffering=1))
+        rounds = Rounds(site, options.seed, events, quick=options.quick)
+        samples = _play(site, rounds, duration_s, pause_s, logs / "samples.jsonl")
+
+    print(medians_table(samples), file=sys.stderr)
+    print(f"{rounds.disturbances} disturbances; {dict(rounds.outcomes)}", file=sys.stderr)
+    tracebacks = sum(server.log.read_bytes().count(b"Traceback") for server in site.servers)
+    if rounds.outcomes[FAULT] or tracebacks:
+        raise users.Fault(f"{rounds.outcomes[FAULT]} faults and {tracebacks} tracebacks in {logs}")
+    if options.quick:
+        shutil.rmtree(logs)
+
+    cached = Spread.of([rounds.outcomes[users.CACHED]])
+    actions = Spread.of([rounds.outcomes.total()])
+    served = Figure("soak: actions served from the cache", cached, "", "all actions", actions)
+    return [*growth_figures(samples), served]
+
+
+def _play(
+    site: Site, rounds: Rounds, duration_s: float, pause_s: float, file: Path
+) -> list[Sample]:
+    """Play rounds for ``duration_s``, and take a sample before each next one."""
+    samples: list[Sample] = []
+    began_s = time.monotonic()
+    elapsed_s = 0.0
+    with file.open("w", buffering=1) as lines:
+        while elapsed_s < duration_s or len(samples) < ROUNDS_MIN:
+            rounds.play(may_kill_tracker=elapsed_s < duration_s / 2 - pause_s)
+            time.sleep(pause_s)
+
+            elapsed_s = time.monotonic() - began_s
+            samples.append(take_sample(site, elapsed_s))
+            lines.write(json.dumps({**samples[-1], **rounds.outcomes}) + "\n")
+    return samples
