@@ -20,6 +20,7 @@ pytestmark = pytest.mark.box
 
 GRAFANA_VARIABLES = {"$__rate_interval": "5m", "$__range": "1h", "$node": ".*"}
 SIZE_BYTES = 300_000
+OVER_HALF_BYTES = 13_000_000  # of the room in the small cache
 
 
 def output_of(*command):
@@ -85,9 +86,14 @@ def dashboard_queries():
 def test_every_query_returns_data_with_the_documented_scrape(alerts, tmp_path):
     source, huge = tmp_path / "source", too_large(tmp_path / "huge")
     source.write_bytes(b"x" * SIZE_BYTES)
+    evicting = [tmp_path / "first", tmp_path / "second"]
+    for path in evicting:
+        path.write_bytes(b"x" * OVER_HALF_BYTES)
+    read_bytes = SIZE_BYTES + len(evicting) * OVER_HALF_BYTES
     with LocalDaemons(tmp_path) as local:
         tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
-        a, b = (local.start_daemon(name, SMALL_CACHE_WITH_METRICS) for name in "ab")
+        settings = f"{SMALL_CACHE_WITH_METRICS}min_age = '0s'\n"
+        a, b = (local.start_daemon(name, settings) for name in "ab")
         servers = {"head:9381": tracker, "node1:9380": a, "node2:9380": b}
         with prometheus(alerts.parent, servers) as query:
             queries = list(dashboard_queries())
@@ -98,6 +104,8 @@ def test_every_query_returns_data_with_the_documented_scrape(alerts, tmp_path):
             for node in (a, b, b):
                 node.get(source)
             b.run("get", huge)
+            for path in evicting:
+                a.get(path)
 
             def without_data():
                 return [each for each in queries if not query(each)]
@@ -106,7 +114,7 @@ def test_every_query_returns_data_with_the_documented_scrape(alerts, tmp_path):
                 counted = ("swarmcache_fallbacks_total", "swarmcache_cluster_fallbacks_total")
                 return (
                     all(query(f"sum({name})") == [1] for name in counted)
-                    and query("sum(swarmcache_node_read_bytes_total)") == [SIZE_BYTES]
+                    and query("sum(swarmcache_node_read_bytes_total)") == [read_bytes]
                     and not without_data()
                 )
 
@@ -114,4 +122,4 @@ def test_every_query_returns_data_with_the_documented_scrape(alerts, tmp_path):
                 wait_until(is_complete, PATIENCE_S, "the scrapes after the requests")
             finally:
                 assert without_data() == []
-            assert query("sum(swarmcache_file_server_read_bytes_total)") == [SIZE_BYTES]
+            assert query("sum(swarmcache_file_server_read_bytes_total)") == [read_bytes]

@@ -23,7 +23,7 @@ def oldest(request):
 
 @pytest.fixture
 def cache(tmp_path, oldest):
-    """Two disks that are full with two files each, which are 2 or 8 hours old."""
+    """Two disks that are full with two files each, which are 10 or 40 minutes old."""
     room_bytes = 2 * MIB + (100 << 10)
     disks = {
         name: open_cache(
@@ -32,7 +32,7 @@ def cache(tmp_path, oldest):
         for name in "ab"
     }
     for name, disk in disks.items():
-        used_s = time.time() - 3600 * (8 if name == oldest else 2)
+        used_s = time.time() - (2400 if name == oldest else 600)
         for number in range(2):
             path = f"/old/{name}/{number}".encode()
             store(Cache([disk]), path, DATA)
