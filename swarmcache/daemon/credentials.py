@@ -16,6 +16,7 @@ from swarmcache.storage.fs.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
 _GROUPS_USUAL_MAX = 64
+_NO_ID = ctypes.c_uint32(0xFFFFFFFF)  # changes nothing, and the call returns the current id
 # The C library's setgroups() changes every thread of the process; the system call only the caller.
 _SYS_SETGROUPS = {"x86_64": 116, "aarch64": 159, "riscv64": 159, "ppc64le": 81, "s390x": 206}.get(
     os.uname().machine
@@ -78,6 +79,16 @@ def acting_as(client: Credentials | None) -> Iterator[None]:
     finally:
         _acting.client = former
         _switch(former or own)
+
+
+def is_acting_as(client: Credentials) -> bool:
+    """Whether file systems see the calling thread as this user.
+
+    ``acting_as`` has no effect without the capabilities for it, or on an unknown architecture.
+    """
+    uid = ctypes.c_uint32(_libc.setfsuid(_NO_ID)).value
+    gid = ctypes.c_uint32(_libc.setfsgid(_NO_ID)).value
+    return (uid, gid, set(os.getgroups())) == (client.uid, client.gid, set(client.groups))
 
 
 def _switch(to: Credentials) -> None:

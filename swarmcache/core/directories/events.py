@@ -51,7 +51,7 @@ class SnapshotFound:
 
 @dataclass(slots=True)
 class TurnGranted:
-    """This node scans; under a slot, unless there is no tracker."""
+    """This node scans, or checks access; under a slot, unless there is no tracker."""
 
     use_slot: bool
 
@@ -75,7 +75,22 @@ class SnapshotPublished:
 
 @dataclass(slots=True)
 class SnapshotLoaded:
+    """``needs_permit``: site copies have files that the copy lacks; see ``site.py``."""
+
     revised: Revised
+    needs_permit: bool = False
+
+
+@dataclass(slots=True)
+class CheckAdvanced:
+    """The check of access has opened files, or waits for a slot."""
+
+
+@dataclass(slots=True)
+class PermitSettled:
+    """The request has a permit, or will get none. ``published``: one that this node has made."""
+
+    published: SnapshotId | None = None
 
 
 @dataclass(slots=True)
@@ -150,6 +165,8 @@ RequestEvent = (
     | ClientAdvanced
     | SnapshotPublished
     | SnapshotLoaded
+    | CheckAdvanced
+    | PermitSettled
     | Planned
     | GroupsFound
     | GroupEnded
@@ -199,7 +216,7 @@ class PublishSnapshot:
 
 @dataclass(slots=True)
 class EndTurn:
-    """Give the turn to scan back, with its result if there is one."""
+    """Give the turn back, with its result if there is one."""
 
     snapshot: SnapshotId | None
 
@@ -220,6 +237,18 @@ class LoadSnapshot:
 
     scanned: Scanned
     revision: Revision
+
+
+@dataclass(slots=True)
+class FindPermit:
+    """Ask the tracker for a permit. Ends in ``PermitSettled`` or ``TurnGranted``."""
+
+
+@dataclass(slots=True)
+class CheckAccess:
+    """Open the files with the user's rights, and publish the permit. Ends in ``PermitSettled``."""
+
+    use_slot: bool
 
 
 @dataclass(slots=True)
@@ -293,6 +322,8 @@ Operation = (
     | PublishSnapshot
     | LookUp
     | LoadSnapshot
+    | FindPermit
+    | CheckAccess
     | BeginBuild
     | FillSegment
     | FindGroups

@@ -2,7 +2,8 @@
 
 If a file no longer matches the snapshot, the directory is scanned again; what was copied is kept.
 A prefetch is a request without a client. It is given its snapshot, so it cannot scan again, and it
-leaves the large files to the user's first ``get``.
+leaves the large files to the user's first ``get``. If site copies have some of the files, the
+request gets a permit for them before it builds (``site.py``).
 
 The daemon (``daemon/directories/driver.py``) and the simulator carry out the effects.
 
@@ -43,6 +44,8 @@ class Phase(Enum):
     PUBLISHING = auto()
     LOOKING_UP = auto()
     LOADING = auto()
+    WAITING_FOR_PERMIT = auto()
+    CHECKING_ACCESS = auto()
     PLANNING = auto()
     FILLING = auto()
     COMMITTING = auto()
@@ -50,7 +53,9 @@ class Phase(Enum):
     ANSWERED = auto()
 
 
-_BUILDING = (Phase.LOADING, Phase.PLANNING, Phase.FILLING, Phase.COMMITTING)
+_GETTING_PERMIT = (Phase.WAITING_FOR_PERMIT, Phase.CHECKING_ACCESS)
+_BUILDING = (Phase.LOADING, *_GETTING_PERMIT, Phase.PLANNING, Phase.FILLING, Phase.COMMITTING)
+_AT_FILE_SERVER = (Phase.SCANNING, Phase.CHECKING_ACCESS)  # in a turn, which may have ended
 
 
 class TimedOut(NotCached):
@@ -58,7 +63,7 @@ class TimedOut(NotCached):
 
 
 class ScanHangs(NotCached):
-    """The scan has made no progress for ``FILE_SERVER_WAIT_S``."""
+    """The scan, or the check of access, has made no progress for ``FILE_SERVER_WAIT_S``."""
 
 
 def pack_error(answer: AnswerOriginal) -> SourceChanged | NotCached:
@@ -138,7 +143,9 @@ class DirectoryRequest:
                 return self._find_snapshot(self.goal.called_s - self.goal.stale_s)
             case ev.CopyMissing():
                 return self._load()
-            case ev.TurnGranted() | ev.ScanBegun() | ev.ClientAdvanced():
+            case ev.TurnGranted() if self.phase is Phase.WAITING_FOR_PERMIT:
+                return self._check_access(event, now_s)
+            case ev.TurnGranted() | ev.ScanBegun() | ev.ClientAdvanced() | ev.CheckAdvanced():
                 return self._handle_scan(event, now_s)
             case ev.SnapshotFound():
                 self.totals.scan_s = self.totals.scan_s or now_s - self._started_s
@@ -147,7 +154,9 @@ class DirectoryRequest:
                 self._has_turn = False
                 return [ev.EndTurn(event.snapshot), *self._use_snapshot()]
             case ev.SnapshotLoaded():
-                return self._plan(event.revised)
+                return self._snapshot_loaded(event)
+            case ev.PermitSettled():
+                return self._permit_settled(event)
             case _ if isinstance(event, ev.BuildEvent):
                 return self._handle_build(event, now_s)
             case ev.Failed():
@@ -176,12 +185,14 @@ class DirectoryRequest:
             self._packs.check()
         elif self.phase is not Phase.RELEASING:
             assert self._packs is None or self._packs.done, "memory for packs is not given back"
-        assert self.phase in (Phase.SCANNING, Phase.PUBLISHING) or not self._has_turn
+        assert self.phase in (*_AT_FILE_SERVER, Phase.PUBLISHING) or not self._has_turn
         assert self._attempts <= SCANS_PER_REQUEST_MAX, "a request scans for ever"
 
     @property
     def waits_for_scan(self) -> bool:
-        return self.phase in (Phase.WAITING_FOR_SCAN, Phase.SCANNING, Phase.PUBLISHING)
+        """Whether it waits for a pass over the source: for a snapshot, or for a permit."""
+        getting_snapshot = (Phase.WAITING_FOR_SCAN, Phase.SCANNING, Phase.PUBLISHING)
+        return self.phase in (*getting_snapshot, *_GETTING_PERMIT)
 
     # --- the snapshot ---------------------------------------------------------------------------
 
@@ -198,7 +209,9 @@ class DirectoryRequest:
         return [ev.FindSnapshot(oldest_s)]
 
     def _handle_scan(
-        self, event: ev.TurnGranted | ev.ScanBegun | ev.ClientAdvanced, now_s: float
+        self,
+        event: ev.TurnGranted | ev.ScanBegun | ev.ClientAdvanced | ev.CheckAdvanced,
+        now_s: float,
     ) -> list[RequestEffect]:
         self._advanced_s = now_s
         if isinstance(event, ev.TurnGranted):
@@ -236,16 +249,40 @@ class DirectoryRequest:
         )
         return [ev.LoadSnapshot(self._scanned, revision)]
 
-    # --- the build ------------------------------------------------------------------------------
-
-    def _plan(self, revised: Revised) -> list[RequestEffect]:
+    def _snapshot_loaded(self, event: ev.SnapshotLoaded) -> list[RequestEffect]:
         assert self._scanned is not None
+        revised = event.revised
         if not self.goal.copy:
             return self._finish(None)
         if self._no_room and self._revised and revised.originals == self._revised.originals:
             return self._finish(self._no_room)
         self._revised, self._previous = revised, revised.scanned
         self._scanned = replace(self._scanned, data=revised.scanned.data)
+
+        if not event.needs_permit:
+            return self._plan()
+        self.phase = Phase.WAITING_FOR_PERMIT
+        return [ev.FindPermit()]
+
+    # --- the permit -----------------------------------------------------------------------------
+
+    def _check_access(self, turn: ev.TurnGranted, now_s: float) -> list[RequestEffect]:
+        self.phase = Phase.CHECKING_ACCESS
+        self._has_turn = self._scan_runs = True
+        self._advanced_s = now_s
+        return [ev.CheckAccess(turn.use_slot)]
+
+    def _permit_settled(self, event: ev.PermitSettled) -> list[RequestEffect]:
+        if self.phase is Phase.WAITING_FOR_PERMIT:
+            return self._plan()
+        self._has_turn = False
+        return [ev.EndTurn(event.published), *self._plan()]
+
+    # --- the build ------------------------------------------------------------------------------
+
+    def _plan(self) -> list[RequestEffect]:
+        assert self._scanned is not None and self._revised is not None
+        revised = self._revised
         self.phase = Phase.PLANNING
         if revised.is_portion:
             self.totals.left_out_bytes = revised.scanned.size_bytes - revised.snapshot.size_bytes
@@ -381,11 +418,11 @@ class DirectoryRequest:
         return self.goal.build_until_s if building else self.goal.until_s
 
     def _turn_ends_s(self) -> float:
-        scanning = self.phase is Phase.SCANNING and self._has_turn
+        scanning = self.phase in _AT_FILE_SERVER and self._has_turn
         return self._advanced_s + self._turn_timeout_s if scanning else math.inf
 
     def _scan_hangs_s(self) -> float:
-        scanning = self.phase is Phase.SCANNING and self._scan_runs
+        scanning = self.phase in _AT_FILE_SERVER and self._scan_runs
         return self._advanced_s + FILE_SERVER_WAIT_S if scanning else math.inf
 
     def _handle_time(self, now_s: float) -> list[RequestEffect]:

@@ -18,11 +18,7 @@ VERIFIED_SEGMENTS_MAX = 3
 
 def is_same_file(ours: Entry, theirs: Entry) -> bool:
     """Whether two scans saw the same state of the file at one path."""
-    return ours.kind is theirs.kind is Kind.FILE and _marks(ours) == _marks(theirs)
-
-
-def _marks(entry: Entry) -> tuple[int, ...]:
-    return entry.size_bytes, entry.mtime_ns, entry.ctime_ns, entry.inode
+    return ours.kind is theirs.kind is Kind.FILE and ours.marks == theirs.marks
 
 
 def is_version(entry: Entry | None, version: FileVersion) -> bool:

@@ -101,6 +101,11 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
         """Whether this is a file that is fetched as a file version of its own."""
         return self.kind is _FILE and self.size_bytes > PACKED_FILE_MAX_BYTES
 
+    @property
+    def marks(self) -> tuple[int, int, int, int]:
+        """What tells one state of a file from another: size, mtime, ctime and inode."""
+        return self.size_bytes, self.mtime_ns, self.ctime_ns, self.inode
+
     def real_path(self, root: bytes) -> bytes:
         """The path of the entry at the source."""
         return self.source or _join(root, self.name)
@@ -239,6 +244,10 @@ class DirectorySource:
 
     def pack_version(self, segment: Segment) -> FileVersion:
         return self._version(b"pack", segment.pack_digest, segment.pack_bytes)
+
+    def permit_version(self, digest: bytes, size_bytes: int) -> FileVersion:
+        """See ``site.py``. Unlike the other two, no client supplies its content."""
+        return self._version(b"permit", digest, size_bytes)
 
     def pack_alias(self, segment: Segment) -> FileVersion | None:
         """A second version of the pack, equal on nodes that mount the export in other ways."""

@@ -27,11 +27,14 @@ from swarmcache.core.directories.scan_limits import SCANS_PER_USER_MAX
 from swarmcache.core.directories.snapshot import (
     SNAPSHOT_MAX_BYTES,
     DirectorySource,
+    Snapshot,
     encode_segment,
 )
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.filler import Filler
+from swarmcache.daemon.directories.permits import PermitSearch
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS
@@ -87,7 +90,10 @@ def _per_user(count: int) -> dict[int, asyncio.Semaphore]:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The directory of a request. ``listing``: the copy's snapshot is wanted too."""
+    """The directory of a request. ``listing``: the copy's snapshot is wanted too.
+
+    ``credentials``: those of its client. A prefetch from another node has none.
+    """
 
     source: DirectorySource
     user: User
@@ -95,6 +101,7 @@ class Subject:
     writable: Sequence[bytes]
     listing: bool = False
     stable_inodes: bool = False
+    credentials: Credentials | None = None
 
 
 class RequestDriver:
@@ -125,7 +132,8 @@ class RequestDriver:
         self._operations: set[asyncio.Task[None]] = set()
         self._releasing: asyncio.Task[None] | None = None
         self._held = AsyncExitStack()  # until ``Release``
-        self._turn = 0  # the number of the request for a scan
+        self._turn = 0  # the number of the request for a scan or a permit
+        self._permit: PermitSearch | None = None
         self._build: Build | None = None
         self._filler: Filler | None = None
 
@@ -186,6 +194,7 @@ class RequestDriver:
         try:
             await asyncio.gather(*self._operations, return_exceptions=True)
             async with self._held:
+                self._permit = None
                 build, self._build, self._filler = self._build, None, None
                 if build is not None and not build.ended:
                     await self._in_thread(build.abort)
@@ -211,6 +220,8 @@ class RequestDriver:
                 return await self._in_thread(self._look_up, operation.scanned)
             case ev.LoadSnapshot():
                 return await self._load(operation)
+            case ev.FindPermit() | ev.CheckAccess():
+                return await self._get_permit(operation)
             case ev.BeginBuild():
                 return await self._begin(operation)
             case ev.FillSegment() | ev.FindGroups() | ev.FillGroup():
@@ -286,18 +297,46 @@ class RequestDriver:
         revised = await self._in_thread(effect.revision.apply, data, scanned.digest)
         if not for_copy:
             self._listing = data
-        return ev.SnapshotLoaded(revised)
+        elif self._subject.credentials is not None:
+            self._permit = await self._search_site_copies(revised.snapshot)
+        return ev.SnapshotLoaded(revised, needs_permit=self._permit is not None)
+
+    # --- the permit -----------------------------------------------------------------------------
+
+    async def _search_site_copies(self, snapshot: Snapshot) -> PermitSearch | None:
+        """The search for a permit; None if no site copy has a file that the copy lacks."""
+        files = await self._in_thread(self._store.site_files, self._source, self._user, snapshot)
+        if files is None:
+            return None
+
+        request = (self._source, self._subject.file_server, self._user.name)
+        search = PermitSearch(self._context, self._shared.snapshots, files, *request)
+        self._held.callback(search.close)
+        return search
+
+    async def _get_permit(self, operation: ev.FindPermit | ev.CheckAccess) -> ev.RequestEvent:
+        search, credentials = self._permit, self._subject.credentials
+        assert search is not None and credentials is not None, "no permit is needed"
+        if isinstance(operation, ev.FindPermit):
+            return await search.find()
+
+        def on_progress() -> None:
+            self._submit(ev.CheckAdvanced())
+
+        self._turn = search.turn
+        return await search.check(credentials, on_progress, use_slot=operation.use_slot)
 
     # --- the build ------------------------------------------------------------------------------
 
     async def _begin(self, effect: ev.BeginBuild) -> ev.Planned:
         self._copy_source = replace(self._source, is_portion=effect.is_portion)
+        site = None if self._permit is None else self._permit.files
 
         def begin() -> tuple[Build, LocalFiles]:
-            arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable)
+            arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable, site)
             # Kept by the thread, so that a cancellation cannot lose it.
             build = self._build = self._store.begin(self._copy_source, self._user, *arguments)
-            return build, LocalFiles(self._store.disks(), self._source, self._user)
+            return build, LocalFiles(self._store.disks(), self._source, self._user, site)
 
         build, local = await self._in_thread(begin)
         packs, server = self._shared.packs, self._subject.file_server

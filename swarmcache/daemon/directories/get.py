@@ -12,9 +12,9 @@ from swarmcache.core.directories.revision import OverQuota, Ration
 from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOTE
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
+from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_response
 from swarmcache.daemon.sources.examiner import SourceDirectory
-from swarmcache.disk import User
 from swarmcache.protocol.control import SLOW_READ_S
 from swarmcache.protocol.directories import Done, Fallback, Open, Tick
 
@@ -27,7 +27,7 @@ class DirectoryGet:
         shared: Directories,
         channel: Channel,
         request: Open,
-        user: User,
+        connection: LocalConnection,
         directory: SourceDirectory,
         ration: Ration | None = None,
     ) -> None:
@@ -39,11 +39,12 @@ class DirectoryGet:
         self._cause = ""  # of a timeout, as of the last tick: the timeout itself ends the downloads
         subject = Subject(
             replace(directory.source, selection=request.selection),
-            user,
+            connection.user,
             directory.file_server,
             request.writable,
             listing=bool(request.selection or request.listing),
             stable_inodes=directory.stable_inodes,
+            credentials=connection.credentials,
         )
         received_s = now_s()
         goal = Goal(

@@ -105,7 +105,8 @@ class DirectoryHandler:
                 raise SourceUnreadable("it contains the cache directory")
             async with self._unneeded.left_out(opened, user, directory) as needed:
                 ration = await self._unneeded.ration_of(opened, user, root)
-                return await DirectoryGet(self._shared, channel, opened, user, needed, ration).run()
+                get = DirectoryGet(self._shared, channel, opened, connection, needed, ration)
+                return await get.run()
         except SwarmcacheError as error:
             return Fallback(str(error), reason_code=error.reason_code), b""
         except Exception as error:

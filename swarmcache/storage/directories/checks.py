@@ -86,7 +86,20 @@ class CopyCheck:
             return False
         files.correct_mode(path, status, entry)
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
-        return status.st_ctime_ns <= written_ns or self._is_unchanged(index)
+        if status.st_ctime_ns <= written_ns or self._is_only_relinked(index, status, written_ns):
+            return True
+        return self._is_unchanged(index)
+
+    def _is_only_relinked(self, index: int, status: os.stat_result, written_ns: int) -> bool:
+        """Whether the new ctime of a borrowed file stems from the links of other users.
+
+        The user cannot write the file. So only the build of an overlapping copy could have put
+        another version with the same size and mtime here.
+        """
+        if status.st_nlink == 1 or index not in self._record.loans:
+            return False
+        cached = self._disk.get(self._record.directory_id)
+        return cached is not None and cached.overwritten_ns < written_ns
 
     def sift(self, index: int, entries: Collection[Entry]) -> tuple[list[Entry], list[Examined]]:
         """Examine entries: the small files that are as a segment's pack left them, and the rest.

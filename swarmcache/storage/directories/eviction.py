@@ -89,8 +89,14 @@ class DirectoryEviction:
     def without_used(
         self, directory_ids: Collection[bytes], look: Look | None = None
     ) -> list[bytes]:
-        """Those that no process uses. The others count as used now, so searches skip them."""
-        in_use = self._protection.in_use(directory_ids, look=look)
+        """Those that no process uses. The others count as used now, so searches skip them.
+
+        A site copy is in use while a copy with links to its files is.
+        """
+        charges = self._registry.charges
+        borrowers = charges.borrowers_of(directory_ids)
+        in_use = self._protection.in_use([*directory_ids, *borrowers], look=look)
+        in_use |= {lender for borrower in in_use for lender in charges.lenders_of(borrower)}
         self._touch(in_use)
         return [each for each in directory_ids if each not in in_use]
 

@@ -2,9 +2,9 @@
 
 Invariants:
 
-- A record on the disk says ``complete`` only after the files of the copy were synced, and no longer
-  says so before one of them is changed. A kill or a power cut therefore leaves no partial copy that
-  is answered.
+- A record on the disk says ``complete`` or ``staged`` only after the files of the copy were synced,
+  and no longer says so before one of them is changed. A kill or a power cut therefore leaves no
+  partial copy that is answered.
 - A copy has a record before it has files, and until they are removed.
 - Copies may overlap. A file stays while any copy lists it, and is charged once (``charges.py``).
 """
@@ -120,12 +120,14 @@ class Registry:
             if record.evicted:
                 self.trash.restore(record)
                 continue
-            self._add(cached := CachedDirectory(record, self.records.listing(record)))
+            cached = CachedDirectory(record, self.records.listing(record))
+            cached.overwritten_ns = self.owners.started_ns  # what happened before is not known
+            self._add(cached)
             self.packs.update(cached)
             self.charges.expect(record, cached.listing)
             self.owners.mark(record.user, record.root)
             self.remover.expect_aside(record)
-            if record.digest and not record.complete:  # it may have been answered before a crash
+            if record.digest and not record.is_finished:  # it may have been answered before a crash
                 record.used_s = time.time()
 
     # --- finding copies ------------------------------------------------------------------------
@@ -212,16 +214,23 @@ class Registry:
         """False if the copy cannot be handed out now."""
         with self.lock:
             if cached.ready:
-                now_s = time.time()
-                cached.saved &= now_s // USE_SAVED_S == cached.record.used_s // USE_SAVED_S
-                cached.record.used_s = now_s
+                self.set_used(cached)
                 cached.cancel_removal()
             return cached.ready
+
+    def set_used(self, cached: CachedDirectory) -> None:
+        """Count this moment as a use of a copy, and of the site copies that it has links to."""
+        now_s = time.time()
+        lenders = map(self.get, self.charges.lenders_of(cached.record.directory_id))
+        with self.lock:
+            for used in (cached, *filter(None, lenders)):
+                used.saved &= now_s // USE_SAVED_S == used.record.used_s // USE_SAVED_S
+                used.record.used_s = now_s
 
     def invalidate(self, cached: CachedDirectory, segments: Iterable[int] = ()) -> None:
         """Stop answering with a copy before its files change; ``segments`` must be rewritten."""
         with self.lock:
-            cached.record.complete = cached.synced = False
+            cached.record.complete = cached.record.staged = cached.synced = False
             cached.generation += 1
             cached.last_check = None
             for index in segments:
@@ -236,7 +245,7 @@ class Registry:
                 if self._by_id.get(record.directory_id) is not cached or not record.created_s:
                     return
                 # A shallow copy, so that the flag cannot change while the record is written.
-                trusted = cached.synced and record.complete
+                trusted = cached.synced and record.is_finished
                 record = copy(record) if trusted else record.without_claims()
                 cached.saved = True
             try:
@@ -246,9 +255,11 @@ class Registry:
                 raise
 
     def flush(self) -> None:
-        """Make committed copies durable, and save the records."""
+        """Make finished copies durable, and save the records."""
         written = {
-            cached: cached.generation for cached in self.all() if cached.ready and not cached.synced
+            cached: cached.generation
+            for cached in self.all()
+            if cached.record.is_finished and not (cached.busy or cached.synced)
         }
         if written:
             try:
@@ -382,4 +393,4 @@ class Registry:
 def held_replicas(record: Record) -> list[bytes]:
     """The version ids of the replicas that a copy holds."""
     ids = [large.version_id for large in record.large_files.values()]
-    return [*ids, *record.guests, *filter(None, [record.snapshot_id])]
+    return [*ids, *record.guests, *filter(None, [record.snapshot_id, record.permit_id])]

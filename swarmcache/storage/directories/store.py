@@ -20,6 +20,7 @@ from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
 from swarmcache.errors import DiskFailed, NoSpace, SourceChanged
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
+from swarmcache.storage.directories.building.site_files import SiteFiles, is_site_copy
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.records.owners import ScanView
@@ -220,6 +221,41 @@ class DirectoryStore:
 
     # --- building -----------------------------------------------------------------------------
 
+    def site_files(
+        self, source: DirectorySource, user: User, snapshot: Snapshot
+    ) -> SiteFiles | None:
+        """The site copies that have files which the user's copy lacks; None if there are none.
+
+        A link cannot leave its disk. So they are those on one disk: that of the copy, if it exists.
+        """
+        disks = [
+            disk
+            for disk in self.disks()
+            if any(is_site_copy(cached.record, source) for cached in disk.all())
+        ]
+        if not disks:
+            return None
+
+        written: set[bytes] = set()
+        found = self.find(directory_id(user, source.root, source.selection))
+        if found is not None:
+            own_disk, cached = found
+            disks = [own_disk] if own_disk in disks else []
+            written = cached.record.written_packs
+
+        wanted = {
+            index: segment
+            for index, segment in enumerate(snapshot.segments)
+            if source.pack_version(segment).version_id not in written
+        }
+        offers: list[SiteFiles] = []
+        for disk in disks:
+            with suppress(DiskFailed):
+                offers.append(SiteFiles(disk, source, wanted))
+
+        best = max(offers, key=lambda offer: len(offer.offered), default=None)
+        return best if best is not None and best.offered else None
+
     def begin(
         self,
         source: DirectorySource,
@@ -227,6 +263,7 @@ class DirectoryStore:
         snapshot: Snapshot,
         scanned_s: float,
         writable: Sequence[bytes],
+        site: SiteFiles | None = None,
     ) -> Build:
         """Reserve the room for a copy and begin to update it. Waits for another build of it.
 
@@ -242,11 +279,12 @@ class DirectoryStore:
                 cached = directory.registry.acquire(copy(blank))
                 with ExitStack() as planning:
                     planning.callback(directory.registry.release, cached)
-                    arguments = (cached, source, snapshot, scanned_s, writable)
+                    site_here = site if site and site.disk is directory.registry else None
+                    arguments = (cached, source, snapshot, scanned_s, writable, site_here)
                     builds.append(Build(directory, self.disks, *arguments))
                     planning.pop_all()
                 stack.callback(builds[-1].abort)
-            build = self._admit(builds, user)
+            build = self._admit_beside_site_copy(builds, user) or self._admit(builds, user)
             for other in builds:
                 if other is not build:
                     other.abort()
@@ -255,6 +293,14 @@ class DirectoryStore:
             self._builds[blank.directory_id] = build
             stack.pop_all()
         return build
+
+    def _admit_beside_site_copy(self, builds: list[Build], user: User) -> Build | None:
+        """Prefer the disk on which the copy can share files, even if that takes an eviction."""
+        borrowing = [build for build in builds if build.borrows]
+        if borrowing and len(builds) > 1:
+            with suppress(NoSpace):
+                return self._admit(borrowing, user)
+        return None
 
     def _admit(self, builds: list[Build], user: User) -> Build:
         """Choose a disk: first one with free room, then the one with the oldest victims."""

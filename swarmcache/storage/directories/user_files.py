@@ -272,6 +272,14 @@ class UserFiles:
                 os.close(fd)
         return created
 
+    def link_open_file(self, fd: int, path: bytes) -> bool:
+        """Give an open file a further name; False if that name exists."""
+        name, parent_fd = self._locate(path, make=True)
+        with suppress(FileExistsError):
+            os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=parent_fd, follow_symlinks=True)
+            return True
+        return False
+
     def correct_mode(self, path: bytes, status: os.stat_result, entry: Entry) -> None:
         """Give a file for which ``is_copy`` holds the mode that a new copy would get."""
         if not self.modes.is_right(status.st_mode, entry.executable, entry.mode):
@@ -327,6 +335,14 @@ class UserFiles:
             name, parent_fd = self._locate(target)
             fd = self._root.partial_fd
             os.link(name, scratch, src_dir_fd=parent_fd, dst_dir_fd=fd, follow_symlinks=False)
+            yield scratch
+
+    @contextmanager
+    def new_link_to(self, fd: int) -> Iterator[str]:
+        """``new_hard_link`` for an open file."""
+        with self._scratch() as scratch:
+            to_fd = self._root.partial_fd
+            os.link(b"/proc/self/fd/%d" % fd, scratch, dst_dir_fd=to_fd, follow_symlinks=True)
             yield scratch
 
     @contextmanager

@@ -179,3 +179,22 @@ def test_an_automount_with_mounted_copies_outlasts_an_idle_one(nfs):
 
     nfs.guest.run("kill $(</tmp/automount.pid)")
     assert seen.split() == ["rows", "1"]
+
+
+def test_users_share_a_prefetched_directory_except_what_an_acl_denies_them(nfs):
+    nfs.server.run("""
+        umask 022; chmod 755 .; mkdir data
+        head -c 100000 /dev/urandom | split -b 40000 - data/
+        echo secret >data/secret; setfacl -m u:bob:- data/secret
+    """)
+    data = f"{nfs.directory}/data"
+    nfs.n1.run(f"swarmcache prefetch --all {data}", user="root")
+    before = nfs.served_bytes()
+    links = f'cd "$(swarmcache get --strict {data})"; echo $(stat -c %h xaa secret); cat secret'
+
+    of_ann = nfs.n2.run(links)
+    assert (of_ann, nfs.served_bytes()) == ("2 2\nsecret", before)
+
+    of_bob = nfs.n2.start(links, user="bob").wait()
+    assert of_bob.stdout.strip() == "3 1"
+    assert "Permission denied" in of_bob.stderr

@@ -6,7 +6,8 @@ a changed file is replaced atomically. The steps are
 1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
 2. admit: reserve the room, or raise NoSpace;
 3. start: claim the names (``../records/owners.py``), and mark the copy incomplete;
-4. unpack the packs, while the client gets the large files as replicas (``writer.py``);
+4. unpack the packs, while the client gets the large files as replicas (``writer.py``). A file that
+   a site copy has becomes a link to that (``site_files.py``);
 5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.
 
 Invariant: whatever a build has written is listed by the record on the disk, as an entry or as a
@@ -18,19 +19,21 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.loans import total_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
+from swarmcache.storage.directories.building.site_files import SiteFiles
 from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
@@ -96,13 +99,15 @@ class Build:
         snapshot: Snapshot,
         scanned_s: float,
         writable: Sequence[bytes],
+        site: SiteFiles | None = None,
     ) -> None:
-        """Plan the build of a busy copy."""
+        """Plan the build of a busy copy. ``site``: the site copies on its disk."""
         self.directory = directory
         self._disk = disk = directory.registry
         self._disks = disks
         self._cached = cached
         self._snapshot = snapshot
+        self._site = site
         self._old = cached.record
         self._record = record = new_record(cached.record, source, snapshot, scanned_s, writable)
         segments = snapshot.segments
@@ -114,7 +119,7 @@ class Build:
         self._doing = f"copy {os.fsdecode(source.root)!r}"
         with disk.visiting(record.user, self._doing) as files:
             self._plan = Plan(
-                disk, disks(), cached, record, snapshot, self._listing, self._view, files
+                disk, disks(), cached, record, snapshot, self._listing, self._view, files, site
             )
             self._old_is_lost = bool(self._old.digest) and disk.records.snapshot(self._old) is None
             replicas = {*record.large_files, *self._plan.fetched}
@@ -128,8 +133,21 @@ class Build:
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
         self._total = (record.stored_bytes, record.inodes)
 
-    def _writer(self, files: UserFiles) -> Writer:
-        return Writer(self._disk, self._record, self._listing, self._view, files)
+    @contextmanager
+    def _writing(self) -> Iterator[tuple[UserFiles, Writer]]:
+        """Access to the copy for one thread that changes it."""
+        disk, record = self._disk, self._record
+        try:
+            with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
+                yield files, Writer(disk, record, self._listing, self._view, files)
+        finally:
+            for other in disk.overlapping(self._cached):
+                other.overwritten_ns = time.time_ns()
+
+    @property
+    def borrows(self) -> bool:
+        """Whether the copy gets links to files of a site copy."""
+        return bool(self._record.loans)
 
     # --- admit and start ----------------------------------------------------------------------
 
@@ -154,7 +172,8 @@ class Build:
         """What is missing on the disk or what the charges grow by, whichever is more."""
         plan, record = self._plan, self._record
         whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
-        growth = whole - shared - self._disk.charges.exclusive(self._old)
+        charges = self._disk.charges
+        growth = whole - shared - charges.on_loan(record) - charges.exclusive(self._old)
         missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
         return missing + (growth - missing)
 
@@ -231,8 +250,7 @@ class Build:
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)
         disk.holds.keep_only(cached, [*held_replicas(record), *plan.present])
-        with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-            writer = self._writer(files)
+        with self._writing() as (_, writer):
             writer.make_root()
             self.directory.links.make_directories(record.root + b"/x", record.user)
             for entry, clearing in plan.cleared:
@@ -270,8 +288,8 @@ class Build:
         contents = segment.unpack(pack)
         if record.large_files or plan.fetched:
             contents = [each for each in contents if not plan.is_replica(each[0])]
-        with self._disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-            plain, adopted = self._writer(files).put_pack(contents, fresh=plan.fresh)
+        with self._writing() as (_, writer), self._borrowing(index, writer, contents) as linked:
+            plain, adopted = writer.put_pack(contents, linked, fresh=plan.fresh)
         written_ns, digest = time.time_ns(), digest or blake3(pack).digest()
         checksum = digest if len(plain) == segment.pack_files else blake3(b"".join(plain)).digest()
         with self._lock, self._disk.lock:
@@ -288,12 +306,40 @@ class Build:
                 self._allowance.spend(*used)
         return record.ids_of_pack(index) if serve and index in record.pack_sizes else []
 
+    @contextmanager
+    def _borrowing(
+        self, index: int, writer: Writer, contents: list[tuple[Entry, memoryview]]
+    ) -> Iterator[set[bytes]]:
+        """Link a segment's files to those of site copies, and yield their names.
+
+        The block writes the others. If they are more than was planned, it gets the room for that.
+        """
+        record, site = self._record, self._site
+        if site is None or index not in record.loans:
+            yield set()
+            return
+
+        offered = self._plan.site_files(self._snapshot.segments[index])
+        linked = writer.link_site_files(offered, contents, fresh=self._plan.fresh)
+        loans = site.loans_for(linked)
+        shortfall = total_of(record.loans[index]) - total_of(loans)
+
+        with ExitStack() as stack:
+            if shortfall != NOTHING:
+                room = (shortfall.size_bytes, shortfall.inodes)
+                stack.enter_context(
+                    closing(Allowance(self.directory, record, *room, may_evict=True))
+                )
+            if loans != record.loans[index]:
+                record.loans[index] = loans
+                self._disk.charges.update_loans(record)
+            yield {file.ours.name for file in linked}
+
     # --- end ----------------------------------------------------------------------------------
 
     def commit(self) -> FinishedCopy:
         disk, record = self._disk, self._record
-        with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-            writer = self._writer(files)
+        with self._writing() as (files, writer):
             for entry in self._plan.fetched.values():
                 self._add_large_file(writer, entry)
             # New names come first, because a link that changes may lead to one.
@@ -316,7 +362,8 @@ class Build:
             if len(record.checksums) < len(record.firsts):
                 raise SourceChanged("a part of the copy was changed while it was written")
             record.stored_bytes, record.inodes = self._total
-            record.large_bytes, record.complete, record.used_s = large_bytes, True, time.time()
+            record.large_bytes, record.complete = large_bytes, True
+            disk.set_used(self._cached)
         self._end()
         return FinishedCopy.of(disk, record)
 
@@ -380,6 +427,7 @@ class Build:
     def stage(self) -> None:
         """End without the large files. The copy is not answered, but it ages like one that was."""
         self._record.used_s, self._cached.saved = time.time(), False
+        self._record.staged = True
         self.abort()
 
     def abort(self) -> None:

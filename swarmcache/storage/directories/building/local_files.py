@@ -1,8 +1,9 @@
-"""Fills a pack from the files that the user already has on this node, in other copies or singly.
+"""Fills a pack from the files that are on this node already, in other copies or singly.
 
-``_locate`` finds each file by its path, in the snapshots of overlapping copies and then among the
-replicas. ``_read`` fills the pack from there. A copy has a checksum only for each whole segment, so
-its files stay unverified if that would take too much reading (``is_worth_verifying``).
+``_locate`` finds each file by its path: among the permitted files of site copies, in the snapshots
+of the user's overlapping copies, and then among the user's replicas. ``_read`` fills the pack from
+there. A copy has a checksum only for each whole segment, so its files stay unverified if that would
+take too much reading (``is_worth_verifying``).
 
 Invariants: a file is taken only if a request for it alone would be a hit. A pack is ``verified``,
 and may go to peers, only if every file taken has also matched a stored checksum.
@@ -11,8 +12,7 @@ and may go to peers, only if every file taken has also matched a stored checksum
 from __future__ import annotations
 
 import os
-from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -26,15 +26,14 @@ from swarmcache.core.directories.snapshot import (
     SYNTHETIC_PREFIX,
     DirectorySource,
     Entry,
-    Kind,
     Segment,
 )
 from swarmcache.errors import LocalError
 from swarmcache.runtime.buffers import own_buffer
-from swarmcache.storage.directories.checks import CopyCheck
-from swarmcache.storage.directories.records.record import Listing, Record, Scope
+from swarmcache.storage.directories.building.other_copies import OtherCopy
+from swarmcache.storage.directories.building.site_files import SiteFiles
+from swarmcache.storage.directories.records.record import Record, Scope
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.user_tree import User
 
 _DOING = "read cached files"
@@ -60,51 +59,6 @@ class Assembly:
             rest = rest[entry.size_bytes :]
 
 
-@dataclass(frozen=True, eq=False)
-class _OtherCopy:
-    """An overlapping copy, as it was when the build began."""
-
-    disk: Registry
-    record: Record
-    listing: Listing
-
-    def plain_files(self, paths: list[bytes]) -> Iterator[tuple[bytes, Entry]]:
-        """Those of the sorted paths at which it has a plain file, each with the file's entry."""
-        prefix = os.path.join(self.record.root, b"")
-        # "0" follows "/".
-        below = paths[bisect_left(paths, prefix) : bisect_left(paths, prefix[:-1] + b"0")]
-        for entry in self.listing.get_all([path.removeprefix(prefix) for path in below]):
-            file = self.listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
-            if file is not None and self.record.is_plain(file):
-                yield prefix + entry.name, file
-
-    def read_verified(
-        self, files: UserFiles, index: int, wanted: Collection[Entry]
-    ) -> Iterator[tuple[Entry, bytes]]:
-        """Files of a segment; none unless the whole segment has its checksum."""
-        hasher, found = blake3(), []
-        for entry in filter(self.record.is_plain, self.listing.segment(index).values()):
-            content = files.read(self.record.path_of(entry.name), entry.size_bytes + 1)
-            if content is None or len(content) != entry.size_bytes:
-                return
-            hasher.update(content)
-            if entry in wanted:
-                found.append((entry, content))
-        if hasher.digest() == self.record.checksums.get(index):
-            yield from found
-
-    def read_intact(
-        self, files: UserFiles, index: int, wanted: Collection[Entry]
-    ) -> Iterator[tuple[Entry, bytes]]:
-        """Files of a segment that, after the read, pass the check of a hit."""
-        check = CopyCheck(self.disk, self.record, self.listing, files)
-        for entry in wanted if index in self.record.checksums else ():
-            with suppress(OSError), files.opened(self.record.path_of(entry.name)) as fd:
-                content = os.pread(fd, entry.size_bytes, 0)
-                if check.is_intact(index, entry, os.fstat(fd)):
-                    yield entry, content
-
-
 @dataclass
 class _Places:
     """Where the files of one pack are. Each is known by its offset in that pack."""
@@ -112,11 +66,11 @@ class _Places:
     wanted: dict[int, Entry]
     not_found: dict[int, Entry]
     # By copy and index of a segment there: the entries to read, and the offsets that each fills.
-    in_copies: dict[tuple[_OtherCopy, int], dict[Entry, list[int]]] = field(default_factory=dict)
+    in_copies: dict[tuple[OtherCopy, int], dict[Entry, list[int]]] = field(default_factory=dict)
     in_replicas: dict[int, tuple[Registry, Manifest]] = field(default_factory=dict)
     segment_sizes: list[tuple[int, int]] = field(default_factory=list)  # entries and bytes of each
 
-    def found_in_copy(self, offset: int, copy: _OtherCopy, theirs: Entry) -> None:
+    def found_in_copy(self, offset: int, copy: OtherCopy, theirs: Entry) -> None:
         index = copy.listing.index_of(theirs.name)
         if (copy, index) not in self.in_copies:
             entries = len(copy.listing.segment(index))
@@ -128,14 +82,21 @@ class _Places:
 class LocalFiles:
     """For one build. Thread-safe; all calls block. What a disk cannot read is missing."""
 
-    def __init__(self, disks: Sequence[Registry], source: DirectorySource, user: User) -> None:
+    def __init__(
+        self,
+        disks: Sequence[Registry],
+        source: DirectorySource,
+        user: User,
+        site: SiteFiles | None = None,
+    ) -> None:
         self._source, self._user = source, user
-        self._copies: list[_OtherCopy] = []
+        self._site = site
+        self._copies: list[OtherCopy] = []
         self._disks_with_replicas: list[Registry] = []
         for disk in disks:
             with disk.lock:
                 ready = [
-                    _OtherCopy(disk, each.record, each.listing) for each in disk.all() if each.ready
+                    OtherCopy(disk, each.record, each.listing) for each in disk.all() if each.ready
                 ]
             self._copies += [each for each in ready if self._overlaps(each.record)]
             with suppress(LocalError), disk.gate.visit():
@@ -155,7 +116,7 @@ class LocalFiles:
     @property
     def may_exist(self) -> bool:
         """False if no pack can take anything. Does not block."""
-        return bool(self._copies or self._disks_with_replicas)
+        return bool(self._site or self._copies or self._disks_with_replicas)
 
     def finds_all(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> bool:
         """Whether ``whole`` is expected to succeed. Reads no file."""
@@ -186,6 +147,10 @@ class LocalFiles:
     def _locate(self, segment: Segment) -> _Places:
         wanted, prefix = segment.files_by_offset(), os.path.join(self._source.root, b"")
         places = _Places(wanted, dict(wanted))
+        if self._site is not None:
+            with suppress(LocalError):
+                _locate_site_files(self._site, segment, places)
+
         # A file that was reached through a link may be at the link's target too.
         offsets = {entry.source: offset for offset, entry in wanted.items() if entry.source}
         offsets |= {prefix + entry.name: offset for offset, entry in wanted.items()}
@@ -221,7 +186,7 @@ class LocalFiles:
         assembly = Assembly(own_buffer(segment.pack_bytes), dict(places.wanted))
         verify = is_worth_verifying(places.segment_sizes)
         for (copy, index), offsets in places.in_copies.items():
-            with suppress(LocalError), copy.disk.visiting(self._user, _DOING) as files:
+            with suppress(LocalError), copy.disk.visiting(copy.record.user, _DOING) as files:
                 read = copy.read_verified if verify else copy.read_intact
                 for entry, content in read(files, index, offsets):
                     # The checksum of a pack that is not served may stem from unverified files.
@@ -239,3 +204,10 @@ class LocalFiles:
         step = manifest.layout.chunk_size_bytes
         digests = (blake3(content[at : at + step]).digest() for at in range(0, len(content), step))
         return content if tuple(digests) == manifest.digests else None
+
+
+def _locate_site_files(site: SiteFiles, segment: Segment, places: _Places) -> None:
+    offsets = {entry.name: offset for offset, entry in places.wanted.items()}
+    for file in site.files_of(segment):
+        if file.ours.name in offsets:  # an empty file has no place in the pack
+            places.found_in_copy(offsets[file.ours.name], file.copy, file.theirs)

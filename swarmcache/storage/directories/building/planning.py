@@ -18,11 +18,13 @@ from swarmcache.core.directories.snapshot import (
     DirectorySource,
     Entry,
     Kind,
+    Segment,
     Snapshot,
     packed_among,
     state_of,
 )
 from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.mounted import CacheMounts
 from swarmcache.storage.directories.records.charges import entry_bytes
@@ -50,7 +52,7 @@ class Plan:
     ``fresh``: no job can have been given any name in it. ``fetched``: the entries that the client
     gets singly. ``links``: those that the commit creates. ``downloads``: the room for each real
     path, and what its former version takes. ``present``: replicas that the client will get. The
-    counters are by segment, and cover what is not on the disk yet.
+    counters are by segment, and cover what is not on the disk yet, neither in a site copy.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class Plan:
         listing: Listing,
         view: ScanView,
         files: UserFiles,
+        site: SiteFiles | None = None,
     ) -> None:
         self.fetched: dict[bytes, Entry] = {}
         self.cleared: list[tuple[Entry, Clearing]] = []
@@ -74,6 +77,7 @@ class Plan:
         self._disk, self._disks, self._cached = disk, disks, cached
         self._old, self._record, self._listing = cached.record, record, listing
         self._view, self._files, self._sparse = view, files, snapshot.sparse
+        self._site = site
         self._block_bytes = disk.charges.block_bytes
         self._check = CopyCheck(disk, record, listing, files)
         self._mounts = CacheMounts(disk)
@@ -96,7 +100,10 @@ class Plan:
         for index, segment in enumerate(snapshot.segments):
             if segment.pack_bytes:
                 record.pack_sizes[index] = segment.pack_bytes
-            self._plan_segment(index, written.get(record.packs[index]))
+            former = written.get(record.packs[index])
+            self._plan_segment(index, former)
+            self._plan_loans(index, segment, former)
+        record.permit_id = old.permit_id if site is None else site.permit_id
         record.leftovers = self._leftovers(snapshot)
         record.planned = (record.stored_bytes, record.inodes)
 
@@ -126,6 +133,35 @@ class Plan:
             shared = entry.source or self._view.contested
             if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
                 self._require(entry, status)
+
+    def _plan_loans(self, index: int, segment: Segment, former: int | None) -> None:
+        """Keep the lot and the loans of a segment that stays, or borrow for one to be written."""
+        record, old = self._record, self._old
+        if index in record.checksums:
+            if former is not None and former in old.lots:
+                record.lots[index] = old.lots[former]
+            if former is not None and former in old.loans:
+                record.loans[index] = old.loans[former]
+            return
+
+        borrowed = self.site_files(segment)
+        if self._site is None or not borrowed:
+            return
+        record.loans[index] = self._site.loans_for(borrowed)
+
+        entries = [file.ours for file in borrowed]
+        if self._exists:
+            statuses = zip(entries, self._files.statuses(record.root, entries), strict=True)
+            entries = [entry for entry, status in statuses if status is None]
+        absent_bytes = sum(self._blocks(entry.size_bytes) for entry in entries)
+        self.missing_bytes[index] = max(0, self.missing_bytes[index] - absent_bytes)
+        self.missing_inodes[index] = max(0, self.missing_inodes[index] - len(entries))
+
+    def site_files(self, segment: Segment) -> list[SiteFile]:
+        """The files of site copies that the copy gets links to, for a segment."""
+        found = [] if self._site is None else self._site.files_of(segment)
+        writable = self._record.writable_among([file.ours.name for file in found])
+        return [f for f in found if f.ours.name not in writable and not self.is_replica(f.ours)]
 
     def _examine(self, index: int, former: int | None) -> tuple[list[Entry], list[Examined]]:
         """Split a segment into the small files that need no decision, and the other entries.
@@ -318,6 +354,7 @@ def new_record(
         created_s=old.created_s or time.time(),
         postponed=None,
         complete=False,
+        staged=False,
         key=source.key,
         home=source.home,
         digest=snapshot.digest,
@@ -336,6 +373,8 @@ def new_record(
         checksums={},
         written_ns={},
         pack_digests={},
+        lots={},
+        loans={},
         large_files={},
         guests=[],
         stamps={b"": 0},

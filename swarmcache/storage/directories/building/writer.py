@@ -7,14 +7,17 @@ the lock of the replicas, which requests for single files take as well.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
+from contextlib import ExitStack
 from functools import partial
+from itertools import groupby
 
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.plan import Clearing
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import LocalError
+from swarmcache.storage.directories.building.site_files import SiteFile
 from swarmcache.storage.directories.checks import TIMED_LINKS, CopyCheck
 from swarmcache.storage.directories.lifetime.open_paths import paths_in_use
 from swarmcache.storage.directories.records.owners import ScanView, outdated
@@ -130,25 +133,69 @@ class Writer:
         if not is_directory(self._files.status(path)):
             self._disk.remover.make_skeleton(self._files, record, path, self._entries_below(name))
 
+    def link_site_files(
+        self, offered: list[SiteFile], contents: list[tuple[Entry, memoryview]], *, fresh: bool
+    ) -> list[SiteFile]:
+        """Put links to files of site copies in place, and return those. ``fresh``: see ``Plan``.
+
+        A file is left out if its content is not that in the pack, or if the user has got it singly.
+        """
+        content_of = {entry.name: data for entry, data in contents}
+        linked: list[SiteFile] = []
+        for root_user, files in groupby(offered, lambda file: file.copy.record.user):
+            with self._disk.files(root_user) as of_root:
+                for file in files:
+                    data = content_of.get(file.ours.name)
+                    if data is not None and self._link(file, data, of_root, fresh=fresh):
+                        linked.append(file)
+        return linked
+
+    def _link(self, file: SiteFile, data: memoryview, of_root: UserFiles, *, fresh: bool) -> bool:
+        files, path = self._files, self._record.path_of(file.ours.name)
+        with ExitStack() as stack:
+            try:
+                fd = stack.enter_context(of_root.opened(file.path))
+                status = os.fstat(fd)
+                has_content = os.pread(fd, len(data), 0) == bytes(data)
+            except OSError:  # the site copy has changed, or the disk cannot read it
+                return False
+            if not has_content or not files.is_copy(status, file.ours):
+                return False
+            if self._disk.remover.replica_at(file.path, status):  # a link would change its ctime
+                return False
+
+            if fresh and self._view.owner(path) is Owner.THIS and files.link_open_file(fd, path):
+                return True
+
+            present = files.status(path)
+            if present is not None and os.path.samestat(present, status):
+                return True
+            if self._disk.remover.replica_at(path, present):
+                return False
+            with files.new_link_to(fd) as scratch:
+                self._put(file.ours, scratch)
+        return True
+
     def put_pack(
-        self, contents: list[tuple[Entry, memoryview]], *, fresh: bool
+        self, contents: list[tuple[Entry, memoryview]], linked: Set[bytes], *, fresh: bool
     ) -> tuple[list[memoryview], list[Entry]]:
-        """Write small files. ``fresh``: see ``Plan``.
+        """Write small files, except those that are ``linked`` already. ``fresh``: see ``Plan``.
 
         Returns the content of those that are read-only files now, and the entries of those that
         requests for single files have cached meanwhile.
         """
         record, view = self._record, self._view
         writable = record.writable_among([entry.name for entry, _ in contents])
-        created: set[bytes] = set()
+        created = set(linked)
         if fresh:
             ours = (  # lazily, so that each name is checked just before it is created
                 each
                 for each in contents
                 if each[0].name not in writable
+                and each[0].name not in linked
                 and (not view.contested or view.owner(record.path_of(each[0].name)) is Owner.THIS)
             )
-            created = self._files.create(record.root, ours)
+            created |= self._files.create(record.root, ours)
         adopted = [
             entry
             for entry, data in contents

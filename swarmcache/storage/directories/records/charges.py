@@ -2,7 +2,8 @@
 
 A record counts all its entries, and what jobs have added (``additions.py``). An entry that several
 copies list at one path with one size is on the disk once, so all but one of them get a discount.
-The discounts follow from the snapshots. They are not stored; ``settle`` restores them.
+The discounts follow from the snapshots. They are not stored; ``settle`` restores them. Files that
+users share with a site copy get their discount from ``core/directories/loans.py`` instead.
 
 Invariant: whatever a copy has written is charged at least once.
 """
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from swarmcache.core.directories.loans import Ledger
 from swarmcache.core.directories.overlaps import NOTHING, Overlaps, Size
 from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, Kind
@@ -48,6 +50,11 @@ class Sharer:
     def __post_init__(self) -> None:
         self.directory_id = self.record.directory_id
 
+    def may_borrow(self, entry: Entry) -> bool:
+        """Whether an entry may be part of a loan, and so must get no second discount."""
+        loans = self.record.loans
+        return bool(loans) and entry.packed and self.listing.index_of(entry.name) in loans
+
 
 @dataclass(frozen=True)
 class Common:
@@ -78,6 +85,7 @@ class Charges:
         self._waiting: dict[bytes, Sharer] = {}  # for ``settle``
         self._overlaps: Overlaps[bytes] = Overlaps()
         self._discounts: dict[bytes, Size] = {}
+        self._ledger = Ledger()
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -86,21 +94,44 @@ class Charges:
     ) -> list[Size]:
         """The charge of each. With ``rank``, the id that ranks highest pays for what is shared."""
         with self._lock:
-            discounts = self._discounts if rank is None else self._overlaps.discounts(rank)
-            if not discounts:
+            if rank is None:
+                overlapping, lent = self._discounts, self._ledger.standing_discounts()
+            else:
+                overlapping, lent = self._overlaps.discounts(rank), self._ledger.discounts(rank)
+            if not (overlapping or lent):
                 return [_counted(record) for record in records]
-            keyed = ((record, record.directory_id) for record in records)
-            return [self._whole(each, key) - discounts.get(key, NOTHING) for each, key in keyed]
+
+            def charge_of(record: Record) -> Size:
+                key = record.directory_id
+                discount = overlapping.get(key, NOTHING) + lent.get(key, NOTHING)
+                return self._whole(record, key) - discount
+
+            return list(map(charge_of, records))
 
     def exclusive(self, record: Record) -> Size:
         """The part of a copy that no other has."""
-        key = record.directory_id
+        key, on_loan = record.directory_id, self.on_loan(record)
         with self._lock:
-            return self._whole(record, key) - self._overlaps.shared(key)
+            return self._whole(record, key) - self._overlaps.shared(key) - on_loan
 
     def shared(self, record: Record) -> Size:
-        """The rest of it."""
+        """The part of a copy that other copies of its user have too."""
         return self._overlaps.shared(record.directory_id)
+
+    def on_loan(self, record: Record) -> Size:
+        """The part of a copy, present or planned, that copies of other users have too."""
+        with self._lock:
+            return self._ledger.paid_by_others(record.directory_id, record.all_loans)
+
+    def lenders_of(self, directory_id: bytes) -> Set[bytes]:
+        """The ids of the site copies whose files a copy has links to."""
+        with self._lock:
+            return self._ledger.lenders_of(directory_id)
+
+    def borrowers_of(self, directory_ids: Iterable[bytes]) -> list[bytes]:
+        """The ids of the copies that have links to files of these."""
+        with self._lock:
+            return self._ledger.borrowers_of(directory_ids)
 
     def _whole(self, record: Record, key: bytes) -> Size:
         """An unfinished copy gets a discount for entries that it may not have counted yet."""
@@ -113,9 +144,15 @@ class Charges:
     # --- changing -------------------------------------------------------------------------------
 
     def expect(self, record: Record, listing: Listing) -> None:
-        """A copy from an earlier run. It is charged in full until ``settle``."""
+        """A copy from an earlier run. Its overlaps are charged in full until ``settle``."""
+        self.update_loans(record)
         if record.scope is not Scope.EXTRACTION and (record.complete or record.planned):
             self._waiting[record.directory_id] = Sharer(record, listing, set(record.large_files))
+
+    def update_loans(self, record: Record) -> None:
+        """The lots or loans in the current record of a copy have changed."""
+        with self._lock:
+            self._ledger.enter(record.directory_id, record.all_loans)
 
     def settle(self) -> None:
         """Give the expected copies their discounts, outermost first."""
@@ -139,6 +176,7 @@ class Charges:
             with self._lock:
                 self._waiting.pop(sharer.directory_id, None)
                 self._add(sharer, common)
+                self._ledger.enter(sharer.directory_id, sharer.record.all_loans)
 
         with self._joining:
             if not set(self._overlapping(sharer)) <= set(common.others):
@@ -150,6 +188,7 @@ class Charges:
         with self._lock:
             self._waiting.pop(directory_id, None)
             self._sharers.pop(directory_id, None)
+            self._ledger.enter(directory_id, [])
             self._set(self._overlaps.without(directory_id))
 
     def _add(self, sharer: Sharer, common: Common) -> None:
@@ -177,14 +216,14 @@ class Charges:
                 by_segment[index].append(other)
         sizes: defaultdict[frozenset[Sharer], Size] = defaultdict(Size)
         for index in sorted(by_segment):
-            entries = listing.segment(index).items()
-            costs = {root + b"/" + name: self._cost(sharer, entry) for name, entry in entries}
+            entries = (e for e in listing.segment(index).values() if not sharer.may_borrow(e))
+            costs = {root + b"/" + entry.name: self._cost(sharer, entry) for entry in entries}
             listed_by: defaultdict[bytes, list[Sharer]] = defaultdict(list)
             for other in by_segment[index]:
                 prefix = other.record.root + b"/"
                 for path, cost in costs.items():
                     entry = path.startswith(prefix) and other.listing.get(path[len(prefix) :])
-                    if entry and self._cost(other, entry) == cost:
+                    if entry and not other.may_borrow(entry) and self._cost(other, entry) == cost:
                         listed_by[path].append(other)
             counts = Counter((frozenset(some), costs[path]) for path, some in listed_by.items())
             for (some, (size_bytes, small)), count in counts.items():

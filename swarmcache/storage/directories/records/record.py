@@ -16,6 +16,7 @@ from blake3 import blake3
 from msgspec import Struct, structs
 from msgspec import field as stored_as
 
+from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.recency import PassedCheck, is_within
 from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
 from swarmcache.errors import BadMessage
@@ -78,6 +79,7 @@ class Record(Struct, omit_defaults=True):
     pinned_by: list[int] = []
     postponed: PostponedRemoval | None = None
     complete: bool = False
+    staged: bool = False  # a prefetch has written all of it but the large files and the links
 
     key: bytes = b""  # ``DirectorySource.key``
     home: str = ""
@@ -89,6 +91,7 @@ class Record(Struct, omit_defaults=True):
     writable: list[bytes] = []
     lock_files: set[bytes] = set()  # the names of those entries; see ``is_lock_file``
     snapshot_id: bytes = b""  # the replica from which peers get the snapshot
+    permit_id: bytes = b""  # the same for the permit of its last build
 
     # By segment: its first name, its place in the snapshot, and the version id of its pack.
     firsts: list[bytes] = []
@@ -104,6 +107,9 @@ class Record(Struct, omit_defaults=True):
     # The digest of each written pack that has further files, so that it is not that checksum.
     # It is empty for a pack that was assembled unverified, and is not served.
     pack_digests: dict[int, bytes] = {}
+    # By segment: the files that a site copy has lent, and those that a user's copy has borrowed.
+    lots: dict[int, Lot] = {}
+    loans: dict[int, list[Loan]] = {}
     large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
     # The version ids of replicas that requests for single files have put into the copy.
     guests: list[bytes] = []
@@ -133,6 +139,22 @@ class Record(Struct, omit_defaults=True):
         """The version ids of all packs, with their aliases."""
         return [*self.packs, *self.aliases.values()]
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether its last build has written all that it was meant to."""
+        return self.complete or self.staged
+
+    @property
+    def written_packs(self) -> set[bytes]:
+        """The version ids of the packs whose files it has."""
+        return {self.packs[index] for index in list(self.checksums)}
+
+    @property
+    def all_loans(self) -> list[Loan]:
+        """The loans that it has made or taken, as ``loans.Ledger`` wants them."""
+        borrowed = [loan for loans in list(self.loans.values()) for loan in loans]
+        return [*map(Loan.whole, list(self.lots.values())), *borrowed]
+
     def ids_of_pack(self, index: int) -> list[bytes]:
         alias = self.aliases.get(index)
         return [self.packs[index], alias] if alias else [self.packs[index]]
@@ -144,7 +166,8 @@ class Record(Struct, omit_defaults=True):
 
     def without_claims(self) -> Record:
         """The part that stays true whichever files of the copy reach the disk."""
-        record = structs.replace(self, complete=False, checksums={}, stamps={}, contents={})
+        record = structs.replace(self, checksums={}, stamps={}, contents={})
+        record.complete = record.staged = False
         record.stored_bytes, record.inodes = self.planned or (self.stored_bytes, self.inodes)
         return record
 
@@ -234,6 +257,7 @@ class CachedDirectory:
     saved: bool = True  # the record on the disk is current
     generation: int = 0  # counts the changes to its files
     aborted_s: float = 0.0
+    overwritten_ns: int = 0  # when the build of an overlapping copy may last have replaced a file
     kept: set[bytes] = field(default_factory=set)  # the replicas that it holds
     held_files: dict[bytes, bytes] = field(default_factory=dict)  # small files: path by version id
     checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O

@@ -186,3 +186,43 @@ def test_requests_share_the_memory_for_packs_and_none_waits_for_another():
     for request in requests:
         request.apply(ev.Failed(NotCached("withdrawn")))
     assert budget.used_bytes == 0
+
+
+def needing_a_permit():
+    request = Request()
+    request.scan(scanned())
+    request.apply(ev.CopyMissing())
+    load = request.last
+    revised = load.revision.apply(load.scanned.data, load.scanned.digest)
+    request.apply(ev.SnapshotLoaded(revised, needs_permit=True))
+    assert request.last == ev.FindPermit()
+    return request
+
+
+def test_the_node_that_checks_access_passes_the_permit_on_before_it_builds():
+    request, permit = needing_a_permit(), object()
+
+    request.apply(ev.TurnGranted(use_slot=True), ev.CheckAdvanced(), ev.PermitSettled(permit))
+
+    assert request.effects[-3:-1] == [ev.CheckAccess(use_slot=True), ev.EndTurn(permit)]
+    assert isinstance(request.last, ev.BeginBuild)
+
+
+def test_a_node_that_gets_the_permit_of_another_builds_without_a_check():
+    request = needing_a_permit()
+
+    request.apply(ev.PermitSettled())
+
+    assert [type(effect) for effect in request.effects[-2:]] == [ev.FindPermit, ev.BeginBuild]
+
+
+def test_a_hung_check_of_access_gives_its_turn_up_long_before_it_fails():
+    request = needing_a_permit()
+    request.apply(ev.TurnGranted(use_slot=True))
+
+    request.wake()
+    assert (request.now_s, request.last) == (turn_timeout_s(STALL_S), ev.EndTurn(None))
+
+    request.wake()
+    assert request.now_s == FILE_SERVER_WAIT_S
+    assert isinstance(request.last.error, ScanHangs)

@@ -1,0 +1,83 @@
+"""Which files of a site copy a user may share, and who pays for them."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from swarmcache.core.directories import site
+from swarmcache.core.directories.loans import Ledger, Loan, Lot, total_of
+from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind
+
+ROOT = b"/data"
+FILE = Entry(b"a/file", Kind.FILE, 10, mtime_ns=1, ctime_ns=2, inode=3, mode=0o640)
+
+
+def test_the_same_state_at_the_same_real_path_is_shared():
+    in_subdirectory = replace(FILE, name=b"file")
+    behind_link = replace(FILE, name=b"link", source=b"/data/a/file")
+
+    assert site.may_share(in_subdirectory, b"/data/a", FILE, ROOT)
+    assert site.may_share(behind_link, b"/home/split", FILE, ROOT)
+
+
+def test_another_state_is_not_shared():
+    for change in ({"size_bytes": 11}, {"mtime_ns": 9}, {"ctime_ns": 9}, {"inode": 0}):
+        assert not site.may_share(replace(FILE, **change), ROOT, FILE, ROOT), change
+
+
+def test_access_to_a_look_alike_does_not_count_for_the_file_of_the_same_name():
+    assert not site.may_share(replace(FILE, source=b"/home/eve/file"), ROOT, FILE, ROOT)
+
+
+def test_without_inode_numbers_only_public_files_are_shared():
+    private = replace(FILE, inode=0)
+    public = replace(private, mode=0o644)
+
+    assert site.may_share(public, ROOT, public, ROOT)
+    assert not site.may_share(public, ROOT, private, ROOT), "the user's mode must not count"
+
+
+def test_a_permit_counts_only_for_its_own_packs():
+    key, other_key = site.permit_key([b"a", b"b"]), site.permit_key([b"a", b"c"])
+    permit = site.encode_permit(key, [False, True])
+
+    assert site.permitted(permit, key, [4, 7]) == {7}
+    assert site.permitted(permit, other_key, [4, 7]) == set()
+
+
+def test_a_client_cannot_publish_a_snapshot_under_the_id_of_a_permit():
+    source, content = DirectorySource(ROOT, 1001), (bytes(32), 33)
+
+    assert source.permit_version(*content) != source.snapshot_version(*content)
+
+
+LENDER = b"site"
+FILES_PER_LOT = 6
+LOTS = [Lot(LENDER, bytes([number]), 100 * FILES_PER_LOT, FILES_PER_LOT) for number in range(2)]
+links_of_a_copy = st.dictionaries(
+    st.sampled_from(LOTS), st.sets(st.integers(0, FILES_PER_LOT - 1), min_size=1)
+)
+
+
+@given(st.lists(links_of_a_copy, max_size=4), st.booleans(), st.randoms())
+def test_the_charges_cover_the_linked_files_and_no_lot_twice(borrowers, has_lender, rng):
+    links = {bytes([number]): of_copy for number, of_copy in enumerate(borrowers)}
+    if has_lender:
+        links[LENDER] = {lot: set(range(FILES_PER_LOT)) for lot in LOTS}
+    loans = {
+        key: [Loan(lot, 100 * len(files), len(files)) for lot, files in of_copy.items()]
+        for key, of_copy in links.items()
+    }
+    ledger = Ledger()
+    for key, of_copy in loans.items():
+        ledger.enter(key, of_copy)
+    on_disk = {(lot, file) for held in links.values() for lot in held for file in held[lot]}
+    ranks = {key: rng.random() for key in links}
+
+    for discounts in (ledger.standing_discounts(), ledger.discounts(ranks.__getitem__)):
+        charged = sum((total_of(loans[key]) - discounts[key]).size_bytes for key in discounts)
+
+        assert 100 * len(on_disk) <= charged <= sum(lot.size_bytes for lot in LOTS)
+
+    if has_lender:
+        assert ledger.standing_discounts()[LENDER].size_bytes == 0
