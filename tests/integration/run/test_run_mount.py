@@ -231,6 +231,31 @@ def test_cp_keeps_a_private_mode_and_run_warns_of_other_tools(tmp_path, node):  
     assert "nfs/records as readable by all" in done.stderr
 
 
+def test_under_a_permanent_daemon_cp_gives_small_files_their_originals_modes(tmp_path, node):  # noqa: F811
+    modes = {"template": 0o644, "script": 0o755, "table": 0o600, "sealed": 0o444}
+    put(tmp_path / "nfs", *modes)
+    for name, mode in modes.items():
+        (tmp_path / "nfs" / name).chmod(mode)
+    (tmp_path / "nfs").chmod(0o700)
+    script = "umask 022; cp -r nfs result; ! echo >>nfs/template"
+
+    done = run(tmp_path, "--mount=nfs", "--", "sh", "-c", script, socket=node.socket)
+
+    assert done.returncode == 0, done.stderr
+    assert {name: (tmp_path / "result" / name).stat().st_mode & 0o777 for name in modes} == modes
+    assert "4 of 4 files" in done.stderr and "readable by all" not in done.stderr
+
+
+def test_run_warns_of_private_files_in_a_directory_that_is_mounted_whole(tmp_path, node):  # noqa: F811
+    crowd(tmp_path / "nfs/many")
+    (tmp_path / "nfs/many/7.jpg").chmod(0o600)
+
+    shared, own = (run(tmp_path, "--mount=nfs", "true", socket=it) for it in (node.socket, None))
+
+    assert "nfs/many/* as readable by all" in shared.stderr
+    assert "readable by all" not in own.stderr
+
+
 def test_a_job_reads_its_own_log_and_uv_finds_its_project_unchanged(tmp_path):
     put(tmp_path, "nfs/pyproject.toml")
     script = "stat -c %z nfs/pyproject.toml; cp nfs/log seen"

@@ -239,13 +239,15 @@ class Mounting:
         if outcome.mounted:
             send(Mounted())
 
-        if outcome.exposed:
+        points = {mount.point for mount in outcome.mounted}
+        exposed = [*outcome.exposed, *(path + b"/*" for path in self._table.exposing & points)]
+        if exposed:
             send_problem(
-                f"--mount: the job sees {listed(sorted(outcome.exposed))} as readable by all, and"
-                " cp or tar would pass that on: use 'swarmcache cp', which keeps the real mode"
+                f"--mount: the job sees {listed(sorted(exposed))} as readable by all, and"
+                " cp or tar would pass that on: use 'swarmcache cp', which keeps it private"
             )
 
-        crowded = self._table.crowded.intersection(mount.point for mount in outcome.mounted)
+        crowded = self._table.crowded & points
         if crowded:
             send_problem(
                 "--mount: too many files to mount singly, so the job cannot create files in"

@@ -12,15 +12,18 @@ import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmcache.base.copies import is_alike
+from swarmcache.commands.run.mounts.duplicates import Duplicates
 from swarmcache.commands.run.mounts.namespace import Namespace
 from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.system_calls import bind, make_read_only, unmount
 from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.core.run.mount_modes import exposes, is_misleading
 from swarmcache.protocol.run import Mount, Serving
 
 LOOKUP_THREADS = 16  # each waits for the file server
@@ -79,13 +82,14 @@ class Mounter:
         files = [mount for mount in mounts if not mount.is_whole]
         wholes = [mount for mount in mounts if mount.is_whole]
         self._whole_points = {mount.point for mount in wholes}
+        duplicates = Duplicates(self._namespace.directory, files)
 
         with ExitStack() as stack:
-            for disk in {mount.disk for mount in mounts}:
+            for disk in {duplicates.disk, *(mount.disk for mount in mounts)}:
                 self._read_only_views[disk] = stack.enter_context(self._read_only_view(disk))
 
             # The files come first, while their paths still lead through the original directories.
-            self._in_parallel(self._mount_file, files)
+            self._in_parallel(partial(self._mount_file, duplicates), files)
             self._in_parallel(self._mount_whole, wholes)
         return self._outcome
 
@@ -119,7 +123,7 @@ class Mounter:
         parents = with_ancestors(os.path.dirname(point))
         return any(path in self._whole_points or path in self._earlier_points for path in parents)
 
-    def _mount_file(self, mount: Mount) -> None:
+    def _mount_file(self, duplicates: Duplicates, mount: Mount) -> None:
         if self._is_written(mount.source):
             return
 
@@ -133,8 +137,8 @@ class Mounter:
             if not status.st_size:  # it has nothing to gain, and may be a lock
                 return
 
-            is_private = _is_more_private_than_directory(point, status)
-            if is_private and status.st_size <= _SECRET_MAX_BYTES:  # such as a key
+            is_small = status.st_size <= _SECRET_MAX_BYTES
+            if is_small and _is_more_private_than_directory(point, status):  # such as a key
                 return
 
             copy_status = os.stat(mount.copy)
@@ -142,9 +146,12 @@ class Mounter:
                 self._outcome.changed.append(mount.point)
                 return
 
-            if is_private and copy_status.st_mode & ~status.st_mode & _READ_BY_OTHERS:
+            duplicate = None
+            if is_misleading(copy_status.st_mode, status.st_mode):
+                duplicate = duplicates.make(mount, status)
+            if duplicate is None and exposes(copy_status.st_mode, status.st_mode):
                 self._outcome.exposed.append(point)
-            self._cover(original, replace(mount, point=point), status)
+            self._cover(original, replace(duplicate or mount, point=point), status)
 
     def _mount_whole(self, mount: Mount) -> None:
         if self._is_covered(mount.point):

@@ -17,6 +17,7 @@ class Table:
     def __init__(self) -> None:
         self.roots: list[bytes] = []  # of all added trees
         self.crowded: set[bytes] = set()  # mounted whole, although the job may want to write there
+        self.exposing: set[bytes] = set()  # mounted whole, with private files that look public
         self.unmountable: list[bytes] = []  # they must be one mount, and cannot
         self.anchors: set[bytes] = set()
         self.has_noexec_programs = False
@@ -80,6 +81,7 @@ class Table:
                 if not (directory.one_mount or tree in self._libraries):
                     self.crowded.add(real_path)
 
+        self.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())
         self.anchors |= anchors_in(tree, singles)
         for mount in (*singles, *tree.whole_mounts(wholes)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 from swarmcache.base.copies import user_directory_of
@@ -13,6 +14,7 @@ from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, need
 from swarmcache.core.directories.layout import layout_of
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
+from swarmcache.core.run.mount_modes import exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.core.run.mounts import Directory
 from swarmcache.protocol.run import Mount
@@ -20,6 +22,7 @@ from swarmcache.protocol.run import Mount
 # uv installs a project again if the ctime of one of these has changed.
 _PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
 _FILE_KINDS = (Kind.FILE, Kind.HARD_LINK)
+_READABLE_BY_ALL = 0o444
 
 
 @dataclass(frozen=True)
@@ -49,6 +52,7 @@ class Tree:
         self._real_paths: dict[bytes, bytes] = {}  # of the directories behind links out of the tree
         self._originals: set[bytes] = set()
         self._linked_files: dict[bytes, bytes] = {}  # the cached file that each leads to
+        self._private_files: dict[bytes, Entry] = {}  # one for each directory that has any
 
         kinds = ((path, entry.kind is Kind.DIRECTORY) for path, entry in self.entries())
         self.layout = layout_of(kinds)
@@ -109,6 +113,8 @@ class Tree:
                 self._real_paths[path] = entry.source
         elif verdict is Verdict.COPY:
             parent.files += 1
+            if entry.mode and exposes(_READABLE_BY_ALL, entry.mode):
+                self._private_files.setdefault(parent.path, entry)
         else:
             self._originals.add(path)
 
@@ -148,6 +154,20 @@ class Tree:
             # unless that is on another disk.
             if not is_within(target, self._disk):
                 directory.blocked = True
+
+    def exposing(self, wholes: list[Directory]) -> set[bytes]:
+        """The real paths of those directories in which the copy of a private file looks public."""
+        real_paths = {directory.path: self.real_path_of(directory) for directory in wholes}
+        found: set[bytes] = set()
+        for parent, entry in self._private_files.items():
+            tops = real_paths.keys() & set(with_ancestors(parent))
+            if not tops or self.layout.is_software(parent):  # jobs do not pass that on
+                continue
+
+            with suppress(OSError):
+                if exposes(os.stat(self._copy + b"/" + entry.name).st_mode, entry.mode):
+                    found.update(real_paths[top] for top in tops)
+        return found
 
     def single_mounts(self) -> Iterator[Mount]:
         """The mounts of the files that are in no directory that is mounted whole."""

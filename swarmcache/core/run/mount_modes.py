@@ -1,0 +1,54 @@
+"""Decides which mounted files get a *duplicate*: a copy for one job, with the original's mode.
+
+The files of a permanent daemon are read-only and readable by all, and ``cp`` passes that mode on.
+Its result would be public although the original is private, and could not be edited. Pure logic.
+
+Invariant: the duplicates of one round of mounts take at most ``DUPLICATES_MAX_BYTES``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from swarmcache.core.directories.recency import parent_of
+
+# Enough for templates, settings and scripts. They are not in the cache, and 128 jobs may share a
+# node.
+DUPLICATES_MAX_BYTES = 4 << 20
+
+_BLOCK_BYTES = 4096
+_READ_BY_OTHERS = 0o044
+_WRITE_BY_OWNER = 0o200
+
+
+def exposes(copy_mode: int, original_mode: int) -> bool:
+    """Whether the mode of a copy lets more users read than that of its original."""
+    return bool(copy_mode & ~original_mode & _READ_BY_OTHERS)
+
+
+def is_misleading(copy_mode: int, original_mode: int) -> bool:
+    """Whether ``cp`` of a copy would give a file that is too public, or wrongly read-only."""
+    lacks_write = bool(original_mode & ~copy_mode & _WRITE_BY_OWNER)
+    return lacks_write or exposes(copy_mode, original_mode)
+
+
+def duplicable(sizes_bytes: Mapping[bytes, int]) -> set[bytes]:
+    """The files for whose duplicates there is room, given the size of each by its path.
+
+    A directory with many files usually holds data, which jobs only read. So the files of the least
+    crowded directories come first, and among those the smallest.
+    """
+    crowds = Counter(map(parent_of, sizes_bytes))
+
+    def rank(path: bytes) -> tuple[int, int, bytes]:
+        return crowds[parent_of(path)], sizes_bytes[path], path
+
+    chosen = set()
+    left_bytes = DUPLICATES_MAX_BYTES
+    for path in sorted(sizes_bytes, key=rank):
+        stored_bytes = -(-sizes_bytes[path] // _BLOCK_BYTES) * _BLOCK_BYTES
+        if stored_bytes <= min(left_bytes, DUPLICATES_MAX_BYTES // 4):
+            chosen.add(path)
+            left_bytes -= stored_bytes
+    return chosen

@@ -1,0 +1,28 @@
+"""Which mounted files get a duplicate with the original's mode."""
+
+import pytest
+
+from swarmcache.core.run.mount_modes import DUPLICATES_MAX_BYTES, duplicable, is_misleading
+
+
+@pytest.mark.parametrize(
+    ("copy", "original", "misleading"),
+    [
+        (0o444, 0o644, True),
+        (0o444, 0o440, True),
+        (0o555, 0o555, False),
+        (0o640, 0o640, False),
+        (0o644, 0o444, False),
+    ],
+)
+def test_a_mode_misleads_if_it_is_more_public_or_lacks_write_permission(copy, original, misleading):
+    assert is_misleading(copy, original) == misleading
+
+
+def test_a_template_comes_before_the_smaller_files_of_a_dataset_and_the_room_is_kept():
+    dataset = {b"/data/%d" % number: 100 for number in range(3000)}
+
+    chosen = duplicable({**dataset, b"/job/template": 50_000, b"/job/model": 2 << 20})
+
+    assert chosen - dataset.keys() == {b"/job/template"}
+    assert 1000 < len(chosen) <= DUPLICATES_MAX_BYTES // 4096
