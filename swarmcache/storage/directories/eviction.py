@@ -138,7 +138,8 @@ class DirectoryEviction:
     def _discard(self, cached: CachedDirectory, freed: Size) -> None:
         registry, record = self._registry, cached.record
         disposable = record.disposable or record.scope is Scope.EXTRACTION
-        if not disposable or freed.inodes < trash.INODES_MIN:
+        names = freed.inodes + registry.charges.on_loan(record).inodes
+        if not disposable or names < trash.INODES_MIN:
             registry.remove_withdrawn(cached)
             return
         new_bin, others = registry.trash.new_bin(record.user, freed), registry.overlapping(cached)

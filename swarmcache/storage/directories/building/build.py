@@ -244,7 +244,8 @@ class Build:
             self._own.inodes - plan.missing_inodes.total(),
         )
         self._others_held.close()
-        packs = [(record.packs[i], record.pack_sizes.get(i, 0)) for i in self.segments]
+        fetched = [index for index in self.segments if index not in record.loans]
+        packs = [(record.packs[index], record.pack_sizes.get(index, 0)) for index in fetched]
         self.directory.evictions.fetching(packs)
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
