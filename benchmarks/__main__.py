@@ -28,6 +28,7 @@ from benchmarks.cases import (
     own_start,
     pair,
     single,
+    site_users,
     sizes,
     slow_reads,
     soak,
@@ -56,6 +57,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "job_start": job_start.measure,
     "job_conda": job_start.measure_conda,
     "job_shards": job_start.measure_shards,
+    "site_users": site_users.measure,
     "hit": hit.measure,
     "api": api.measure,
     "sizes": sizes.measure,
@@ -71,7 +73,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "dashboard": dashboard.measure,
     "soak": soak.measure,
 }
-FOR_ANY_INSTALLATION = ("compare_directory", "directory_swarm", "width", "soak")
+FOR_ANY_INSTALLATION = ("compare_directory", "directory_swarm", "width", "soak", "site_users")
 
 
 def main() -> int:

@@ -141,6 +141,7 @@ class LocalCluster:
 
     ``settings``: of ``[cache]``, such as ``{"max_usage": "1GiB"}``.
     ``command``: an installed ``swarmcache`` that all processes run instead of this checkout.
+    ``file_server``: a local directory that counts as a file server's.
     """
 
     def __init__(
@@ -150,10 +151,12 @@ class LocalCluster:
         settings: Mapping[str, str] | None = None,
         encryption: str = "off",
         command: Path | None = None,
+        file_server: Path | None = None,
     ) -> None:
         self._client_command = command or console_script(directory)
         self._server_command = (str(command),) if command else OWN_COMMAND
         self._encryption = encryption
+        self._file_server_paths = [str(file_server)] if file_server else []
         self.nodes: list[Node] = []
         self._settings = {"min_free": "0%", "max_usage": "100%", **(settings or {})}
         self._directory = directory
@@ -182,7 +185,9 @@ class LocalCluster:
         # A JSON string is also a TOML string.
         cache = "".join(f"{key} = {json.dumps(value)}\n" for key, value in self._settings.items())
         cluster = f'secret_file = {json.dumps(str(secret))}\nencryption = "{self._encryption}"\n'
-        config.write_text(f"[cluster]\n{cluster}[cache]\n{cache}")
+        paths = self._file_server_paths
+        file_servers = f"[file_servers.local]\npaths = {json.dumps(paths)}\n" if paths else ""
+        config.write_text(f"[cluster]\n{cluster}[cache]\n{cache}{file_servers}")
         self._common = ["--config", str(config), "--log-level", "warning", "--listen"]
         self._common += ["127.0.0.1:0"]
         state_dir = ["--state-dir", str(self._directory / "tracker")]

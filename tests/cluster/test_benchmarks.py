@@ -50,6 +50,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("compare_directory --cases slow_node", 4, marks=pytest.mark.box),
         pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
         ("width --cases small_files", 4),
+        pytest.param("site_users", 3, marks=pytest.mark.box),
         pytest.param("soak", 8, marks=pytest.mark.as_root),
     ],
 )

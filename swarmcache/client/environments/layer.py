@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from io import BufferedWriter
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.environments.lock import LockLost, StealableLock
@@ -24,6 +25,7 @@ from swarmcache.protocol.layers import BASE_NAME, LAYER_NAME
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
 MTIME_OFFSET_NS = 2_000_000_000
 _AT_FDCWD = -100  # of fcntl.h; the paths are absolute
+_BLOCK_BYTES = 4096
 _BYTECODE = b"__pycache__"
 _LOCK = b".swarmcache-lock"
 _TEMPORARY = b".swarmcache-new"
@@ -205,7 +207,7 @@ def _make(temporary: bytes, entry: Override | None) -> None:
             _create(temporary, entry.content, 0o644)
         case Derived():
             original = os.stat(entry.path)
-            _create(temporary, entry.convert(read(entry.path)), 0o644 | original.st_mode & 0o111)
+            _derive(temporary, entry, 0o644 | original.st_mode & 0o111)
             os.utime(temporary, ns=(original.st_atime_ns, _derived_mtime_ns(entry, original)))
 
 
@@ -222,8 +224,37 @@ def _replace(path: bytes, temporary: bytes) -> None:
 
 
 def _create(path: bytes, content: bytes, mode: int) -> None:
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    with _new_file(path, mode) as file:
         file.write(content)
+
+
+def _derive(path: bytes, entry: Derived, mode: int) -> None:
+    """Create a derived file. Where the disk has reflinks, it shares the unchanged blocks."""
+    with open(entry.path, "rb") as source, _new_file(path, mode) as file:
+        original = source.read()
+        content = entry.convert(original)
+        if len(content) != len(original) or not _reflink(source.fileno(), file.fileno()):
+            file.write(content)
+            return
+
+        for start in range(0, len(content), _BLOCK_BYTES):
+            block = content[start : start + _BLOCK_BYTES]
+            if not original.startswith(block, start):
+                file.seek(start)
+                file.write(block)
+
+
+def _reflink(from_fd: int, to_fd: int) -> bool:
+    with IMPORTING:
+        from swarmcache.storage.fs.disk_calls import clone
+
+    with suppress(OSError):  # ZFS refuses a file that it has not written out yet
+        return clone(to_fd, from_fd)
+    return False
+
+
+def _new_file(path: bytes, mode: int) -> BufferedWriter:
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
 
 
 def remove(path: bytes) -> None:
