@@ -94,9 +94,12 @@ def prefetch(
     Prints what each node holds afterwards. A directory is cached on this node first and then
     sent as a whole. A bundle selects the files that it lists, and hf://ORG/NAME a Hugging
     Face model. If no node has a FILE yet, this node reads it for the others and keeps a
-    copy. Nodes with full or failing disks are skipped. On other nodes no user has access to the
-    copy yet; it is a cache hit for the first "get" of any user who can read FILE. Started downloads
-    continue if this command is interrupted.
+    copy. Nodes with full or failing disks are skipped. Started downloads continue if this command
+    is interrupted.
+
+    A prefetched file is a cache hit for any user who can read it. The small files of a directory,
+    those of up to 1 MiB, are hits only for you. If you are root, they are also hits for any user
+    who can read them and requests their directory, a parent, or a list of 1,000 or more.
 
     Exit code 0: the nodes have all FILEs. 1: a FILE, or a file below it, is missing or unreadable.
     2: usage error. 3: a node lacks some FILEs; stderr names it and the reason. With 1 and 3, the
