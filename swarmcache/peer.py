@@ -73,7 +73,7 @@ from swarmcache.protocol.status import RunningSettings
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
-from swarmcache.runtime.heap import trim_heap
+from swarmcache.runtime.heap import trim_heap, use_one_arena
 
 __all__ = [
     "ANNOUNCED_AT_ONCE", "ANNOUNCE_AGAIN_S", "BINDS_MAX", "DIGEST_THREADS", "DISK_THREADS",
@@ -406,6 +406,7 @@ async def run_daemon(
     ``passed``: the result of ``passed_socket``. ``settings``: as in ``Daemon``.
     """
     lifecycle.raise_descriptor_limit()
+    use_one_arena()
     os.umask(0o022)  # root's umask may lock users out of the socket and their copies
     if passed is not None:
         check_passed(passed, config.daemon.socket)

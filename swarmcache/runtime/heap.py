@@ -4,6 +4,19 @@ from __future__ import annotations
 
 import ctypes
 
+_M_ARENA_MAX = -8  # from malloc.h
+
+
+def use_one_arena() -> None:
+    """Let all threads that start from now on allocate from the main heap.
+
+    glibc spreads them over eight heaps per core. Each grows to its own peak, and ``trim_heap``
+    cannot shorten them. The GIL serializes most allocations anyway.
+    """
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_ARENA_MAX, 1)
+
 
 def trim_heap() -> None:
     """glibc keeps what threads have freed, unless it is at the end of a heap. musl does not."""

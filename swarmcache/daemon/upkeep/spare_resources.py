@@ -6,6 +6,7 @@ Each of them has a limit, but would creep towards it for hours and then stay the
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 
 from swarmcache.base.clock import now_s
@@ -24,16 +25,20 @@ INTERVAL_MAX_S = 60.0
 
 
 async def release_when_due(context: Context) -> None:
-    """Release them whenever the transfers pause, and at least once in ``INTERVAL_MAX_S``."""
+    """Release them whenever the transfers pause, and once in every ``INTERVAL_MAX_S``."""
     traffic = context.traffic
-    released_at_bytes, released_s = 0, now_s()
+    released_at_bytes, collected_s = 0, now_s()
     while True:
         former_bytes = traffic.total_bytes
         await asyncio.sleep(IDLE_S)
 
         has_become_idle = traffic.total_bytes == former_bytes != released_at_bytes
-        if has_become_idle or now_s() - released_s >= INTERVAL_MAX_S:
-            released_at_bytes, released_s = traffic.total_bytes, now_s()
+        interval_has_passed = now_s() - collected_s >= INTERVAL_MAX_S
+        if interval_has_passed:
+            gc.collect()  # by itself it may not run for hours, after ``collect_garbage_rarely``
+            collected_s = now_s()
+        if has_become_idle or interval_has_passed:
+            released_at_bytes = traffic.total_bytes
             await _release(context)
 
 
