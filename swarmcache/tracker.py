@@ -57,6 +57,7 @@ class Tracker:
             earlier_leases=journal.earlier,
             first_lease_id=journal.first_lease_id,
             away_s=journal.away_s,
+            roster=journal.roster,
             slots_table=config.slots_table(),
             statistics_interval_s=config.tracker.statistics_interval_s,
             wall_offset_s=time.time() - now_s(),

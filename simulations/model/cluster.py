@@ -77,6 +77,7 @@ from swarmcache.core.tracker.events import (
     CloseSession,
     JournalEnd,
     JournalGrant,
+    JournalNode,
     JournalPresent,
     SendMessage,
     TrackerEffect,
@@ -310,6 +311,8 @@ class Cluster(Runtime):
                     host.note_end(effect.lease_id)
                 case JournalPresent():
                     host.note_present(now_s)
+                case JournalNode():
+                    host.note_node(effect.node, listed=effect.listed)
         if delivery:
             self.engine.at(now_s + self.settings.latency_s, self.control.deliver, delivery)
 

@@ -34,6 +34,7 @@ from swarmcache.core.tracker.handover import HANDOVER_S
 from swarmcache.protocol.control import (
     MESSAGE_MAX_BYTES,
     BetweenNodes,
+    FailoverReport,
     FromTracker,
     Register,
     Renewed,
@@ -297,7 +298,7 @@ class ControlPlane:
             assert self.on_tracker_lost is not None
             self.on_tracker_lost(node, gone)
 
-    def begin_session(self, node: Node, host: Host) -> None:
+    def begin_session(self, node: Node, host: Host, report: FailoverReport | None = None) -> None:
         """Open a session between a node and a tracker."""
         session = self._next_session
         self._next_session += 1
@@ -306,7 +307,7 @@ class ControlPlane:
         host.sessions[session] = node
         self._runtime.dispatch_tracker(host, NodeConnected(session))
         stand_in = host is not self._runtime.tracker
-        self._runtime.post(node, TrackerConnected(stand_in))
+        self._runtime.post(node, TrackerConnected(stand_in, report))
 
     def leave_session(self, node: Node, reason: str) -> None:
         """The node closes its session with an acting tracker."""

@@ -148,7 +148,7 @@ class FailoverDriver:
             case AskNode():
                 self._later(0.0, self._ask, node, (effect.node, self._engine.now_s))
             case UseTracker():
-                control.begin_session(node, self._runtime.tracker)
+                control.begin_session(node, self._runtime.tracker, effect.report)
             case UseStandIn():
                 acting = self.acting.get(self._runtime.nodes[effect.node])
                 if acting is not None and acting.alive:

@@ -32,6 +32,7 @@ class TrackerHost:
         self.stops = 0
         self.incarnation = 0
         self.journal: dict[int, str] = {}
+        self.roster: set[str] = set()
         # The wall clock, in lease ids. A new incarnation numbers its leases from here.
         self.wall_ids = 0
         self.present_s: float | None = None  # when it was last running, on its own clock
@@ -52,6 +53,7 @@ class TrackerHost:
             earlier_leases=dict(self.journal),
             first_lease_id=first_lease_id,
             away_s=away_s,
+            roster=self.roster,
             now_s=self.clock.read(now_s),
         )
         self.alive = True
@@ -82,6 +84,13 @@ class TrackerHost:
     def note_end(self, lease_id: int) -> None:
         """Journal the end of a lease."""
         self.journal.pop(lease_id, None)
+
+    def note_node(self, node: str, *, listed: bool) -> None:
+        """Journal a change of the roster."""
+        if listed:
+            self.roster.add(node)
+        else:
+            self.roster.discard(node)
 
     def lose_journal(self) -> None:
         """The journal is corrupt or predates the last boot."""
@@ -139,6 +148,9 @@ class ActingTrackerHost:
         """An acting tracker has no journal."""
 
     def note_present(self, now_s: float) -> None:
+        """An acting tracker has no journal."""
+
+    def note_node(self, node: str, *, listed: bool) -> None:
         """An acting tracker has no journal."""
 
 

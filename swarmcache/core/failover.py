@@ -40,12 +40,14 @@ from blake3 import blake3
 
 from swarmcache.core.node.events import TimePassed
 from swarmcache.core.tracker.handover import LEASE_S, STAND_IN_GRANTS_S
-from swarmcache.protocol.control import StandsIn
+from swarmcache.protocol.control import STAND_INS_MAX, FailoverReport, StandsIn
 
 # Exponential backoff between attempts to reach the tracker. ``STAND_IN_NOTICES_S``, the time to
 # notice its return, is the maximum plus one attempt.
 RETRY_S = 0.1
 RETRY_MAX_S = 1.0
+# An acting tracker retries this often. Its nodes follow it at once when it steps down.
+STAND_IN_RETRY_S = 0.2
 # The retry interval after the tracker has rejected this node, which needs an administrator.
 REFUSED_RETRY_S = 10.0
 # The timeout for connecting to the tracker and for querying a node. An attempt that takes longer
@@ -67,6 +69,9 @@ NEWCOMER_S = 15.0
 ASKER_S = 10.0
 ASKERS_MAX = 64
 ORDERS_MAX = 1 << 14
+# For how long a node names an acting tracker that it has used: longer than ``ROSTER_AGE_MAX_S`` and
+# the roll call after it.
+REPORTED_S = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +162,9 @@ class AskNode:
 @dataclass(slots=True)
 class UseTracker:
     """The connection to the tracker is this node's session, until ``TrackerGone`` or
-    ``TrackerRefuses``."""
+    ``TrackerRefuses``. ``report`` is for its registration."""
+
+    report: FailoverReport | None = None
 
 
 @dataclass(slots=True)
@@ -299,6 +306,9 @@ class Failover:
         self._try_at_s: float | None = now_s
         # Higher-ranked nodes that have queried us, and so are alive whatever the gossip says.
         self._askers: dict[str, float] = {}
+        self._used_until_s: dict[str, float] = {}  # by acting tracker
+        self._grants_from_s = now_s  # as acting tracker
+        self._leases_until_s = now_s + LEASE_S  # the previous daemon may have been acting tracker
         self._round: Round | None = None
         self._round_at_s: float | None = now_s + AWAY_S
 
@@ -309,10 +319,11 @@ class Failover:
         effects: list[FailoverEffect] = []
         match event:
             case TrackerReached():
-                self._reached(effects)
+                was_newcomer = self._newcomer
+                self._reached(now_s, effects)
                 self.with_tracker = True
                 self._bar(False, effects)
-                effects.append(UseTracker())
+                effects.append(UseTracker(None if was_newcomer else self._report(now_s)))
             case TrackerUnreachable() | TrackerHangs():
                 self._hangs = isinstance(event, TrackerHangs)
                 self._failed = True
@@ -326,7 +337,7 @@ class Failover:
                 self._try_again(now_s)
             case TrackerRefuses():
                 if not self.with_tracker:
-                    self._reached(effects)
+                    self._reached(now_s, effects)
                 self.with_tracker = False
                 self._bar(event.for_encryption, effects)
                 self._lose(now_s)
@@ -338,8 +349,9 @@ class Failover:
                 self._on_no_tracker(event.node, now_s, effects)
             case StandInGone():
                 if self.session == event.node:
-                    self.session = None
+                    self._end_session(now_s)
                     self._lose(now_s)
+                    self._try_soon(now_s)
             case TimePassed():
                 self._time(now_s, effects)
         return effects
@@ -396,11 +408,11 @@ class Failover:
 
     # --- the tracker ----------------------------------------------------------------------------
 
-    def _reached(self, effects: list[FailoverEffect]) -> None:
+    def _reached(self, now_s: float, effects: list[FailoverEffect]) -> None:
         """The tracker runs, so no other may."""
         self._attempt_s = self._try_at_s = None
-        self._end("the tracker is back", effects)
-        self._leave("the tracker is back", effects)
+        self._end("the tracker is back", now_s, effects)
+        self._leave("the tracker is back", now_s, effects)
         self._newcomer = False
         self._round = self._round_at_s = None
 
@@ -409,9 +421,25 @@ class Failover:
             effects.append(StoreRejection(barred))
         self._barred = barred
 
+    def _report(self, now_s: float) -> FailoverReport | None:
+        stand_ins = sorted(self._recently_used(now_s))
+        if len(stand_ins) > STAND_INS_MAX:
+            return None
+        return FailoverReport(stand_ins, self._leases_until_s)
+
+    def _recently_used(self, now_s: float) -> dict[str, float]:
+        used = self._used_until_s.items()
+        return {node: until_s for node, until_s in used if now_s <= until_s + REPORTED_S}
+
     def _try_again(self, now_s: float) -> None:
-        self._try_at_s = now_s + self._wait_s * self._rng.uniform(0.5, 1.0)
+        wait_s = STAND_IN_RETRY_S if self.standing_in else self._wait_s
+        self._try_at_s = now_s + wait_s * self._rng.uniform(0.5, 1.0)
         self._wait_s = min(self._wait_s * 2, RETRY_MAX_S)
+
+    def _try_soon(self, now_s: float) -> None:
+        """The acting tracker may have stepped down because the tracker is back."""
+        if self._try_at_s is not None:
+            self._try_at_s = min(self._try_at_s, now_s + RETRY_S * self._rng.uniform(0.5, 1.0))
 
     def _time(self, now_s: float, effects: list[FailoverEffect]) -> None:
         if self._try_at_s is not None and now_s >= self._try_at_s:
@@ -419,7 +447,7 @@ class Failover:
             self._attempt_s = now_s
             effects.append(TryTracker())
         if self.standing_in and self._tracker_busy(now_s):
-            self._end("the tracker accepts connections again", effects)
+            self._end("the tracker accepts connections again", now_s, effects)
             self._lose(now_s)
         if self._round_at_s is not None and now_s >= self._round_at_s:
             self._begin_round(now_s, effects)
@@ -432,27 +460,34 @@ class Failover:
         if self._round is None:
             self._round_at_s = now_s + AWAY_S * self._rng.uniform(1.0, 1.5)
 
-    def _use(self, node: str, effects: list[FailoverEffect]) -> None:
-        self._leave("another node is acting tracker", effects)
+    def _use(self, node: str, now_s: float, effects: list[FailoverEffect]) -> None:
+        self._leave("another node is acting tracker", now_s, effects)
         self.session = node
         self._newcomer = False
         effects.append(UseStandIn(node))
 
-    def _leave(self, reason: str, effects: list[FailoverEffect]) -> None:
+    def _leave(self, reason: str, now_s: float, effects: list[FailoverEffect]) -> None:
         if self.session is not None:
             effects.append(LeaveStandIn(self.session, reason))
-            self.session = None
+            self._end_session(now_s)
+
+    def _end_session(self, now_s: float) -> None:
+        assert self.session is not None, "no session with an acting tracker"
+        self._used_until_s = self._recently_used(now_s) | {self.session: now_s}
+        self.session = None
 
     def _begin(self, now_s: float, effects: list[FailoverEffect]) -> None:
         self.standing_in = True
-        grants_from_s = max(self._lost_s + STAND_IN_GRANTS_S, now_s + LEASE_S + WATCH_S)
-        effects += (BeginStandingIn(grants_from_s), AskNode(self.node))
+        self._grants_from_s = max(self._lost_s + STAND_IN_GRANTS_S, now_s + LEASE_S + WATCH_S)
+        effects += (BeginStandingIn(self._grants_from_s), AskNode(self.node))
 
-    def _end(self, reason: str, effects: list[FailoverEffect]) -> None:
+    def _end(self, reason: str, now_s: float, effects: list[FailoverEffect]) -> None:
         if self.standing_in:
             if self.session == self.node:
-                self._leave(reason, effects)
+                self._leave(reason, now_s, effects)
             self.standing_in = False
+            if now_s >= self._grants_from_s:
+                self._leases_until_s = now_s + LEASE_S
             effects.append(EndStandingIn(reason))
 
     # --- election rounds --------------------------------------------------------------------------
@@ -542,7 +577,7 @@ class Failover:
             if self._round.heard and self._able(now_s):
                 self._begin(now_s, effects)
         elif not self._round.heard:
-            self._end("no other node is reachable", effects)
+            self._end("no other node is reachable", now_s, effects)
             self._lost_s = now_s
         elif self.session is None:
             effects.append(AskNode(self.node))
@@ -554,7 +589,7 @@ class Failover:
         stands_in = answer.by == node and not answer.tracker
         if node == self.node:
             if stands_in and self.standing_in and self.session is None:
-                self._use(node, effects)
+                self._use(node, now_s, effects)
             elif stands_in:
                 effects.append(CloseConnection(node))
             return
@@ -565,8 +600,8 @@ class Failover:
             return
         asking.heard = True
         if stands_in and (not self.standing_in or self._before(node, self.node)):
-            self._end("a higher-ranked node is acting tracker", effects)
-            self._use(node, effects)
+            self._end("a higher-ranked node is acting tracker", now_s, effects)
+            self._use(node, now_s, effects)
             self._end_round(now_s)
         elif answer.tracker:
             self._end_for_tracker(now_s, effects)
@@ -588,7 +623,7 @@ class Failover:
     def _end_for_tracker(self, now_s: float, effects: list[FailoverEffect]) -> None:
         """Another node is connected to the tracker, so no failover is needed."""
         if self.standing_in:
-            self._end("other nodes are connected to the tracker", effects)
+            self._end("other nodes are connected to the tracker", now_s, effects)
             self._lost_s = now_s
         self._end_round(now_s)
 

@@ -14,8 +14,10 @@ import msgspec
 from swarmcache.base.clock import now_s
 from swarmcache.core.tracker.events import (
     CloseSession,
+    JournalEffect,
     JournalEnd,
     JournalGrant,
+    JournalNode,
     JournalPresent,
     MessageReceived,
     NodeConnected,
@@ -150,7 +152,7 @@ class TrackerServer:
                     link.finish()
             case ReportStatistics():
                 log.info("%s", statistics_line(effect.report))
-            case JournalGrant() | JournalEnd() | JournalPresent():
+            case JournalGrant() | JournalEnd() | JournalPresent() | JournalNode():
                 if self._journal is not None:
                     self._write_journal(self._journal, effect)
 
@@ -187,9 +189,7 @@ class TrackerServer:
         else:
             link.send(encode(message), delay_max_s)
 
-    def _write_journal(
-        self, journal: LeaseJournal, effect: JournalGrant | JournalEnd | JournalPresent
-    ) -> None:
+    def _write_journal(self, journal: LeaseJournal, effect: JournalEffect) -> None:
         match effect:
             case JournalGrant():
                 self._unjournalled.add(effect.lease_id)
@@ -199,3 +199,5 @@ class TrackerServer:
                 journal.end(effect.lease_id)
             case JournalPresent():
                 journal.present()
+            case JournalNode():
+                journal.list_node(effect.node, listed=effect.listed)

@@ -228,6 +228,16 @@ class HungMount(Struct, frozen=True):
 
 HungMounts = Annotated[list[HungMount], Meta(max_length=LOADS_MAX)]
 
+STAND_INS_MAX = 16
+
+
+class FailoverReport(Struct, frozen=True):
+    """A node's part in recent failovers. ``stand_ins``: the acting trackers that it has used.
+    ``leases_until_s``: when the leases that it has granted itself expire, on its own clock."""
+
+    stand_ins: Annotated[list[Name], Meta(max_length=STAND_INS_MAX)]
+    leases_until_s: float
+
 
 # --- node -> tracker ----------------------------------------------------------------------------
 
@@ -238,6 +248,7 @@ class Register(Message, tag="register"):
     ``stood_in``: the node has used another (acting) tracker since its last session with this one.
     ``version``: the daemon's release, for display. ``hung``: as in ``Heartbeat``. ``groups``: the
     node understands ``ServeGroup``. ``pack_groups``: it understands ``ServeGroup.packs``.
+    ``failover``: unset if the node cannot tell; see ``core/tracker/handover.py``.
     """
 
     address: NodeAddress
@@ -253,6 +264,7 @@ class Register(Message, tag="register"):
     hung: HungMounts | msgspec.UnsetType = msgspec.UNSET
     groups: bool | msgspec.UnsetType = msgspec.UNSET
     pack_groups: bool | msgspec.UnsetType = msgspec.UNSET
+    failover: FailoverReport | msgspec.UnsetType = msgspec.UNSET
 
 
 class Join(Message, tag="join"):

@@ -1,7 +1,7 @@
-"""The tracker's write-ahead journal: the outstanding leases, and when the tracker was last alive.
+"""The tracker's write-ahead journal: outstanding leases, the roster, and when it was last alive.
 
-A restarted tracker needs both and cannot ask the nodes. The journal is a file of lines, appended to
-before a lease is sent. It is never synced, so it protects against a crash of the process, not of
+A restarted tracker needs these and cannot ask the nodes. The journal is a file of lines, appended
+to before a lease is sent. It is never synced, so it protects against a crash of the process, not of
 the machine. A file that is unreadable, empty or from an earlier boot means "unknown leases may be
 outstanding", and the tracker waits until all have expired.
 
@@ -49,7 +49,7 @@ class LeaseJournal:
 
     ``earlier``: node by lease id, for the leases that may be outstanding. ``first_lease_id``:
     larger than every id used before. ``away_s``: how long no tracker has run; None if none ever
-    has, infinite if unknown.
+    has, infinite if unknown. ``roster``: the nodes of ``core/tracker/roster.py``.
 
     Raises LocalError if the directory is unusable, locked by another tracker, or writable by other
     users. Later write failures are only logged.
@@ -60,8 +60,10 @@ class LeaseJournal:
         self._boot_id = boot_uuid()
         self._present_s = -math.inf
         self.away_s: float | None = None
+        self.roster: set[str] = set()
         self._fd = -1
         self._size_bytes = 0
+        self._compacted_bytes = 0
         self._failed = False  # the file was truncated and must be rewritten in full
         with ExitStack() as stack:
             self._directory_fd = open_own_directory(state_dir, "tracker.state_dir")
@@ -85,6 +87,15 @@ class LeaseJournal:
         """Record the end of a lease."""
         self._out.pop(lease_id, None)
         self._append(f"end {lease_id}\n")
+
+    def list_node(self, node: str, *, listed: bool) -> None:
+        """Record that a node enters or leaves the roster."""
+        if listed:
+            self.roster.add(node)
+            self._append(f"node {_encode_node(node)}\n")
+        else:
+            self.roster.discard(node)
+            self._append(f"gone {_encode_node(node)}\n")
 
     def present(self) -> None:
         """Record that the tracker is alive now."""
@@ -120,7 +131,8 @@ class LeaseJournal:
         """Append a line. The state in memory already includes it, so compaction can replace it."""
         data = os.fsencode(line)
         with self._emptied_on_failure():
-            if self._failed or self._size_bytes + len(data) > COMPACT_BYTES:
+            size_max_bytes = max(COMPACT_BYTES, 2 * self._compacted_bytes)  # for a huge roster
+            if self._failed or self._size_bytes + len(data) > size_max_bytes:
                 self._compact()
             else:
                 _write(self._fd, data)
@@ -148,10 +160,11 @@ class LeaseJournal:
             self._failed = False
 
     def _compact(self) -> None:
-        """Write the outstanding leases to a new file and rename it over the old one."""
+        """Write the present state to a new file and rename it over the old one."""
         lines = [f"boot {self._boot_id}\n"]
         if self._present_s > -math.inf:
             lines.append(f"present {self._present_s:.3f}\n")
+        lines += [f"node {_encode_node(node)}\n" for node in self.roster]
         lines += [_grant_line(*lease) for lease in self._out.items()]
         data = os.fsencode("".join(lines))
         unlink_if_there(_NEW, self._directory_fd)  # left by a crash or a full disk
@@ -165,7 +178,7 @@ class LeaseJournal:
             os.close(fd)
             raise
         old_fd, self._fd = self._fd, fd  # even a failing close frees the descriptor
-        self._size_bytes = len(data)
+        self._size_bytes = self._compacted_bytes = len(data)
         if old_fd >= 0:
             os.close(old_fd)
 
@@ -191,6 +204,10 @@ class LeaseJournal:
                     out[int(number)] = unquote(node)
                 case ["end", number] if number.isdecimal():
                     out.pop(int(number), None)
+                case ["node", node]:
+                    self.roster.add(unquote(node))
+                case ["gone", node]:
+                    self.roster.discard(unquote(node))
                 case ["present", at_s] if at_s.replace(".", "", 1).isdecimal():
                     self._present_s = float(at_s)
                 case _:
@@ -207,8 +224,12 @@ class LeaseJournal:
 
 
 def _grant_line(lease_id: int, node: str) -> str:
+    return f"grant {lease_id} {_encode_node(node)}\n"
+
+
+def _encode_node(node: str) -> str:
     """Nodes choose their own names, so spaces and newlines are percent-encoded."""
-    return f"grant {lease_id} {quote(node, safe=':[]')}\n"
+    return quote(node, safe=":[]")
 
 
 def _write(fd: int, data: bytes) -> None:

@@ -20,6 +20,7 @@ from swarmcache.protocol.control import (
     BetweenNodes,
     DiskStatus,
     Evictions,
+    FailoverReport,
     FromTracker,
     GroupOfPacks,
     Holders,
@@ -295,9 +296,13 @@ class ManifestLoaded:
 
 @dataclass(slots=True)
 class TrackerConnected:
-    """An authenticated connection is up, to the tracker or (``stand_in``) an acting tracker."""
+    """An authenticated connection is up, to the tracker or (``stand_in``) an acting tracker.
+
+    ``failover``: see ``Register``.
+    """
 
     stand_in: bool = False
+    failover: FailoverReport | None = None
 
 
 @dataclass(slots=True)

@@ -12,13 +12,14 @@ it is not.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import UNSET
 
 from swarmcache.core.eviction_figures import combined
-from swarmcache.core.node.events import NodeEffect, SendToTracker, WarnHung
+from swarmcache.core.node.events import NodeEffect, SendToTracker, TrackerConnected, WarnHung
 from swarmcache.errors import REASON_CODES, known_reason_code
 from swarmcache.protocol.control import (
     LOADS_MAX,
@@ -43,6 +44,8 @@ HEARTBEAT_BUSY_S = 1.0
 HEARTBEAT_IDLE_S = 10.0
 # Only the replies tell a download that it waits for a slot, so two must fit into its stall timeout.
 HEARTBEAT_STALL_FRACTION = 0.4
+# The tracker replies to a heartbeat in milliseconds, and within 0.6 s under the highest load.
+SILENT_S = 1.0
 
 
 class Session:
@@ -74,6 +77,8 @@ class Session:
         self._stood_in = False  # the last connection was to an acting tracker
         self._heartbeat_at_s: float | None = None
         self._sent_s = 0.0
+        self._unanswered_s = math.inf  # when the oldest heartbeat without a reply was sent
+        self._silent_until_s = -math.inf  # the last reply that was late
         self._unannounced: list[bytes] = []
         self._announces_with_heartbeat = False
         self._hits = 0
@@ -112,15 +117,14 @@ class Session:
 
     def begin(
         self,
+        event: TrackerConnected,
         ranges: list[HeldLease],
         writes: list[HeldWrite],
         now_s: float,
         effects: list[NodeEffect],
-        *,
-        stand_in: bool,
     ) -> None:
-        """Register with the tracker or (``stand_in``) an acting tracker. ``ranges``, ``writes``:
-        this node's leases."""
+        """Register on a new connection. ``ranges``, ``writes``: this node's leases."""
+        stand_in = event.stand_in
         self.connected = True
         # Leases beyond the message limit are not adopted, and therefore end.
         register = Register(
@@ -134,6 +138,7 @@ class Session:
             hung=self.hung_mounts(now_s) or UNSET,
             groups=self.serves_groups or UNSET,
             pack_groups=True,
+            failover=event.failover or UNSET,
         )
         self._stood_in = stand_in
         if not stand_in:  # it has not seen what an acting tracker was told
@@ -143,8 +148,9 @@ class Session:
         self.send(register, effects)
         self.schedule_heartbeat(now_s)
 
-    def end(self, reason: str) -> None:
+    def end(self, reason: str, now_s: float) -> None:
         """The connection is lost."""
+        self._unanswered_s = min(self._unanswered_s, now_s)
         self.connected = False
         self.has_pack_groups = False
         self._unannounced.clear()
@@ -159,6 +165,16 @@ class Session:
             period_s = HEARTBEAT_BUSY_S if self._fallbacks_due else self._period_s()
             period_s = min(max(period_s, HEARTBEAT_BUSY_S), HEARTBEAT_IDLE_S)
             self._heartbeat_at_s = max(now_s, self._sent_s + period_s)
+
+    def answered(self, now_s: float) -> None:
+        """A tracker has replied to a registration or a heartbeat."""
+        if now_s > self._unanswered_s + SILENT_S:
+            self._silent_until_s = now_s
+        self._unanswered_s = math.inf
+
+    def was_silent(self, since_s: float, now_s: float) -> bool:
+        """Whether a reply of the tracker was overdue at any time since then."""
+        return now_s > self._unanswered_s + SILENT_S or self._silent_until_s > since_s
 
     def heartbeat_now(self, now_s: float) -> None:
         """Make the next heartbeat due immediately."""
@@ -182,6 +198,7 @@ class Session:
             if self._announces_with_heartbeat:
                 self._announce(effects)
             self.send(heartbeat, effects)
+            self._unanswered_s = min(self._unanswered_s, now_s)
             self._sent_s = now_s
             self.schedule_heartbeat(now_s)
 

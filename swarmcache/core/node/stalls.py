@@ -22,6 +22,8 @@ def why_stalled(
         code, cause = ReasonCode.DISK_FAILED, "the cache disk does not respond"
     elif not session.connected:
         code, cause = ReasonCode.NO_TRACKER, session.reason
+    elif session.was_silent(now_s - waited_s / 2, now_s):
+        code, cause = ReasonCode.NO_TRACKER, "the tracker did not respond"
     else:
         code, cause = ReasonCode.STALLED, _why_no_chunks(fetching, swarms, now_s)
     return f"no progress for {waited_s:g} s: {cause}", code

@@ -234,16 +234,14 @@ class NodeState:
     ) -> None:
         if isinstance(event, ev.TrackerLost):
             self._writes.tracker_lost(now_s)
-            self.session.end(event.reason)
+            self.session.end(event.reason, now_s)
             for fetching in self._fetching.values():
                 fetching.membership = Membership.NOT_JOINED
             self._queries.tracker_lost(effects)
             self._scans.tracker_lost(now_s)
             self.small_files.tracker_lost(now_s, effects)
             return
-        self.session.begin(
-            self.leases.held(), self._writes.held(), now_s, effects, stand_in=event.stand_in
-        )
+        self.session.begin(event, self.leases.held(), self._writes.held(), now_s, effects)
         self._writes.tracker_connected(now_s, effects)
         for fetching in self._fetching.values():
             if fetching.on_disk and fetching.version.size_bytes:
@@ -269,11 +267,13 @@ class NodeState:
                 self.leases.extend(message.until_s, now_s)
                 self._writes.leased(message, now_s, effects)
             case control.Renewed():
+                self.session.answered(now_s)
                 self.session.asked_period_s = message.period_s or 0.0
                 self.leases.renew(message.until_s, now_s)
                 self._writes.renewed(message, now_s, effects)
                 self._downloads.renewed(message, now_s)
             case control.Registered():
+                self.session.answered(now_s)
                 self.session.has_pack_groups = message.pack_groups is True
                 self._reads.registered(message)
                 self._writes.registered(message, now_s, effects)

@@ -91,12 +91,19 @@ class JournalPresent:
 
 
 @dataclass(slots=True)
+class JournalNode:
+    """Journal that a node enters or leaves the roster; see ``roster.py``."""
+
+    node: str
+    listed: bool
+
+
+@dataclass(slots=True)
 class ReportStatistics:
     """Log the statistics of the last interval; see ``TrackerStatistics``."""
 
     report: Statistics
 
 
-TrackerEffect: TypeAlias = (
-    SendMessage | CloseSession | JournalGrant | JournalEnd | JournalPresent | ReportStatistics
-)
+JournalEffect: TypeAlias = JournalGrant | JournalEnd | JournalPresent | JournalNode
+TrackerEffect: TypeAlias = SendMessage | CloseSession | JournalEffect | ReportStatistics

@@ -11,6 +11,11 @@ The tracker starts the grace period when
 * it lost all nodes together, as in a network partition, or
 * it has granted nothing yet, and a registering node reports an acting tracker.
 
+After a short downtime a *roll call* can end the grace period early. A node that registers has
+stepped down if it was acting tracker, and reports when the leases that it has granted expire. It
+also names the acting trackers that it has used. Once these and all nodes of the journal's roster
+have reported, the grace period lasts only as long as those leases. Mostly there are none.
+
 Invariant: no lease is granted while an acting tracker that can reach this one may have outstanding
 leases.
 """
@@ -18,6 +23,7 @@ leases.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Collection, Iterable
 
 # The lease term: a dead node's slot is free after this time. A holder renews three times per term.
 LEASE_S = 3.0
@@ -34,24 +40,51 @@ PRESENT_S = 0.5
 # Nodes lost within this window count as lost together. In a partition each connection ends at its
 # own ping timeout.
 MASS_LOSS_S = 15.0
+# The longest downtime after which the roster is complete: a daemon that has started meanwhile is
+# still too new to take over (``failover.NEWCOMER_S``).
+ROSTER_AGE_MAX_S = 10.0
+# The time for the last node's joins to follow its registration. They say which chunks it has.
+JOINS_S = 0.1
 
 assert STAND_IN_GRANTS_S > LEASE_S, "an acting tracker must outwait earlier leases"
 assert PRESENT_S < AWAY_MAX_S, "every tick would look like a stall"
+
+
+class RollCall:
+    """The nodes that have yet to report. ``leases_until_s``: when all reported leases expire."""
+
+    def __init__(self, roster: Iterable[str], now_s: float) -> None:
+        self.awaited = set(roster)
+        self.leases_until_s = now_s
+        self.ends_s = now_s + HANDOVER_S
+        self._reported: set[str] = set()
+
+    def report(self, node: str, stand_ins: Iterable[str], leases_until_s: float) -> None:
+        self._reported.add(node)
+        self.awaited.discard(node)
+        self.awaited.update(name for name in stand_ins if name not in self._reported)
+        self.leases_until_s = max(self.leases_until_s, leases_until_s)
 
 
 class Handover:
     """The grace period of one tracker process. While ``holding`` is true, nothing may be granted.
 
     ``away_s`` is the downtime before this process, or None for the first start. ``grants_from_s``
-    is the earliest time for a grant in any case.
+    is the earliest time for a grant of an acting tracker. ``roster``: the nodes of the previous
+    process; empty if they are unknown.
     """
 
-    def __init__(self, now_s: float, away_s: float | None, grants_from_s: float) -> None:
+    def __init__(
+        self, now_s: float, away_s: float | None, grants_from_s: float, roster: Collection[str] = ()
+    ) -> None:
         self.until_s = grants_from_s
         self.present_at_s = now_s + PRESENT_S
         self._granted = False
         self._gone: OrderedDict[str, float] = OrderedDict()  # lost nodes, oldest first
         self._alone = False
+        self._roll_call: RollCall | None = None
+        if roster and away_s is not None and away_s <= ROSTER_AGE_MAX_S:
+            self._roll_call = RollCall(roster, now_s)
         if away_s is not None and away_s > AWAY_MAX_S:
             self._hold(now_s)
         self.holding = now_s < self.until_s
@@ -59,6 +92,7 @@ class Handover:
     def at(self, now_s: float) -> None:
         """Advance the clock. Call this first for every event."""
         if now_s > self.present_at_s - PRESENT_S + AWAY_MAX_S:
+            self._roll_call = None
             self._hold(now_s)
         self.holding = now_s < self.until_s
 
@@ -83,9 +117,26 @@ class Handover:
     def registered(self, node: str, stood_in: bool, now_s: float) -> None:
         """A node has registered. ``stood_in``: it comes from an acting tracker."""
         self._gone.pop(node, None)
-        if (self._alone and self._gone) or (stood_in and not self._granted):
+        if self._alone and self._gone:
+            self._roll_call = None
+            self._hold(now_s)
+        elif stood_in and not self._granted:
             self._hold(now_s)
         self._alone = False
+
+    def reported(
+        self, node: str, stand_ins: Iterable[str], leases_until_s: float, now_s: float
+    ) -> None:
+        """A node that has just registered answers the roll call; see ``FailoverReport``."""
+        roll_call = self._roll_call
+        if roll_call is None or now_s > roll_call.ends_s:
+            self._roll_call = None
+            return
+
+        roll_call.report(node, stand_ins, leases_until_s)
+        if not roll_call.awaited:
+            self.until_s = min(self.until_s, max(roll_call.leases_until_s, now_s + JOINS_S))
+            self._roll_call = None
 
     def _hold(self, now_s: float) -> None:
         # Never extend a grace period, or each late node would delay all others.

@@ -12,7 +12,7 @@ The parts are ``admission.py`` (pacing), ``nodes.py`` (sessions), ``replicas.py`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 
 from swarmcache.chunks import ChunkLayout
@@ -30,6 +30,7 @@ from swarmcache.core.tracker.handover import LEASE_S, Handover
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
 from swarmcache.core.tracker.pack_groups import TrackerPackGroups
 from swarmcache.core.tracker.replicas import TrackerReplicas
+from swarmcache.core.tracker.roster import Roster
 from swarmcache.core.tracker.scans import TrackerScans
 from swarmcache.core.tracker.statistics import TrackerStatistics
 from swarmcache.core.tracker.swarms import TrackerSwarms
@@ -52,6 +53,7 @@ class TrackerState:
     * ``earlier_leases``: the holder of each lease that the journal shows as outstanding.
     * ``first_lease_id``: greater than every id used before.
     * ``away_s``: the downtime before this start; None for the first start.
+    * ``roster``: the nodes that the journal lists.
     * ``grants_from_s``: when an acting tracker may begin to grant.
     * ``stall_s``: the nodes' ``get.stall``.
     * ``slots_table``: sent to nodes as ``Registered.slots_max``.
@@ -69,13 +71,15 @@ class TrackerState:
         earlier_leases: Mapping[int, str] | None = None,
         first_lease_id: int = 1,
         away_s: float | None = None,
+        roster: Collection[str] = (),
         grants_from_s: float = 0.0,
         slots_table: Mapping[str, int] | None = None,
         statistics_interval_s: float | None = None,
         wall_offset_s: float = 0.0,
         now_s: float = 0.0,
     ) -> None:
-        self._handover = Handover(now_s, away_s, grants_from_s)
+        self._handover = Handover(now_s, away_s, grants_from_s, roster)
+        self._roster = Roster(roster, now_s)
         self._slots_table = dict(slots_table or {})
         self._wall_offset_s = wall_offset_s
         self._statistics = TrackerStatistics(statistics_interval_s, now_s)
@@ -180,6 +184,7 @@ class TrackerState:
         assert self._wake_at_s <= self._next_deadline_s(), "a deadline would be missed"
         self._admission.check()
         self._handover.check()
+        self._roster.check()
         self._nodes.check()
         self._replicas.check()
         self._groups.check()
@@ -282,6 +287,10 @@ class TrackerState:
         if not self._replace_former(node, now_s, effects):
             return
         self._handover.registered(name, message.stood_in, now_s)
+        if report := message.failover:
+            leases_until_s = now_s + report.leases_until_s - message.clock_s
+            self._handover.reported(name, report.stand_ins, leases_until_s, now_s)
+        self._roster.registered(name, effects)
         self._nodes.add(node)
         self._set_hung(node, message.hung or ())
         self._statistics.add_node_totals(name, message.totals)
@@ -377,6 +386,7 @@ class TrackerState:
         """Remove a lost node. Its slots stay occupied until its leases expire."""
         name = node.address.node
         self._handover.lost(name, now_s, len(self._nodes))
+        self._roster.lost(name, now_s)
         self._set_hung(node, ())
         self._writes.lose_node(name)
         self._replicas.lose_node(name)
@@ -447,6 +457,7 @@ class TrackerState:
     def _handle_time(self, now_s: float, effects: list[TrackerEffect]) -> None:
         if self._handover.present(now_s):
             effects.append(ev.JournalPresent())
+        self._roster.tick(now_s, effects)
         self._nodes.close_silent(now_s, effects)
         self._swarms.end_searches(now_s, effects)
         self._scans.tick(now_s, effects)

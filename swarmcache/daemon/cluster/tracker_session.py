@@ -212,10 +212,10 @@ class TrackerClient:
                 self._spawn(self._ask(effect.node))
             case UseTracker():
                 assert self._reached is not None, "no connection to the tracker"
-                self._begin_session(self._reached, stand_in=False)
+                self._begin_session(self._reached, TrackerConnected(failover=effect.report))
             case UseStandIn():
                 log.log(self._change_level, "failover: %s is the acting tracker", effect.node)
-                self._begin_session(self._offered.pop(effect.node), stand_in=True)
+                self._begin_session(self._offered.pop(effect.node), TrackerConnected(stand_in=True))
             case CloseConnection():
                 self._offered.pop(effect.node).close()
             case LeaveStandIn():
@@ -235,10 +235,10 @@ class TrackerClient:
             case StoreRejection():
                 self._rejection.store(effect.barred)
 
-    def _begin_session(self, link: Link, *, stand_in: bool) -> None:
+    def _begin_session(self, link: Link, event: TrackerConnected) -> None:
         self.link = link
         self._barrier_passed.set()
-        self._handle(TrackerConnected(stand_in))
+        self._handle(event)
 
     def _end_session(self, link: Link, reason: str) -> None:
         """Does nothing if ``link`` is no longer the session."""

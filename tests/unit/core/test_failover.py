@@ -499,7 +499,7 @@ def test_an_acting_tracker_that_the_trackers_handshake_refuses_steps_down() -> N
     effects = machine.handle(TrackerRefuses(), 100.0)
     machine.check()
     assert not machine.standing_in
-    assert UseTracker() not in effects
+    assert not any(isinstance(effect, UseTracker) for effect in effects)
     assert not machine.answer("b", 200.0).able
 
 
@@ -557,6 +557,34 @@ def standing_in_second() -> tuple[Failover, str, str]:
     machine.handle(TimePassed(), 204.0)
     machine.handle(TrackerUnreachable(), 204.0)
     return machine, first, third
+
+
+@pytest.mark.parametrize(("back_s", "has_granted"), [(205.9, False), (206.0, True)])
+def test_an_acting_tracker_reports_itself_and_its_leases(back_s, has_granted):
+    machine, _, _ = standing_in_second()
+
+    report = machine.handle(TrackerReached(), back_s)[-1].report
+
+    assert report.stand_ins == [machine.node]
+    assert report.leases_until_s == (back_s if has_granted else 0.0) + LEASE_S
+
+
+def test_a_new_daemon_cannot_report_on_a_failover():
+    machine = Failover("a", "label", list, Random(1), 0.0)
+
+    assert machine.handle(TrackerReached(), 1.0) == [UseTracker(None)]
+
+
+def test_all_nodes_follow_the_acting_tracker_back_at_once():
+    world = World(2, nodes=8)
+    world.run(10.0)
+    world.kill(world.tracker)
+    world.run(4.0)
+
+    world.start(world.tracker)
+    world.run(0.35)
+
+    assert settled(world, TRACKER)
 
 
 def test_two_acting_trackers_agree_on_the_higher_ranked_one() -> None:

@@ -184,6 +184,20 @@ def test_the_downtime_is_known_unless_the_journal_is_lost(
     damaged.close()
 
 
+def test_the_roster_survives_a_kill_and_a_compaction(tmp_path: Path) -> None:
+    journal = LeaseJournal(tmp_path)
+    for node in ("odd name\n", "node2:7381"):
+        journal.list_node(node, listed=True)
+    journal.list_node("node2:7381", listed=False)
+    directory = after_a_kill(tmp_path)
+    journal.close()
+
+    for _ in range(2):
+        successor = LeaseJournal(directory)
+        assert (successor.roster, successor.earlier) == ({"odd name\n"}, {})
+        successor.close()
+
+
 def test_a_half_written_line_ends_no_other_lease(tmp_path: Path) -> None:
     journal = LeaseJournal(tmp_path)
     journal.grant(1, "node1:7381")

@@ -44,7 +44,7 @@ def test_a_stalled_group_times_out_once_for_all_who_wait(bench):
     bench.read(GROUP, 5, 0)
     bench.apply(events.RangeReadDone(GROUP.version_id, 5, 300_000, 0.1))
 
-    bench.wait_until(bench.now_s + 5.1)
+    bench.wait_with_replies(bench.now_s + 5.1)
 
     (batch,), (single,) = of(events.AnswerFiles, bench.seen), of(events.AnswerOriginal, bench.seen)
     assert batch.timed_out == tuple(GROUP.member_ids[1:])

@@ -77,6 +77,7 @@ from swarmcache.protocol.control import (
     FromTracker,
     Gone,
     Have,
+    Heartbeat,
     Holders,
     Holding,
     Join,
@@ -174,6 +175,16 @@ class Bench:
             self.now_s = max(self.now_s, wake_at_s)
             effects += self.apply(TimePassed())
         raise AssertionError("it wakes again and again")
+
+    def wait_with_replies(self, at_s: float) -> list[NodeEffect]:
+        """``wait_until``, while the tracker replies to each heartbeat."""
+        effects: list[NodeEffect] = []
+        while self.now_s < at_s:
+            step = self.wait_until(min(self.now_s + 0.5, at_s))
+            effects += step
+            if sent(Heartbeat, step):
+                effects += self.from_tracker(Renewed(self.now_s + 2.5))
+        return effects
 
     def want(self, file: FileVersion, request: int = 1, *, can_read: bool = True) -> None:
         """A client asks for a file."""
@@ -374,15 +385,29 @@ def test_a_download_continues_after_its_client_has_gone(chunks: int) -> None:
     assert sent(Replicas, effects) != []
 
 
+@pytest.mark.parametrize("resumes_s", [104.5, 105.1])
+def test_a_stall_is_blamed_on_a_suspended_tracker(resumes_s) -> None:
+    bench = Bench()
+    bench.begin(version())
+
+    effects = bench.wait_until(resumes_s)
+    effects += bench.from_tracker(Renewed(resumes_s + 2.5))
+    effects += bench.wait_with_replies(106.0)
+
+    (answer,) = of(AnswerOriginal, effects)
+    assert answer.reason == "no progress for 5 s: the tracker did not respond"
+    assert answer.reason_code == "no_tracker"
+
+
 def test_a_stalled_download_falls_back_in_bounded_time() -> None:
     bench = Bench()
     bench.begin(version())
     bench.now_s += 1.0
     bench.want(version(), 2)
 
-    effects = bench.wait_until(105.9)
+    effects = bench.wait_with_replies(105.9)
     assert answers(effects) == Counter([1])
-    effects = bench.wait_until(106.1)
+    effects = bench.wait_with_replies(106.1)
 
     assert answers(effects) == Counter([2])
     (last,) = of(AnswerOriginal, effects)

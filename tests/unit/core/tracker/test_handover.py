@@ -9,8 +9,10 @@ from hypothesis import strategies as st
 from swarmcache.core.tracker.handover import (
     AWAY_MAX_S,
     HANDOVER_S,
+    JOINS_S,
     MASS_LOSS_S,
     PRESENT_S,
+    ROSTER_AGE_MAX_S,
     STAND_IN_GRANTS_S,
     STAND_IN_NOTICES_S,
     Handover,
@@ -22,9 +24,11 @@ T0 = 1000.0
 class Life:
     """One tracker process, whose timer fires on time."""
 
-    def __init__(self, away_s: float | None = None, grants_from_s: float = 0.0) -> None:
+    def __init__(
+        self, away_s: float | None = None, grants_from_s: float = 0.0, roster: str = ""
+    ) -> None:
         self.now_s = T0
-        self.handover = Handover(T0, away_s, grants_from_s)
+        self.handover = Handover(T0, away_s, grants_from_s, roster)
 
     def go_on(self, duration_s: float) -> None:
         end_s = self.now_s + duration_s
@@ -41,6 +45,10 @@ class Life:
 
     def register(self, node: str, *, stood_in: bool = False) -> None:
         self.handover.registered(node, stood_in, self.now_s)
+
+    def report(self, node: str, stand_ins: str = "", leases_s: float = 0.0) -> None:
+        self.register(node, stood_in=bool(stand_ins))
+        self.handover.reported(node, stand_ins, self.now_s + leases_s, self.now_s)
 
     def lose(self, node: str, left: int) -> None:
         self.handover.lost(node, self.now_s, left)
@@ -145,3 +153,59 @@ def test_granting_in_the_grace_period_fails_an_assertion() -> None:
 
     with pytest.raises(AssertionError, match="grace period"):
         life.handover.granted()
+
+
+# --- the roll call --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("away_s", [1.5, ROSTER_AGE_MAX_S])
+@pytest.mark.parametrize(("leases_s", "left_s"), [(0.0, JOINS_S), (3.0, 3.0)])
+def test_after_the_last_report_only_the_reported_leases_are_awaited(away_s, leases_s, left_s):
+    life = Life(away_s, roster="ab")
+    life.report("a", "a", leases_s)
+    assert life.handover.until_s == T0 + HANDOVER_S
+
+    life.report("b", "a")
+
+    assert life.handover.until_s == T0 + left_s
+
+
+def test_an_acting_tracker_that_is_not_on_the_roster_must_report_too():
+    life = Life(3.0, roster="a")
+    life.report("a", "x")
+    assert life.handover.until_s == T0 + HANDOVER_S
+
+    life.report("x", "x")
+
+    assert life.handover.until_s == T0 + JOINS_S
+
+
+def test_a_node_that_registers_without_a_report_keeps_the_grace_period():
+    life = Life(3.0, roster="ab")
+    life.register("a")
+    life.report("b")
+
+    assert life.held_s() == HANDOVER_S
+
+
+@pytest.mark.parametrize(("away_s", "roster"), [(3.0, ""), (ROSTER_AGE_MAX_S + 1, "a")])
+def test_an_unknown_or_old_roster_ends_no_grace_period(away_s, roster):
+    life = Life(away_s, roster=roster)
+    life.report("a")
+
+    assert life.held_s() == HANDOVER_S
+
+
+def test_reports_do_not_end_a_grace_period_with_a_later_cause():
+    stalled, cut_off, late = (Life(1.0, roster="abc") for _ in range(3))
+    for life in (stalled, cut_off, late):
+        life.report("a")
+        life.report("b")
+    stalled.stand_still(AWAY_MAX_S + 1)
+    cut_off.lose("a", 1)
+    cut_off.lose("b", 0)
+    late.go_on(HANDOVER_S + 1)
+
+    for life in (stalled, cut_off, late):
+        life.report("c", "c")
+        assert life.held_s() == HANDOVER_S

@@ -13,6 +13,7 @@ from swarmcache.core.node.events import (
     HoldersWanted,
     NodeEffect,
     StatusWanted,
+    TrackerConnected,
 )
 from swarmcache.core.node.queries.tracker_queries import TrackerQueries
 from swarmcache.core.node.session import Session
@@ -47,12 +48,12 @@ def test_every_query_gets_one_reply_unless_its_client_is_gone(
             case "holders reply":
                 queries.holders_received(Located(request, [Holders(0)] * (1 + some // 5)), effects)
             case "connected":
-                session.begin([], [], 0.0, effects, stand_in=False)
+                session.begin(TrackerConnected(), [], [], 0.0, effects)
             case "lost":
-                session.end("gone")
+                session.end("gone", 0.0)
                 queries.tracker_lost(effects)
         queries.check()
-    session.end("gone")
+    session.end("gone", 0.0)
     queries.tracker_lost(effects)
 
     answers = Counter(
