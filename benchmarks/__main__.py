@@ -33,6 +33,7 @@ from benchmarks.cases import (
     slow_reads,
     soak,
     swarm,
+    tracker_restart,
     tracker_scale,
     whole_job,
     width,
@@ -48,6 +49,7 @@ from testbed.slow_server import SlowServerUnavailable
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,
     "swarm": swarm.measure,
+    "tracker_restart": tracker_restart.measure,
     "pair": pair.measure,
     "encryption": encryption.measure,
     "single": single.measure,
@@ -73,7 +75,14 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "dashboard": dashboard.measure,
     "soak": soak.measure,
 }
-FOR_ANY_INSTALLATION = ("compare_directory", "directory_swarm", "width", "soak", "site_users")
+FOR_ANY_INSTALLATION = (
+    "compare_directory",
+    "directory_swarm",
+    "width",
+    "tracker_restart",
+    "soak",
+    "site_users",
+)
 
 
 def main() -> int:
@@ -156,7 +165,8 @@ def _parse() -> argparse.Namespace:
         nargs="+",
         choices=[*SHAPES, *compare_directory.CONDITIONS],
         default=(),
-        help="datasets of width and directory_swarm; conditions of compare_directory",
+        help="datasets of width, directory_swarm and tracker_restart;"
+        " conditions of compare_directory",
     )
     parser.add_argument(
         "--installation",

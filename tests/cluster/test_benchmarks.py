@@ -44,6 +44,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("lists", 3),
         pytest.param("directories", 12, marks=pytest.mark.box),
         pytest.param("swarm", 4, marks=pytest.mark.box),
+        pytest.param("tracker_restart", 8, marks=pytest.mark.box),
         pytest.param("slow_reads", 2, marks=pytest.mark.box),
         pytest.param("whole_job", 14, marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 6, marks=pytest.mark.box),
