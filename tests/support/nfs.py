@@ -105,10 +105,11 @@ def nfs_cluster(nfs_settings: str) -> Iterator[Guest]:
 @pytest.fixture(params=MOUNT_POINTS)
 def nfs(request: pytest.FixtureRequest, nfs_cluster: Guest) -> Iterator[Nfs]:
     yield Nfs(nfs_cluster, request.param)
-    nfs_cluster.run(
-        "reconnect n1; reconnect n2; [[ $(</proc/fs/nfsd/threads) != 0 ]] || server_start"
-    )
-    print(nfs_cluster.run("tail -n 30 /local/tracker.log /local/n?/log"))  # shown after a failure
+    logs = nfs_cluster.run("""
+        reconnect n1; reconnect n2; [[ $(</proc/fs/nfsd/threads) != 0 ]] || server_start
+        tail -n 30 /local/tracker.log /local/n?/log
+    """)
+    print(logs)  # shown after a failure
 
 
 @pytest.fixture(scope="module")

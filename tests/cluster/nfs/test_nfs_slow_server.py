@@ -1,16 +1,27 @@
 """Slow, pausing and hung file servers, on the kernel's NFS. One slot makes a kept slot obvious."""
 
 import json
-import time
+import shlex
 
 import pytest
 
-from testbed.box import wait_until
 from tests.support.nfs import MARKS
 
 pytestmark = MARKS
 on_4_2 = pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
 on_3 = pytest.mark.parametrize("nfs", ["3"], indirect=True)
+
+WAIT_FOR_HUNG = """
+import sys, time
+from swarmcache.client.daemon_client import Client
+
+with Client() as client:
+    while True:
+        servers = client.status()["cluster"]["file_servers"]
+        if [node["node"] for server in servers for node in server["hung"]] == sys.argv[1:]:
+            break
+        time.sleep(1)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -35,8 +46,9 @@ def hung_nodes(nfs):
 
 
 def wait_for_hung_nodes(nfs, nodes, timeout_s):
-    """Each ``status`` takes the guest more than a second of CPU time, so it is polled slowly."""
-    wait_until(lambda: time.sleep(4) or hung_nodes(nfs) == nodes, timeout_s, f"hung: {nodes}")
+    """One process polls, since each ``status`` command takes the guest a second of CPU time."""
+    nfs.n2.run(f"python -c {shlex.quote(WAIT_FOR_HUNG)} {' '.join(nodes)}", timeout_s=timeout_s)
+    assert hung_nodes(nfs) == nodes
 
 
 @on_4_2

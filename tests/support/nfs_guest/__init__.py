@@ -33,6 +33,8 @@ def missing() -> list[str]:
     """The reasons why this machine cannot run the guest; empty if it can."""
     if platform.machine() != "x86_64" or shutil.which("apt-get") is None:
         return ["User Mode Linux needs Debian on x86-64"]
+    if shutil.which("cc") is None:
+        return ["cc is not installed"]
     done = subprocess.run([HERE / "unpack.sh", PACKAGES], capture_output=True, check=False)
     return [f"cannot unpack the packages: {done.stderr.decode()}"] if done.returncode else []
 
@@ -125,6 +127,8 @@ class Guest:
         (directory / "mnt").mkdir()
         for script in HERE.glob("*.sh"):
             shutil.copy(script, directory)
+        compiler = ["cc", "-O2", "-shared", "-fPIC", "-o", directory / "prefault.so"]
+        subprocess.run([*compiler, HERE / "prefault.c"], check=True)
         reachable = [REPOSITORY, Path(sys.prefix), Path(sys.base_prefix).resolve()]
         (directory / "settings").write_text(
             f"packages={shlex.quote(str(PACKAGES / 'root'))}\n"

@@ -10,6 +10,8 @@ for path in "${reachable[@]}"; do
   [[ $path != /tmp/* ]] || mount --mkdir --bind "$path" "/local$path"
 done
 mount --move /local/tmp /tmp
+install /guest/prefault.so /usr/lib
+echo /usr/lib/prefault.so >/etc/ld.so.preload
 echo /usr/sbin/modprobe >/proc/sys/kernel/modprobe
 rm -rf /etc/swarmcache
 mkdir -p /var/cache/swarmcache /local/head
