@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from itertools import chain, zip_longest
 from pathlib import Path
 
@@ -14,6 +14,7 @@ import pytest
 from hypothesis import settings
 
 from swarmcache.client.connection import local_socket
+from swarmcache.commands.start_up import lasting_imports
 from swarmcache.storage.cache_dir import CacheDir
 from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache
@@ -48,6 +49,13 @@ def pytest_configure(config: pytest.Config) -> None:
         directory = tempfile.TemporaryDirectory(prefix="pytest-", ignore_cleanup_errors=True)
         config.add_cleanup(directory.cleanup)
         config.option.basetemp = directory.name
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the modules and collected tests again and again."""
+    with lasting_imports():
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)  # After -m and -k have deselected tests.
