@@ -2,11 +2,16 @@
 
 import re
 
-_LINE = re.compile(
-    r"swarmcache: (the job waited |(also )?read from the file server: "
-    r"|.*: (opened \w|never opened|no cached file was seen)).*\n"
+_OTHER_READS = re.compile(r"swarmcache: (also )?read from the file server: .*\n")
+_USE_OF_INPUTS = re.compile(
+    r"swarmcache: (the job waited |.*: (opened \w|never opened|no cached file was seen)).*\n"
 )
 
 
+def without_other_reads(text):
+    """Remove the line that `run` prints only if its observer happens to see an open file."""
+    return _OTHER_READS.sub("", text)
+
+
 def without_report(text):
-    return _LINE.sub("", text)
+    return _USE_OF_INPUTS.sub("", without_other_reads(text))

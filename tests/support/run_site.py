@@ -9,6 +9,7 @@ import pytest
 
 from testbed.box import Box, require, wait_until
 from testbed.slurm import PATH, TIMEOUT_S, UID, Slurm, missing_programs
+from tests.support.closing_report import without_other_reads
 
 # Each node's own disk. The hosts of a box share /tmp, and their /var/tmp is a tmpfs.
 SCRATCH, SCRATCH_MIB = "/run/scratch", 128
@@ -67,7 +68,9 @@ class Site:
             wait_until((self.shared / f"ssh.{node.name}").exists, TIMEOUT_S, "the ssh server")
 
     def shell(self, script, **env):
-        return self.first.run(["bash", "-c", script], env=self.env | env, uid=UID, check=False)
+        done = self.first.run(["bash", "-c", script], env=self.env | env, uid=UID, check=False)
+        done.stderr = without_other_reads(done.stderr)
+        return done
 
     def submit(self, script, *options, **env):
         """Submit a job, by default for all nodes; returns its id and the file with its output."""
@@ -116,12 +119,14 @@ def text_of(path):
 
 
 def wait_for_text(path, text, count=1):
+    """Return a job's output once it has `text`, without the lines that appear only sometimes."""
     try:
         wait_until(lambda: text_of(path).count(text) >= count, 2 * TIMEOUT_S, repr(text))
     except TimeoutError as error:
         raise TimeoutError(f"no {text!r} in {path}: {text_of(path)}") from error
     # At the end of a step Slurm tries to thaw it, and the test's hierarchy has no freezer.
-    return re.sub(r"slurmstepd.*freezer\.state.*\n", "", text_of(path))
+    output = re.sub(r"slurmstepd.*freezer\.state.*\n", "", text_of(path))
+    return without_other_reads(output)
 
 
 def copies_in(output, file):

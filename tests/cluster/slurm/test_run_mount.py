@@ -63,9 +63,11 @@ def test_the_report_unites_what_the_tasks_of_all_nodes_have_opened(site):
     task = f"srun sh -c 'cksum {export}/shards/$(hostname) {export}/forgotten'"
     script = f"swarmcache run --mount {export}/shards --mount {export}/unused -- {task}"
 
-    text = wait_for_text(site.submit(f"{script}; echo exit $?")[1], "\nexit ")
+    _, output = site.submit(f"{script}; echo exit $?")
+    wait_for_text(output, "\nexit ")
 
-    assert text.replace(f"{export}/", "").splitlines()[-4:-1] == [
+    lines = [line for line in output.read_text().splitlines() if "freezer.state" not in line]
+    assert [line.replace(f"{export}/", "") for line in lines[-4:-1]] == [
         "swarmcache: shards: opened 2 of 3 files (2.0 of 3.0 MiB)",
         "swarmcache: unused: never opened; drop this --mount",
         "swarmcache: also read from the file server: forgotten (2 nodes); add --mount forgotten",
