@@ -5,11 +5,11 @@ PYTHON ?= python3
 # Debian packages for the cluster tests and benchmarks. RETURNN and mypyc need the compiler.
 BOX_PACKAGES = acl chromium e2fsprogs fuse3 g++ iproute2 libfuse3-dev munge openssh-sftp-server \
     pkg-config prometheus python3-dev slurm-client slurmctld slurmd sshfs systemd xfsprogs \
-    libopenmpi-dev openmpi-bin openssh-client \
+    libopenmpi-dev openmpi-bin openssh-client fish man-db zsh \
     bwa samtools bzip2 libarchive-tools p7zip-full unzip xz-utils zip zstd
 BOX_COMMANDS = c++ chromium setfacl fusermount3 ip mkfs.ext4 mkfs.xfs munged sbatch slurmctld \
     slurmd sshfs prometheus promtool systemd-analyze tc 7z bsdtar bzip2 unzip xz zip zstd bwa samtools \
-    mpicc mpirun ssh
+    mpicc mpirun ssh fish man zsh
 # conda-forge builds Python against old C headers. The last one is the newest supported version.
 CONDA_PYTHONS = 3.12 3.14
 # The tools that only the benchmarks need.
@@ -33,7 +33,7 @@ APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install
 
 .NOTPARALLEL:
 .PHONY: help demo test test-long test-cluster check lint docs docs-serve bench simulate bytecode \
-    cluster-setup box-packages bench-packages clean
+    dist cluster-setup cluster-programs box-packages bench-packages clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' Makefile
@@ -50,7 +50,7 @@ test-long: .venv/.ready bytecode ## the other tests that need no root
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
 	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)
 
-check: lint docs test test-long test-cluster ## everything that a change must pass
+check: lint docs dist test test-long test-cluster ## everything that a change must pass
 
 lint: .venv/.ready ## ruff, import-linter and mypy
 	.venv/bin/ruff check .
@@ -64,6 +64,11 @@ docs: .venv/docs/.ready ## build the manual into build/site; a broken link is an
 docs-serve: .venv/docs/.ready ## serve the manual, with search, at http://127.0.0.1:8000/
 	$(MKDOCS) serve $(ARGS)
 
+dist: .venv/dist/.ready ## build the sdist and the wheel into dist/, and check them with twine
+	rm -rf dist
+	.venv/dist/bin/python -m hatchling build
+	.venv/dist/bin/python -m twine check --strict dist/*
+
 bench: .venv/.ready bench-packages bytecode ## the benchmarks (as root); ARGS="NAME ..." for some
 	.venv/bin/python -m benchmarks $(ARGS)
 
@@ -76,7 +81,9 @@ bytecode: .venv/.product
 	@.venv/bin/python -c 'import swarmcache.peer, swarmcache.net.metrics, uvloop' \
 	    && .venv/bin/swarmcache --help >/dev/null
 
-cluster-setup: .venv/.cluster box-packages $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer
+cluster-setup: .venv/.cluster box-packages cluster-programs
+
+cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer
 
 .venv/apptainer: | .venv/.pip
 	@! command -v micromamba >/dev/null || micromamba create --quiet --yes --prefix "$$PWD/$@" \
@@ -143,6 +150,13 @@ bench-packages: box-packages .venv/conda-$(firstword $(CONDA_PYTHONS))/.ready
 	$(PYTHON) -m venv --without-pip $(@D)
 	.venv/bin/python -m pip --python $(@D) install --quiet --disable-pip-version-check \
 	    --no-compile --group docs
+	touch $@
+
+# With the oldest hatchling that pyproject.toml allows. The tests build the wheel with the newest.
+.venv/dist/.ready: pyproject.toml | .venv/.pip
+	$(PYTHON) -m venv --without-pip $(@D)
+	.venv/bin/python -m pip --python $(@D) install --quiet --disable-pip-version-check \
+	    --no-compile twine "$$(sed -n 's/^requires = .*"hatchling>=\([0-9.]*\)".*/hatchling==\1/p' $<)"
 	touch $@
 
 clean: ## remove the virtual environment and everything generated

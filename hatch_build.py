@@ -1,4 +1,4 @@
-"""The build hook that adds the man page to the wheel.
+"""The build hooks: one adds the man page to the wheel, and one adapts the README to an index.
 
 The page's commands come from docs/reference/commands.md, which a test keeps equal to the help
 texts. So a build neither imports swarmcache nor needs its dependencies.
@@ -11,8 +11,30 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 ESCAPES = str.maketrans({"\\": r"\e", "-": r"\-", "'": r"\(aq", "~": r"\(ti", "^": r"\(ha"})
+# Both match only if the target is a path in the repository, not a URL or an anchor.
+RELATIVE_PICTURE = re.compile(r"!\[[^\]]*\]\((?!\w+:)[^)]*\)\n*")
+RELATIVE_LINK = re.compile(r"\[(?P<text>[^\]]*)\]\((?!\w+:)(?P<path>[^)#]+)[^)]*\)")
+
+
+class ReadmeHook(MetadataHookInterface):
+    """Makes the package's description from the README, whose relative links an index cannot follow.
+
+    A link becomes its text and the file's path in the sdist. Pictures are left out.
+    """
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        text = Path(self.root, "README.md").read_text("utf-8")
+        text = RELATIVE_PICTURE.sub("", text)
+        text = RELATIVE_LINK.sub(link_as_text, text)
+        metadata["readme"] = {"content-type": "text/markdown", "text": text}
+
+
+def link_as_text(link: re.Match[str]) -> str:
+    text, path = link["text"], link["path"]
+    return f"`{path}`" if text.strip("`") == path else f"{text} (`{path}`)"
 
 
 class ManPageHook(BuildHookInterface):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import os
 import pkgutil
 import subprocess
 import sys
@@ -35,7 +36,7 @@ SOME_MODULES = (
 @pytest.mark.slow
 def test_a_compiled_simulation_has_the_same_trace(tmp_path: Path) -> None:
     if problem := compiled.missing():
-        pytest.skip(problem)
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(problem)
     copy = compiled.compiled_copy(tmp_path, SOME_MODULES, optimization="0")
     size_bytes = 16 << 20
     command = [sys.executable, "-P", "-m", "simulations", "racks"]

@@ -1,7 +1,8 @@
-"""The wheel's man page and completion scripts, with the real ``man`` and real shells."""
+"""The wheel's description, and its man page and completion scripts with real programs."""
 
 import os
 import pty
+import re
 import shlex
 import shutil
 import subprocess
@@ -41,7 +42,7 @@ def prefix(tmp_path_factory):
     """The wheel's data as pip installs it, and a command that completes or logs its arguments."""
     directory = tmp_path_factory.mktemp("wheel")
     with zipfile.ZipFile(build_wheel(directory)) as wheel:
-        wheel.extractall(directory, [name for name in wheel.namelist() if ".data/data/" in name])
+        wheel.extractall(directory, [name for name in wheel.namelist() if "swarmcache-" in name])
     (prefix,) = directory.glob("*.data/data")
     (prefix / "bin").mkdir()
     (prefix / "bin/swarmcache").write_text(
@@ -53,7 +54,16 @@ def prefix(tmp_path_factory):
 
 
 def installed(program):
-    return shutil.which(program) or pytest.skip(f"{program} is not installed")
+    give_up = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
+    return shutil.which(program) or give_up(f"{program} is not installed")
+
+
+def test_the_description_has_no_link_that_a_package_index_would_break(prefix):
+    (metadata,) = prefix.parents[1].glob("*.dist-info/METADATA")
+    description = metadata.read_text("utf-8")
+
+    assert "(`docs/start/tutorial.md`)" in description
+    assert re.findall(r'(?:\]\(|\b(?:href|src|srcset)=")(?!\w+:|#)\S*', description) == []
 
 
 def test_man_finds_a_page_with_every_command_and_option(prefix):
