@@ -122,7 +122,7 @@ OWN_DAEMON = """
     export SWARMCACHE_CACHE__DIR={cache}
     log=$(mktemp)
     swarmcache daemon --listen 127.0.0.1:0 2>$log &
-    until grep -q 'ready on' $log; do kill -0 $!; sleep 0.5; done
+    until [[ $(<$log) == *'ready on'* ]]; do kill -0 $!; pause 0.5; done
     {script}
     kill $!
     wait $! || {{ cat $log >&2; exit 1; }}
@@ -154,7 +154,7 @@ def test_an_index_beside_mounted_files_reaches_the_other_node(nfs):
     mounted = "swarmcache run --start-timeout 240 --mount set -- bash -ec"
     check = "mountpoint -q set/reads; mountpoint -q set/names; cat set/reads >/dev/null"
     before = nfs.served_bytes()
-    wait = "echo waiting; until ls set | grep -q index; do sleep 1; done"
+    wait = "echo waiting; until compgen -G set/\\*index >/dev/null; do pause 1; done"
     reader = nfs.n2.start(f"{mounted} '{wait}; {check}; cat set/index'")
     nfs.guest.wait_until(lambda: "waiting" in reader.stdout, 240, "the reader")
 

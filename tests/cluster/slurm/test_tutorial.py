@@ -19,7 +19,7 @@ def test_the_tutorial_gives_its_output_on_slurm(tmp_path):
 
         def shell(script):
             done = site.shell(f"umask 0; {script}", HOME=str(site.shared))
-            wait_until(lambda: not site.slurm.jobs(), 4 * TIMEOUT_S, "the jobs to end")
+            wait_until(lambda: not site.slurm.jobs(), 4 * TIMEOUT_S, "the jobs to end", 0.5)
             return done
 
         follow(TUTORIAL, site.box.export, shell)

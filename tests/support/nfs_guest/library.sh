@@ -8,6 +8,7 @@
 # pause SECONDS: sleep without a new process. That takes 40 ms of the guest's one processor, so a
 # loop that polls with sleep and grep takes half of it from the program that it waits for.
 pause() { read -rt "$1" <>/local/silent || true; }
+export -f pause  # for the scripts on nodes
 
 # wait_for SECONDS COMMAND...
 wait_for() {
