@@ -231,7 +231,7 @@ def test_cp_keeps_a_private_mode_and_run_warns_of_other_tools(tmp_path, node):  
     assert "nfs/records as readable by all" in done.stderr
 
 
-def test_under_a_permanent_daemon_cp_gives_small_files_their_originals_modes(tmp_path, node):  # noqa: F811
+def test_with_a_permanent_daemon_cp_keeps_the_modes_of_small_files(tmp_path, node):  # noqa: F811
     modes = {"template": 0o644, "script": 0o755, "table": 0o600, "sealed": 0o444}
     put(tmp_path / "nfs", *modes)
     for name, mode in modes.items():
@@ -246,7 +246,7 @@ def test_under_a_permanent_daemon_cp_gives_small_files_their_originals_modes(tmp
     assert "4 of 4 files" in done.stderr and "readable by all" not in done.stderr
 
 
-def test_run_warns_of_private_files_in_a_directory_that_is_mounted_whole(tmp_path, node):  # noqa: F811
+def test_run_warns_of_private_files_in_a_wholly_mounted_directory(tmp_path, node):  # noqa: F811
     crowd(tmp_path / "nfs/many")
     (tmp_path / "nfs/many/7.jpg").chmod(0o600)
 
