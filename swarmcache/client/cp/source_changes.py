@@ -69,9 +69,12 @@ def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
     with IMPORTING:  # 7 ms, which the copy of a single file is spared
         from swarmcache.storage.fs.in_use import may_be_written
 
-    wait_s, now_s = 0.0, time.time()
+    now_s = time.time()
+    wait_s = 0.0
     for path, status in files:
-        if (left_s := min(status.st_mtime - now_s, 0.0) + PAUSE_MAX_S) > wait_s:
+        age_s = max(now_s - status.st_mtime, 0.0)
+        left_s = PAUSE_MAX_S - age_s
+        if left_s > wait_s:
             with suppress(OSError):
                 if may_be_written(os.path.realpath(path)) and not is_log(path):
                     wait_s = left_s
@@ -96,8 +99,13 @@ def outdated(files: Sequence[History]) -> list[int]:
     One rewritten file, such as a marker, does no harm if all that was read is older than its new
     content. Several large ones show that a checkpoint is being saved over the one that was read.
     """
-    steady = (each for each in files if not has_grown(each.listed, each.last))
-    newest_ns = max((each.read.st_ctime_ns for each in steady), default=0)
-    rewritten = {at: each for at, each in enumerate(files) if is_rewritten(each.read, each.last)}
-    is_saving = sum(each.read.st_size > MARKER_MAX_BYTES for each in rewritten.values()) > 1
-    return [at for at, each in rewritten.items() if is_saving or each.last.st_ctime_ns <= newest_ns]
+    rewritten = {
+        index: file for index, file in enumerate(files) if is_rewritten(file.read, file.last)
+    }
+    large_count = sum(file.read.st_size > MARKER_MAX_BYTES for file in rewritten.values())
+    if large_count > 1:
+        return list(rewritten)
+
+    steady = (file for file in files if not has_grown(file.listed, file.last))
+    newest_read_ns = max((file.read.st_ctime_ns for file in steady), default=0)
+    return [index for index, file in rewritten.items() if file.last.st_ctime_ns <= newest_read_ns]

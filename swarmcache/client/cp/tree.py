@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from swarmcache.client.calls.threads import check_cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
@@ -60,10 +61,29 @@ from swarmcache.core import finished_results
 _GROWING = "it is still being written, and is not a log"
 
 
+class _Paths(NamedTuple):
+    """A source and its target, as the user would name them and as real paths."""
+
+    source: bytes
+    target: bytes
+    real_source: bytes
+    real_target: bytes
+
+    def below(self, name: bytes) -> _Paths:
+        """The paths of an entry of this directory."""
+        return _Paths(
+            os.path.join(self.source, name),
+            os.path.join(self.target, name),
+            os.path.join(self.real_source, name),
+            os.path.join(self.real_target, name),
+        )
+
+
 @dataclass(slots=True)
 class _Unit:
-    """``staged``: empty if nothing is to be renamed. ``lacks``: a source in it that failed.
+    """What one rename publishes: a new directory, or a file or link in an existing one.
 
+    ``staged``: empty if nothing is to be renamed. ``lacks``: a source in it that failed.
     ``newest_ns``: the latest mtime of its files and links.
     """
 
@@ -115,7 +135,10 @@ class _Leaf:
 
 
 class TreeCopy:
-    """``pairs``: each source with its target. ``destination``: the path that the user named."""
+    """One recursive copy.
+
+    ``pairs``: each source with its target. ``destination``: the path that the user named.
+    """
 
     def __init__(self, run: Run, pairs: list[tuple[bytes, bytes]], destination: bytes) -> None:
         self._run = run
@@ -139,13 +162,16 @@ class TreeCopy:
 
     def copy(self) -> Iterator[CopyOutcome]:
         """Yield an outcome for each file and each failure."""
-        run, show = self._run, self._run.on_progress
+        run = self._run
+        show_progress = run.on_progress
 
         def on_progress(progress: CopyProgress) -> None:
             self._staging.keep_alive()
-            show(progress)
+            show_progress(progress)
 
-        run.on_progress, run.abandoned = on_progress, self._abandoned
+        run.on_progress = on_progress
+        run.abandoned = self._abandoned
+
         publishing = ExitStack()
         try:
             yield from self._stage()
@@ -153,6 +179,7 @@ class TreeCopy:
             yield from self._check_sources()
             yield from self._withhold_unfinished()
             failures = self._seal()
+
             self._publishing = True
             on_renamed = publishing.enter_context(deferred_signals())
             check_cancelled()  # for the last time: half a publication is worse than a whole one
@@ -161,11 +188,13 @@ class TreeCopy:
             with publishing:
                 self._staging.close()
                 unclosed = self._close_directories()
-        files = [each for unit in self._units if unit.published for each in unit.files]
-        self._unregistered = deque(files)
+
+        published = [file for unit in self._units if unit.published for file in unit.files]
+        self._unregistered = deque(published)
         yield from failures + unclosed
         if self._staging.notes:
             yield CopyOutcome(self._pairs[0][0], self._destination, notes=self._staging.notes)
+
         while self._unregistered:
             if run.register:
                 offer_published(run, self._unregistered[0])
@@ -175,7 +204,7 @@ class TreeCopy:
         """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""
         if self._unregistered is not None:
             why = reason if self._run.register else ""
-            return [replace(each.outcome, not_registered=why) for each in self._unregistered.copy()]
+            return [replace(file.outcome, not_registered=why) for file in self._unregistered.copy()]
         if self._publishing:
             reason += "; the complete copies may still replace the destination"
         outcomes = [CopyOutcome(source, target, error=reason) for source, target in self._pairs]
@@ -186,46 +215,68 @@ class TreeCopy:
     # --- staging --------------------------------------------------------------------------------
 
     def _stage(self) -> Iterator[CopyOutcome]:
-        """A program may save a checkpoint meanwhile. A listing that follows the read of a marker
+        """Stage all sources, in two or three listings.
+
+        A program may save a checkpoint meanwhile. A listing that follows the read of a marker
         finds what that points to. So small files go first, and a large one that was written since
-        the first listing causes a third."""
-        for listing in range(3):
-            if listing == 2 and not any(map(self._is_late, self._written())):
-                return
-            for source, target in self._pairs:
-                yield from self._stage_source(source, target, markers_only=listing == 0)
-            if listing == 0:
-                self._listed_first = set(self._listed)
+        the first listing causes a third.
+        """
+        yield from self._list_and_stage(markers_only=True)
+        self._listed_first = set(self._listed)
+
+        yield from self._list_and_stage(markers_only=False)
+
+        if any(map(self._is_late, self._written())):
+            yield from self._list_and_stage(markers_only=False)
+
+    def _list_and_stage(self, *, markers_only: bool) -> Iterator[CopyOutcome]:
+        for source, target in self._pairs:
+            yield from self._stage_source(source, target, markers_only=markers_only)
 
     def _written(self) -> list[Written]:
-        return [each for unit in self._units for each in unit.files]
+        return [file for unit in self._units for file in unit.files]
 
     def _is_late(self, file: Written) -> bool:
+        """Whether a source has appeared or was rewritten since the first listing."""
         source = file.outcome.source
         is_new = source not in self._listed_first
         return is_new or is_rewritten(self._listed[source], file.source_status)
 
     def _check_sources(self) -> Iterator[CopyOutcome]:
+        """Report the sources that were removed, have grown or were overwritten during the copy."""
         for (source, target), unit in self._deferred.items():
             if (source, target) not in self._done:
                 yield self._fail(source, target, "it was removed during the copy", unit)
-        files = [(each, unit) for unit in self._units for each in unit.files]
+
+        files = [(file, unit) for unit in self._units for file in unit.files]
         wait_for_writers((file.outcome.source, file.source_status) for file, _ in files)
+
         histories = []
         for file, unit in files:
-            source, last = file.outcome.source, file.source_status
-            with suppress(OSError):  # its copy is complete, so a removal does no harm
-                last = os.stat(source)
-            histories.append(History(self._listed[source], file.source_status, last))
-            if has_grown(file.source_status, last):
-                if is_log(source):
-                    file.outcome.note(GROWN)
-                else:
-                    self._note_growth(source, file.outcome.destination, unit)
-                    yield CopyOutcome(source, file.outcome.destination, error=_GROWING)
-        for file, unit in map(files.__getitem__, outdated(histories)):
+            history = self._history_of(file)
+            histories.append(history)
+            if not has_grown(history.read, history.last):
+                continue
+
+            outcome = file.outcome
+            if is_log(outcome.source):
+                outcome.note(GROWN)
+            else:
+                self._note_growth(outcome.source, outcome.destination, unit)
+                yield CopyOutcome(outcome.source, outcome.destination, error=_GROWING)
+
+        for position in outdated(histories):
+            file, unit = files[position]
             reason = "it was overwritten during the copy"
             yield self._fail(file.outcome.source, file.outcome.destination, reason, unit)
+
+    def _history_of(self, file: Written) -> History:
+        source = file.outcome.source
+        try:
+            last_status = os.stat(source)
+        except OSError:  # its copy is complete, so a removal does no harm
+            last_status = file.source_status
+        return History(self._listed[source], file.source_status, last_status)
 
     def _stage_source(
         self, source: bytes, target: bytes, *, markers_only: bool
@@ -233,55 +284,63 @@ class TreeCopy:
         """Stage what is not yet staged of a source that the user has named."""
         if (source, target) in self._done:
             return
+
         if not is_directory(source):
-            real = real_path_of(source), real_path_of(target)
-            yield from self._stage_leaf(source, target, real, None, markers_only=markers_only)
+            paths = _Paths(source, target, real_path_of(source), real_path_of(target))
+            yield from self._stage_leaf(paths, None, markers_only=markers_only)
             return
-        within = real_path_of(source)
-        if os.path.commonpath([real_path_of(target), within]) == within:
+
+        real_source = real_path_of(source)
+        if os.path.commonpath([real_path_of(target), real_source]) == real_source:
             yield self._fail(source, target, "a directory cannot be copied into itself", None)
             return
-        follow = target == self._destination
-        real = within, real_place(target.rstrip(b"/") or target, follow=follow)
-        waiting: list[tuple[bytes, bytes, tuple[bytes, bytes], _Directory | None]]
-        waiting = [(source, target, real, None)]
-        while waiting:
-            source, target, real, parent = waiting.pop()
-            try:
-                with os.scandir(source) as listing:
-                    entries = sorted((e.name, e.is_dir(follow_symlinks=False)) for e in listing)
-                directory = self._directory(source, target, real, parent)
-            except OSError as error:
-                yield self._fail(
-                    source, target, reason_of(error), parent.unit if parent else None, real[1]
-                )
-                continue
-            below = []
-            for name, is_dir in entries:
-                check_cancelled()
-                pair = os.path.join(source, name), os.path.join(target, name)
-                if is_transient(name) or pair in self._done:
-                    continue
-                reals = os.path.join(real[0], name), os.path.join(real[1], name)
-                if is_dir:
-                    below.append((*pair, reals, directory))
-                else:
-                    yield from self._stage_leaf(*pair, reals, directory, markers_only=markers_only)
-            waiting += reversed(below)
 
-    def _directory(
-        self, source: bytes, target: bytes, reals: tuple[bytes, bytes], parent: _Directory | None
-    ) -> _Directory:
+        real_target = real_place(target.rstrip(b"/") or target, follow=target == self._destination)
+        top = _Paths(source, target, real_source, real_target)
+        yield from self._stage_tree(top, markers_only=markers_only)
+
+    def _stage_tree(self, top: _Paths, *, markers_only: bool) -> Iterator[CopyOutcome]:
+        """Stage a directory and all below it, depth first and in the order of the names."""
+        waiting: list[tuple[_Paths, _Directory | None]] = [(top, None)]
+        while waiting:
+            paths, parent = waiting.pop()
+            try:
+                entries = _sorted_entries(paths.source)
+                directory = self._directory(paths, parent)
+            except OSError as error:
+                # An earlier listing may have staged the directory.
+                holder = self._directories.get(paths.real_target, parent)
+                unit = holder.unit if holder else None
+                yield self._fail(paths.source, paths.target, reason_of(error), unit)
+                continue
+
+            subdirectories = []
+            for name, is_subdirectory in entries:
+                check_cancelled()
+                child = paths.below(name)
+                if is_transient(name) or (child.source, child.target) in self._done:
+                    continue
+
+                if is_subdirectory:
+                    subdirectories.append((child, directory))
+                else:
+                    yield from self._stage_leaf(child, directory, markers_only=markers_only)
+            waiting += reversed(subdirectories)
+
+    def _directory(self, paths: _Paths, parent: _Directory | None) -> _Directory:
         """Find a directory of the destination, or stage a new one. Raises OSError."""
-        real_source, real = reals
-        if real in self._directories:
-            return self._directories[real]
-        if real in self._leaves:
+        source, target, real_source, real_target = paths
+        if real_target in self._directories:
+            return self._directories[real_target]
+        if real_target in self._leaves:
             raise OSError(errno.EEXIST, TAKEN)
+
         status = os.stat(source)
         mode, _ = self._run.modes.of(real_source, status)  # its files have the note
         closed = ~mode & stat.S_IRWXU
-        path, unit = target.rstrip(b"/") or target, parent.unit if parent else None
+
+        path = target.rstrip(b"/") or target
+        unit = parent.unit if parent else None
         if parent is not None and unit is not None:
             path = os.path.join(parent.path, os.path.basename(target))
             os.mkdir(path, mode | stat.S_IRWXU)
@@ -293,126 +352,145 @@ class TreeCopy:
         elif not self._can_merge(path, follow=target == self._destination):
             raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
         elif closed:  # an earlier copy may have removed these bits
-            there = stat.S_IMODE(os.stat(path).st_mode)
-            closed &= ~there
-            if closed:
-                os.chmod(path, there | closed)
-        self._directories[real] = _Directory(source, target, status, path, unit, closed)
-        return self._directories[real]
+            closed = _add_permissions(path, closed)
+
+        directory = _Directory(source, target, status, path, unit, closed)
+        self._directories[real_target] = directory
+        return directory
 
     @staticmethod
     def _can_merge(path: bytes, *, follow: bool) -> bool:
         return is_directory(path) if follow else is_real_directory(path, current_names())
 
     def _stage_leaf(
-        self,
-        source: bytes,
-        target: bytes,
-        real: tuple[bytes, bytes],
-        parent: _Directory | None,
-        *,
-        markers_only: bool,
+        self, paths: _Paths, parent: _Directory | None, *, markers_only: bool
     ) -> Iterator[CopyOutcome]:
         """Stage a file or link. Without a ``parent``, the user has named it."""
+        source, target, real_source, real_target = paths
+        is_named = parent is None
         unit = parent.unit if parent else None
+
         try:
-            status = os.stat(source, follow_symlinks=parent is None)
+            status = os.stat(source, follow_symlinks=is_named)
         except (OSError, ValueError) as error:
-            if parent is None and isinstance(error, FileNotFoundError | ValueError):
+            if is_named and isinstance(error, FileNotFoundError | ValueError):
                 self._missing = self._missing or source
                 yield self._skip(source, target, reason_of(error))
             elif not markers_only:
                 yield self._fail(source, target, reason_of(error), unit)
             return
-        is_file = stat.S_ISREG(status.st_mode)
+
         self._listed.setdefault(source, status)
+        is_file = stat.S_ISREG(status.st_mode)
         if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
             self._deferred[source, target] = unit
             return
-        earlier = self._leaves.get(real[1])
+
+        earlier = self._leaves.get(real_target)
+        has_other_source = earlier is not None and earlier.real_source != real_source
         if not is_file and not stat.S_ISLNK(status.st_mode):
             yield self._skip(source, target, "is neither a file nor a directory")
-        elif real[1] in self._directories or (earlier and earlier.real_source != real[0]):
+        elif real_target in self._directories or has_other_source:
             yield self._skip(source, target, TAKEN)
         elif earlier is None:
-            self._done.add((source, target))
-            path = target
-            if parent is not None and unit is not None:
-                path = os.path.join(parent.path, os.path.basename(target))
-            else:
-                unit = _Unit(source, target, status, is_named=parent is None)
-                self._units.append(unit)
-            self._leaves[real[1]] = _Leaf(source, target, status, path, unit, real[0])
-            unit.newest_ns = max(unit.newest_ns, status.st_mtime_ns)
+            leaf = self._add_leaf(paths, status, parent)
             if is_file:
-                yield from self._stage_file(source, target, path, unit, follow=parent is None)
+                yield from self._stage_file(leaf, follow=is_named)
             else:
-                yield from self._stage_link(source, target, path, unit)
+                yield from self._stage_link(leaf)
 
-    def _stage_file(
-        self, source: bytes, target: bytes, path: bytes, unit: _Unit, *, follow: bool
-    ) -> Iterator[CopyOutcome]:
-        if cause := self._withheld_by(unit):
+    def _add_leaf(self, paths: _Paths, status: os.stat_result, parent: _Directory | None) -> _Leaf:
+        """Record a file or link. Outside a new directory, it is a unit of its own."""
+        source, target, real_source, real_target = paths
+        self._done.add((source, target))
+
+        if parent is not None and parent.unit is not None:
+            path = os.path.join(parent.path, os.path.basename(target))
+            unit = parent.unit
+        else:
+            path = target
+            unit = _Unit(source, target, status, is_named=parent is None)
+            self._units.append(unit)
+        unit.newest_ns = max(unit.newest_ns, status.st_mtime_ns)
+
+        leaf = _Leaf(source, target, status, path, unit, real_source)
+        self._leaves[real_target] = leaf
+        return leaf
+
+    def _stage_file(self, leaf: _Leaf, *, follow: bool) -> Iterator[CopyOutcome]:
+        unit = leaf.unit
+        cause = self._withheld_by(unit)
+        if cause:
             unit.lacks = cause
             return
-        copy = FileCopy(self._run, self._files, source, target, follow=follow)
+
+        copy = FileCopy(self._run, self._files, leaf.source, leaf.target, follow=follow)
         self._files += 1
-        written = copy.stage(
-            path, (lambda _: path) if unit.is_directory else self._staging.path_for
-        )
+        if unit.is_directory:  # the directory has a temporary name, so the file needs none
+            written = copy.stage(leaf.path, lambda _: leaf.path)
+        else:
+            written = copy.stage(leaf.path, self._staging.path_for)
+
         if written is None:
-            if copy.source_grew and not is_log(source):
-                self._note_growth(source, target, unit)
+            if copy.source_grew and not is_log(leaf.source):
+                self._note_growth(leaf.source, leaf.target, unit)
             else:
-                self._fail(source, target, copy.outcome.error, unit)
+                self._fail(leaf.source, leaf.target, copy.outcome.error, unit)
             yield copy.outcome
             return
+
         unit.files.append(written)
         if unit.is_directory:
-            written.path = target
+            written.path = leaf.target
         else:
-            unit.path, unit.staged = written.path, written.staged
+            unit.path = written.path
+            unit.staged = written.staged
 
-    def _stage_link(
-        self, source: bytes, target: bytes, path: bytes, unit: _Unit
-    ) -> Iterator[CopyOutcome]:
+    def _stage_link(self, leaf: _Leaf) -> Iterator[CopyOutcome]:
+        unit = leaf.unit
+        target = leaf.target
         try:
-            text = os.readlink(source)
+            text = os.readlink(leaf.source)
             if unit.is_directory:
-                os.symlink(text, path)
+                os.symlink(text, leaf.path)
             elif not os.path.islink(target) and os.path.isdir(target):
                 raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
             elif not os.path.islink(target) or os.readlink(target) != text:
-                unit.path, unit.staged = target, self._staging.path_for(target)
+                unit.staged = self._staging.path_for(target)
+                unit.path = target
                 os.symlink(text, unit.staged)
         except OSError as error:
-            yield self._fail(source, target, reason_of(error), unit)
+            yield self._fail(leaf.source, target, reason_of(error), unit)
 
     def _skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
         """Report a source, and do not try it again."""
         self._done.add((source, target))
         return CopyOutcome(source, target, error=error)
 
-    def _fail(
-        self, source: bytes, target: bytes, error: str, unit: _Unit | None, real: bytes = b""
-    ) -> CopyOutcome:
-        """``real``: the real path of a directory's target, which may be staged already."""
-        if real in self._directories:
-            unit = self._directories[real].unit
+    def _fail(self, source: bytes, target: bytes, error: str, unit: _Unit | None) -> CopyOutcome:
+        """Report a source whose data is missing, which withholds what may refer to it."""
         self._failed = self._failed or source
+
         listed = self._listed.get(source)
-        self._failed_ns = min(self._failed_ns, listed.st_mtime_ns if listed else -math.inf)
+        mtime_ns = listed.st_mtime_ns if listed else -math.inf
+        self._failed_ns = min(self._failed_ns, mtime_ns)
+
         if unit is not None:
             unit.lacks = unit.lacks or source
         return self._skip(source, target, error)
 
     def _withheld_by(self, unit: _Unit) -> bytes:
         """The failed source because of which a unit is not published, if any."""
+        if unit.lacks:
+            return unit.lacks
         if unit.is_directory:
-            return unit.lacks or (self._failed if unit.newest_ns >= self._failed_ns else b"")
+            return self._failed if unit.newest_ns >= self._failed_ns else b""
+        if self._failed:
+            return self._failed
+
         # A job that is cut short often lacks one of its results, which must not cost it the others.
         is_named_marker = unit.is_named and unit.status.st_size <= MARKER_MAX_BYTES
-        return unit.lacks or self._failed or (self._missing if is_named_marker else b"")
+        return self._missing if is_named_marker else b""
 
     # --- growing files --------------------------------------------------------------------------
 
@@ -490,21 +568,26 @@ class TreeCopy:
     def _seal(self) -> list[CopyOutcome]:
         """Give the new directories the mtimes of their sources, and sync them."""
         failures = []
-        for each in self._directories.values():
-            if each.unit is None or each.unit.lacks:
+        for directory in self._directories.values():
+            unit = directory.unit
+            if unit is None or unit.lacks:
                 continue
             check_cancelled()
+
+            status = directory.status
             with suppress(OSError):  # the files have a note if times cannot be set
-                os.utime(each.path, ns=(each.status.st_atime_ns, each.status.st_mtime_ns))
+                os.utime(directory.path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
             try:
-                sync(each.path)
+                sync(directory.path)
             except OSError as error:
-                failures.append(self._fail(each.source, each.target, reason_of(error), each.unit))
+                reason = reason_of(error)
+                failures.append(self._fail(directory.source, directory.target, reason, unit))
         return failures
 
     def _publish(self, on_progress: Callable[[], None]) -> list[CopyOutcome]:
-        failures = []
-        files = {each.staged: each for each in self._written()}
+        """Rename the units that are not withheld, and return the failures."""
+        files = {file.staged: file for file in self._written()}
 
         def on_new_mtime(staged: bytes, status: os.stat_result) -> None:
             files[staged].status = status
@@ -512,18 +595,23 @@ class TreeCopy:
 
         publication = Publication(on_new_mtime, on_progress)
         newest = newest_file({unit.staged: unit.key for unit in self._units if unit.staged})
+
+        failures = []
         for unit in sorted(self._units, key=lambda unit: unit.key):
             cause = self._withheld_by(unit) if unit.staged else unit.lacks
-            if not cause:
-                try:
-                    if unit.staged:
-                        publication.publish(unit.staged, unit.path, is_newest=unit.staged == newest)
-                    unit.published = True
-                except OSError as error:
-                    reason = f"cannot rename the copy to the destination: {reason_of(error)}"
-                    failures.append(self._fail(unit.source, unit.target, reason, unit))
-            elif cause != unit.source:
-                failures.append(_withheld(unit.source, unit.target, cause))
+            if cause:
+                if cause != unit.source:  # otherwise it has its outcome already
+                    failures.append(_withheld(unit.source, unit.target, cause))
+                continue
+
+            try:
+                if unit.staged:
+                    publication.publish(unit.staged, unit.path, is_newest=unit.staged == newest)
+                unit.published = True
+            except OSError as error:
+                reason = f"cannot rename the copy to the destination: {reason_of(error)}"
+                failures.append(self._fail(unit.source, unit.target, reason, unit))
+
         try:
             publication.sync()
         except OSError as error:
@@ -532,14 +620,35 @@ class TreeCopy:
         return failures
 
     def _close_directories(self) -> list[CopyOutcome]:
+        """Remove the permissions that only the copy needed, children first."""
         failures = []
-        for each in reversed(self._directories.values()):
-            if each.closed and (each.unit is None or each.unit.published):
-                try:
-                    os.chmod(each.target, stat.S_IMODE(os.stat(each.target).st_mode) & ~each.closed)
-                except OSError as error:
-                    failures.append(CopyOutcome(each.source, each.target, error=reason_of(error)))
+        for directory in reversed(self._directories.values()):
+            is_in_place = directory.unit is None or directory.unit.published
+            if not (directory.closed and is_in_place):
+                continue
+
+            try:
+                mode = stat.S_IMODE(os.stat(directory.target).st_mode)
+                os.chmod(directory.target, mode & ~directory.closed)
+            except OSError as error:
+                reason = reason_of(error)
+                failures.append(CopyOutcome(directory.source, directory.target, error=reason))
         return failures
+
+
+def _sorted_entries(directory: bytes) -> list[tuple[bytes, bool]]:
+    """The names in a directory, each with whether it is a real directory. Raises OSError."""
+    with os.scandir(directory) as listing:
+        return sorted((entry.name, entry.is_dir(follow_symlinks=False)) for entry in listing)
+
+
+def _add_permissions(path: bytes, wanted: int) -> int:
+    """Add bits to a mode, and return those that it lacked. Raises OSError."""
+    mode = stat.S_IMODE(os.stat(path).st_mode)
+    lacking = wanted & ~mode
+    if lacking:
+        os.chmod(path, mode | lacking)
+    return lacking
 
 
 def _entry_of(leaf: _Leaf) -> finished_results.Entry:
