@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.core.directories.recency import with_ancestors
 
-_JOURNAL_SUFFIXES = (b"-wal", b"-journal", b"-shm")  # of SQLite
+JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal")  # of SQLite
 _PACKAGE_DIRECTORIES = (b"/site-packages", b"/dist-packages")
 # Several packages share each of these directories, although it may have files.
 _SHARED_BY_PACKAGES = (b"/__pycache__", b"/azure", b"/backports", b"/google", b"/sphinxcontrib")
@@ -62,7 +62,7 @@ def layout_of(entries: Iterable[tuple[bytes, bool]]) -> Layout:
         have_files.add(parent)
         while stems and not path.startswith(stems[-1]):
             stems.pop()
-        if path.endswith(_JOURNAL_SUFFIXES) and path.rpartition(b"-")[0] in stems:
+        if path.endswith(JOURNAL_SUFFIXES) and path.rpartition(b"-")[0] in stems:
             layout.open_databases |= {path, path.rpartition(b"-")[0]}
         stems.append(path)
 

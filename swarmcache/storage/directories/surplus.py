@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.core.directories.recency import Owner, with_ancestors
+from swarmcache.core.directories.recency import Owner, parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.records.owners import ScanView, outdated
 from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope
@@ -24,15 +24,26 @@ from swarmcache.storage.directories.user_files import UserFiles
 
 def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:
     """Who owns a name. Requests for single files make no claims: what they leave tells its age."""
-    since_s = 0.0
-    if status is not None and stat.S_ISLNK(status.st_mode) and not view.may_replace_link(path):
+    is_link = status is not None and stat.S_ISLNK(status.st_mode)
+    if is_link and not view.may_replace_link(path):
         return Owner.UNKNOWN
-    if version_id := disk.remover.replica_at(path, status):
+
+    requested_s = _single_request_s(disk, path, status)
+    if view.scanned_s < requested_s <= time.time():
+        return Owner.LATER
+    return view.owner(path)
+
+
+def _single_request_s(disk: Registry, path: bytes, status: os.stat_result | None) -> float:
+    """When a request for a single file has put this at the path; 0 if none has."""
+    version_id = disk.remover.replica_at(path, status)
+    if version_id:
         replica = disk.replicas.index.find(version_id)
-        since_s = replica.created_s if replica else 0.0
-    elif status is not None and _is_clients_link(status):
-        since_s = status.st_ctime
-    return Owner.LATER if view.scanned_s < since_s <= time.time() else view.owner(path)
+        return replica.created_s if replica else 0.0
+
+    if status is not None and _is_clients_link(status):
+        return status.st_ctime
+    return 0.0
 
 
 def is_of_single_request(disk: Registry, path: bytes, status: os.stat_result | None) -> bool:
@@ -48,8 +59,9 @@ def _is_clients_link(status: os.stat_result) -> bool:
 
 @dataclass
 class Survey:
-    """``listed``: how many entries of the snapshot exist. ``surplus``: paths, parents first.
+    """How the names in a copy compare with its snapshot.
 
+    ``listed``: how many entries of the snapshot exist. ``surplus``: paths, parents first.
     ``only_listed``: the copy of a directory has no other name.
     """
 
@@ -68,33 +80,44 @@ class Census:
         self._unmatched = {b"": files.names(record.root)}  # by directory
 
     def count(self, entries: Iterable[Entry]) -> None:
-        """Call it with all entries, in order."""
-        unmatched, directory = self._unmatched, Kind.DIRECTORY
+        """Match entries with the names in the copy. Call it with all entries, in order."""
+        unmatched = self._unmatched
+        directory_kind = Kind.DIRECTORY  # looked up once, since the loop runs for every file
         for entry in entries:
             parent, _, name = entry.name.rpartition(b"/")
-            if (names := unmatched.get(parent)) and name in names:
-                self.listed += 1
-                names.remove(name)
-                if not names:
-                    del unmatched[parent]
-                if entry.kind is directory:
-                    unmatched[entry.name] = self._files.names(self._record.path_of(entry.name))
+            names = unmatched.get(parent)
+            if not names or name not in names:
+                continue
+
+            self.listed += 1
+            names.remove(name)
+            if not names:
+                del unmatched[parent]
+            if entry.kind is directory_kind:
+                unmatched[entry.name] = self._files.names(self._record.path_of(entry.name))
 
     def unlisted(self) -> list[bytes]:
         """The paths in listed directories that have no entry."""
-        path_of, unmatched = self._record.path_of, self._unmatched
-        return sorted(path_of(each) + b"/" + name for each in unmatched for name in unmatched[each])
+        return sorted(
+            self._record.path_of(directory) + b"/" + name
+            for directory, names in self._unmatched.items()
+            for name in names
+        )
 
 
 class Surveyor:
-    """For one thread. Methods raise OSError, LocalError; SourceChanged if a rescan is needed."""
+    """Finds the surplus of one copy. For one thread.
+
+    Methods raise OSError and LocalError, and SourceChanged if a rescan is needed.
+    """
 
     def __init__(
         self, disk: Registry, cached: CachedDirectory, view: ScanView, files: UserFiles
     ) -> None:
         self._disk = disk
         self._cached = cached
-        self._record, self._listing = cached.record, cached.listing
+        self._record = cached.record
+        self._listing = cached.listing
         self._view = view
         self._files = files
         self._copies = [cached, *disk.overlapping(cached)]
@@ -102,73 +125,100 @@ class Surveyor:
     def survey(
         self, census: Census | None = None, *, first: bool = False, lost: bool = False
     ) -> Survey:
-        """``first``: no build of it has finished, so symbolic links and empty directories are from
-        a copy that was made file by file. ``lost``: an earlier snapshot was, so all is surplus.
-        ``census``: a complete one, if the caller has taken it."""
-        record, found = self._record, Survey()
-        if record.scope is Scope.SELECTION:
-            for path in map(record.path_of, record.leftovers):
-                shared = any(other.owns(path) for other in self._copies[1:])
-                if not (shared or self._disk.remover.is_link(self._files, path)):
-                    found.surplus.append(path)
-            for entries in map(self._listing.segment, range(len(record.firsts))):
-                statuses = self._files.statuses(record.root, entries.values())
-                found.listed += len(statuses) - statuses.count(None)
-            return found
+        """Compare the copy with its snapshot.
+
+        ``census``: a complete one, if the caller has taken it.
+        ``first``: no build of the copy has finished, so its symbolic links and empty directories
+        are from a copy that was made file by file.
+        ``lost``: an earlier snapshot was lost, so every unlisted name is surplus.
+        """
+        if self._record.scope is Scope.SELECTION:
+            return self._survey_selection()
+
         if census is None:
-            (census := Census(record, self._files)).count(self._listing)
+            census = Census(self._record, self._files)
+            census.count(self._listing)
+
         unlisted = census.unlisted()
-        found.listed, found.only_listed = census.listed, not unlisted
+        survey = Survey(listed=census.listed, only_listed=not unlisted)
         for path in unlisted:
-            found.surplus += self._surplus_at(path, first, lost)
-        return found
+            survey.surplus += self._surplus_at(path, first, lost)
+        return survey
+
+    def _survey_selection(self) -> Survey:
+        """Survey a selection, which knows only some names: just its leftovers can be surplus."""
+        record = self._record
+        survey = Survey()
+        for path in map(record.path_of, record.leftovers):
+            is_shared = any(other.owns(path) for other in self._copies[1:])
+            if not (is_shared or self._disk.remover.is_link(self._files, path)):
+                survey.surplus.append(path)
+
+        for index in range(len(record.firsts)):
+            statuses = self._files.statuses(record.root, self._listing.segment(index).values())
+            survey.listed += len(statuses) - statuses.count(None)
+        return survey
 
     def _surplus_at(self, top: bytes, first: bool, lost: bool) -> list[bytes]:
         """What must go at or below an unlisted path."""
-        found: list[bytes] = []
-        going: dict[bytes, bool] = {}  # directories: whether everything in them goes
+        candidates: list[bytes] = []
+        goes_whole: dict[bytes, bool] = {}  # for each directory that was entered
         staying: set[bytes] = set()  # directories with something that stays
 
         def visit(path: bytes) -> bool:
-            """Whether to descend."""
+            """Judge a path, and return whether to enter it."""
             status = self._files.status(path)
             if status is None:
                 return False
-            parent = path.rpartition(b"/")[0]
-            ours = lost or going.get(parent) or self._is_ours(path, status, first)
-            if ours:
-                owner = owner_of(self._disk, self._view, path, status)
-                if owner is Owner.UNKNOWN:
-                    raise outdated(path)
-                ours = owner is Owner.THIS
-            # The daemon's directories are sticky, and a client makes those of aliases private.
-            mode = status.st_mode
-            descend = stat.S_ISDIR(mode) and bool(ours or mode & stat.S_ISVTX or not mode & 0o077)
-            if descend:
-                going[path] = bool(ours)
-            if ours or descend:
-                found.append(path)
+
+            parent = parent_of(path)
+            is_ours = lost or goes_whole.get(parent, False) or self._is_ours(path, status, first)
+            goes = is_ours and self._is_owned_by_scan(path, status)
+
+            enter = stat.S_ISDIR(status.st_mode) and (goes or _may_be_our_directory(status))
+            if enter:
+                goes_whole[path] = goes
+
+            if goes or enter:
+                candidates.append(path)
             else:
                 staying.update(with_ancestors(parent))
-            return descend
+            return enter
 
         if visit(top):
             for path, is_directory in self._files.walk(top, visit):
                 if not is_directory:
                     visit(path)
+
         # Any other directory goes only if that empties it. An empty one may await a job's file.
-        causes = [path for path in found if going.get(path, True) or first]
-        emptied = {each for path in causes for each in with_ancestors(path)}
-        return [path for path in found if path in emptied and path not in staying]
+        going = [path for path in candidates if first or goes_whole.get(path, True)]
+        emptied = {ancestor for path in going for ancestor in with_ancestors(path)}
+        return [path for path in candidates if path in emptied and path not in staying]
+
+    def _is_owned_by_scan(self, path: bytes, status: os.stat_result) -> bool:
+        owner = owner_of(self._disk, self._view, path, status)
+        if owner is Owner.UNKNOWN:
+            raise outdated(path)
+        return owner is Owner.THIS
 
     def _is_ours(self, path: bytes, status: os.stat_result, first: bool) -> bool:
-        listing = [each.record for each in self._copies if each.owns(path)]
+        """Whether swarmcache, rather than a job, has put this at the path."""
+        owners = [copy.record for copy in self._copies if copy.owns(path)]
         if stat.S_ISDIR(status.st_mode):
-            return bool(listing and status.st_mode & stat.S_ISVTX)
+            return bool(owners and status.st_mode & stat.S_ISVTX)
+
         if stat.S_ISLNK(status.st_mode):
-            to_source = self._files.link_text(path) == path
-            return first or bool(listing) or to_source or _is_clients_link(status)
+            leads_to_source = self._files.link_text(path) == path
+            return first or bool(owners) or leads_to_source or _is_clients_link(status)
+
         if self._files.is_of_job(status):  # a job may have created it after the source lost it
-            left = self._cached.owns(path)
-            return left or any(each.is_writable(each.name_of(path) or b"") for each in listing)
-        return bool(listing or self._disk.remover.replica_at(path, status))
+            if self._cached.owns(path):
+                return True
+            return any(record.is_writable(record.name_of(path) or b"") for record in owners)
+
+        return bool(owners or self._disk.remover.replica_at(path, status))
+
+
+def _may_be_our_directory(status: os.stat_result) -> bool:
+    """Whether it is sticky like the daemon's directories, or private like those of aliases."""
+    return bool(status.st_mode & stat.S_ISVTX) or not status.st_mode & 0o077

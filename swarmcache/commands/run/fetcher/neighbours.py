@@ -16,6 +16,7 @@ from itertools import islice
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.views import behind_view
 from swarmcache.commands.run.workspace.added_files import shared_start
+from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
 from swarmcache.core.directories.recency import with_ancestors
 
 # Each node lists the directory, which takes an NFS call for about every 200 names.
@@ -26,8 +27,6 @@ _USUAL_SUFFIXES = (
     b".amb .ann .bai .bwt .crai .csi .dict .fai .gzi .idx .pac .sa .tbi .bim .fam"
     b" .aux.xml .cpg .dbf .hdr .jgw .json .msk .ovr .pgw .prj .shx .tfw .wld"
 ).split()
-# SQLite refuses links to these, and follows a link to the database to find its own.
-_DATABASE_SUFFIXES = (b"-wal", b"-journal", b"-shm")
 
 
 def members_of(prefix: bytes) -> list[bytes]:
@@ -126,7 +125,7 @@ def link_earlier_results(directory: bytes) -> None:
     for name in _first_names(shared_directory):
         result = os.path.join(shared_directory, name)
         with suppress(FileNotFoundError):
-            is_result = _is_result(os.lstat(result)) and not name.endswith(_DATABASE_SUFFIXES)
+            is_result = _is_result(os.lstat(result)) and not name.endswith(JOURNAL_SUFFIXES)
             if is_result and not _is_outdated_index(result):
                 _create_link(os.path.join(directory, name), result)
 
@@ -166,4 +165,8 @@ def _usual_companions(directory: bytes, file_name: bytes) -> list[bytes]:
 
 
 def _belongs_to_database(name: bytes, names: Container[bytes]) -> bool:
-    return name.endswith(_DATABASE_SUFFIXES) and name.rpartition(b"-")[0] in names
+    """Whether a name is the journal of an SQLite database among the names.
+
+    SQLite refuses a link to a journal, and follows a link to the database to find its own.
+    """
+    return name.endswith(JOURNAL_SUFFIXES) and name.rpartition(b"-")[0] in names

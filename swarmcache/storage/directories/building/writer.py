@@ -13,6 +13,7 @@ from functools import partial
 from itertools import groupby
 
 from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
 from swarmcache.core.directories.plan import Clearing
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind
@@ -28,12 +29,12 @@ from swarmcache.storage.directories.surplus import owner_of
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.fs.disk_calls import write_all
 
-# SQLite would apply such a file, which a job has left, to the database that replaces the job's.
-JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal")
-
 
 class Writer:
-    """For one thread. Methods raise OSError, LocalError; SourceChanged if the scan is outdated."""
+    """Changes the entries of one copy for a build. For one thread.
+
+    Methods raise OSError and LocalError, and SourceChanged if the scan is outdated.
+    """
 
     def __init__(
         self, disk: Registry, record: Record, listing: Listing, view: ScanView, files: UserFiles
@@ -46,32 +47,38 @@ class Writer:
         self._check = CopyCheck(disk, record, listing, files)
 
     def make_root(self) -> None:
-        """A file of a job's in its place stays, and the copy fails."""
-        record, files = self._record, self._files
+        """Create the copy's top directory. A job's file in its place stays, and the copy fails."""
+        record = self._record
         for name in sorted(record.stamps):
-            files.make_removable(record.path_of(name))
-        status = files.status(record.root)
+            self._files.make_removable(record.path_of(name))
+
+        status = self._files.status(record.root)
         if not is_directory(status):
-            self._require(record.root)
-        make_parents(self._disk, files, record.user, record.root)
+            self._require_owned(record.root)
+        make_parents(self._disk, self._files, record.user, record.root)
+
         if status is not None and not is_directory(status):
-            others = self._disk.covering(record.user, record.root)
-            if any(each.entry_at(record.root) for each in others):
+            covering = self._disk.covering(record.user, record.root)
+            if any(copy.entry_at(record.root) for copy in covering):
                 self._make_skeleton(b"")
 
     def clear(self, entry: Entry, clearing: Clearing) -> None:
-        record, path = self._record, self._record.path_of(entry.name)
-        self._require(path)
+        """Replace what is in an entry's way with a skeleton or with a link to the original."""
+        path = self._record.path_of(entry.name)
+        self._require_owned(path)
         if clearing is Clearing.SKELETON:
             self._make_skeleton(entry.name)
             return
+
         self._remove_journals(entry)
         if entry.kind is not Kind.ORIGINAL:
-            for each, _ in self._files.walk(path, lambda _: True):
-                self._require(each)
-        if not (self._may_stay_a_directory(entry) and self._is_entered(path)):
-            source = entry.real_path(record.root)
-            self._disk.remover.link_to_original(self._files, record, path, source)
+            for path_below, _ in self._files.walk(path, lambda _: True):
+                self._require_owned(path_below)
+
+        if self._may_stay_a_directory(entry) and self._is_entered(path):
+            return
+        source = entry.real_path(self._record.root)
+        self._disk.remover.link_to_original(self._files, self._record, path, source)
 
     def _may_stay_a_directory(self, entry: Entry) -> bool:
         """Whether ``_link_from_within`` can stand in for the link of an entry."""
@@ -91,32 +98,55 @@ class Writer:
         The job has wider access than this scan, or has a part of the directory with a copy of the
         link's target. The directory itself is replaced once no process is in it.
         """
-        files, record = self._files, self._record
-        top, target = record.path_of(entry.name), self._linked_directory(entry)
-        present = dict(files.walk(top, lambda _: True))
-        links: dict[bytes, bytes] = {}
+        top = self._record.path_of(entry.name)
+        target = self._linked_directory(entry)
+        present = dict(self._files.walk(top, lambda _: True))  # whether each path is a directory
+
         if target is None:
-            source = entry.real_path(record.root)
+            source = entry.real_path(self._record.root)
             links = {path: source + path[len(top) :] for path in present if not present[path]}
         else:
-            for listed in self._entries_below(target):
-                path = top + listed.name[len(target) :]
-                if (parent := os.path.dirname(path)) == top or present.get(parent):
-                    real = present.get(path) and listed.kind is Kind.DIRECTORY
-                    text = os.path.relpath(record.path_of(listed.name), parent)
-                    links[path] = b"" if real else text
-        for path in reversed(present):
-            lost = target is not None and path not in links
-            if lost and not files.is_of_job(files.status(path)):
-                self._disk.remover.remove_one(files, record.user, path)
+            links = self._links_into(target, top, present)
+            for path in reversed(present):
+                if path not in links and not self._files.is_of_job(self._files.status(path)):
+                    self._disk.remover.remove_one(self._files, self._record.user, path)
+
         for path, text in links.items():
-            status = files.status(path)
-            replaceable = not (is_directory(status) or files.is_of_job(status))
-            if text and replaceable and files.link_text(path) != text:
-                with files.new_symlink(text, LINK_MTIME_NS) as scratch:
-                    self._disk.remover.replace(files, record.user, path, scratch)
+            self._replace_with_link(path, text)
+
+    def _links_into(
+        self, target: bytes, top: bytes, present: dict[bytes, bool]
+    ) -> dict[bytes, bytes]:
+        """The link texts, by path, that make ``top`` show the listed directory ``target``.
+
+        The text is empty for a directory that stays one.
+        """
+        links: dict[bytes, bytes] = {}
+        for listed in self._entries_below(target):
+            path = top + listed.name[len(target) :]
+            parent = os.path.dirname(path)
+            if parent != top and not present.get(parent):
+                continue  # a link above it leads there
+
+            if present.get(path) and listed.kind is Kind.DIRECTORY:
+                links[path] = b""
+            else:
+                links[path] = os.path.relpath(self._record.path_of(listed.name), parent)
+        return links
+
+    def _replace_with_link(self, path: bytes, text: bytes) -> None:
+        """Put a symbolic link at a path, unless a directory or a job's file is there."""
+        files = self._files
+        status = files.status(path)
+        if is_directory(status) or files.is_of_job(status):
+            return
+
+        if text and files.link_text(path) != text:
+            with files.new_symlink(text, LINK_MTIME_NS) as scratch:
+                self._disk.remover.replace(files, self._record.user, path, scratch)
 
     def _is_entered(self, path: bytes) -> bool:
+        """Whether a process uses a directory of the copy."""
         replicas = self._disk.replicas
         used = paths_in_use(replicas.root.path, replicas.use_check.file_system, named=False)
         return replicas.tree.path(self._record.user, path) in used
@@ -124,10 +154,16 @@ class Writer:
     def _entries_below(self, name: bytes) -> Iterator[Entry]:
         prefix = name + b"/" if name else b""
         segments = map(self._listing.segment, self._listing.indexes_below(name))
-        return (e for each in segments for e in each.values() if e.name.startswith(prefix))
+        return (
+            entry
+            for segment in segments
+            for entry in segment.values()
+            if entry.name.startswith(prefix)
+        )
 
     def _make_skeleton(self, name: bytes) -> None:
-        record, path = self._record, self._record.path_of(name)
+        record = self._record
+        path = record.path_of(name)
         if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
             make_parents(self._disk, self._files, record.user, path + b"/.")
         if not is_directory(self._files.status(path)):
@@ -151,7 +187,8 @@ class Writer:
         return linked
 
     def _link(self, file: SiteFile, data: memoryview, of_root: UserFiles, *, fresh: bool) -> bool:
-        files, path = self._files, self._record.path_of(file.ours.name)
+        files = self._files
+        path = self._record.path_of(file.ours.name)
         with ExitStack() as stack:
             try:
                 fd = stack.enter_context(of_root.opened(file.path))
@@ -184,92 +221,122 @@ class Writer:
         Returns the content of those that are read-only files now, and the entries of those that
         requests for single files have cached meanwhile.
         """
-        record, view = self._record, self._view
-        writable = record.writable_among([entry.name for entry, _ in contents])
+        writable = self._record.writable_among([entry.name for entry, _ in contents])
         created = set(linked)
         if fresh:
-            ours = (  # lazily, so that each name is checked just before it is created
-                each
-                for each in contents
-                if each[0].name not in writable
-                and each[0].name not in linked
-                and (not view.contested or view.owner(record.path_of(each[0].name)) is Owner.THIS)
-            )
-            created |= self._files.create(record.root, ours)
-        adopted = [
-            entry
-            for entry, data in contents
-            if entry.name not in created
-            and self._put_small(entry, data, writable=entry.name in writable)
-        ]
+            owned = self._owned_among(contents, skipped=writable.union(linked))
+            created |= self._files.create(self._record.root, owned)
+
+        adopted = []
+        for entry, data in contents:
+            if entry.name not in created:
+                is_replica = self._put_small(entry, data, writable=entry.name in writable)
+                if is_replica:
+                    adopted.append(entry)
+
         others = writable.union(entry.name for entry in adopted)
-        return [data for entry, data in contents if entry.name not in others], adopted
+        read_only = [data for entry, data in contents if entry.name not in others]
+        return read_only, adopted
+
+    def _owned_among(
+        self, contents: list[tuple[Entry, memoryview]], skipped: Set[bytes]
+    ) -> Iterator[tuple[Entry, memoryview]]:
+        """The files whose names this scan owns. Each is checked just before it is yielded."""
+        view = self._view
+        for entry, data in contents:
+            if entry.name in skipped:
+                continue
+            if not view.contested or view.owner(self._record.path_of(entry.name)) is Owner.THIS:
+                yield entry, data
 
     def _put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
-        """Write a file from a pack, unless it is there; whether it is there as a replica."""
-        files, path = self._files, self._record.path_of(entry.name)
+        """Write a file from a pack, unless it is there. Returns whether a replica is there."""
+        files = self._files
+        path = self._record.path_of(entry.name)
         status = files.status(path)
         if writable and is_writable(status):
             return False
-        alike = not writable and files.is_copy(status, entry)
-        if status is not None and alike and files.read(path, len(data)) == bytes(data):
+
+        is_alike = not writable and files.is_copy(status, entry)
+        if status is not None and is_alike and files.read(path, len(data)) == bytes(data):
             if self._disk.remover.replica_at(path, status) is not None:
                 return True
             files.correct_mode(path, status, entry)
             return False
+
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
         return False
 
     def put_file(
         self, entry: Entry, fill: Callable[[int], None], *, writable: bool, current: bool = False
     ) -> None:
-        """``current``: the content was requested after the scan, so no state is later."""
+        """Create a file, whose content ``fill`` writes to a descriptor.
+
+        ``current``: the content was requested after the scan, so no state is later.
+        """
         with self._files.new_file(entry, fill, writable=writable) as scratch:
             self._put(entry, scratch, current=current)
 
     def put_link(self, index: int, entry: Entry) -> None:
         """Create a directory, a link, or the symbolic link that stands for a large file."""
-        files, record = self._files, self._record
-        path = record.path_of(entry.name)
-        status = files.status(path)
+        path = self._record.path_of(entry.name)
+        status = self._files.status(path)
         if self._check.is_intact(index, entry, status):
             return
+
         if entry.kind is Kind.DIRECTORY:
-            self._require(path)
-            files.directory(path, make=True)
-        elif (text := self._check.link_text(entry)) is not None:
-            if self._may_stay_a_directory(entry) and is_directory(status):
-                self._link_from_within(entry)
-                return
-            mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
-            with files.new_symlink(text, mtime_ns) as scratch:
-                self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
+            self._require_owned(path)
+            self._files.directory(path, make=True)
+            return
+
+        text = self._check.link_text(entry)
+        if text is not None:
+            self._put_symlink(entry, text, status)
         elif entry.kind is Kind.HARD_LINK:
-            target = self._listing.get(entry.target)
-            if target is None or target.kind is not Kind.FILE:
-                raise LocalError(
-                    f"the hard link {os.fsdecode(path)!r} has no target in the snapshot"
-                )
-            with files.new_hard_link(record.path_of(entry.target)) as scratch:
-                self._put(entry, scratch)
+            self._put_hard_link(entry)
+
+    def _put_symlink(self, entry: Entry, text: bytes, status: os.stat_result | None) -> None:
+        if self._may_stay_a_directory(entry) and is_directory(status):
+            self._link_from_within(entry)
+            return
+
+        mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
+        with self._files.new_symlink(text, mtime_ns) as scratch:
+            self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
+
+    def _put_hard_link(self, entry: Entry) -> None:
+        target = self._listing.get(entry.target)
+        if target is None or target.kind is not Kind.FILE:
+            path = os.fsdecode(self._record.path_of(entry.name))
+            raise LocalError(f"the hard link {path!r} has no target in the snapshot")
+
+        with self._files.new_hard_link(self._record.path_of(entry.target)) as scratch:
+            self._put(entry, scratch)
 
     def _put(self, entry: Entry, scratch: str, *, current: bool = False) -> None:
+        """Rename a scratch file to the path of an entry."""
         path = self._record.path_of(entry.name)
         with self._disk.replicas.lock:
             if not current:
-                self._require(path)
+                self._require_owned(path)
             if is_directory(self._files.status(path)):  # it has appeared since the plan
                 raise outdated(path)
             self._remove_journals(entry)
             self._disk.remover.replace(self._files, self._record.user, path, scratch)
 
     def _remove_journals(self, entry: Entry) -> None:
-        """Call it before an entry replaces what is there."""
-        if is_writable(self._files.status(self._record.path_of(entry.name))):
-            for name in (entry.name + suffix for suffix in JOURNAL_SUFFIXES):
-                path = self._record.path_of(name)
-                if self._listing.get(name) is None and is_writable(self._files.status(path)):
-                    self._files.unlink(path)
+        """Remove the SQLite journals that a job has left beside a file that is to be replaced.
+
+        SQLite would apply them to the database that replaces the job's.
+        """
+        if not is_writable(self._files.status(self._record.path_of(entry.name))):
+            return
+
+        for suffix in JOURNAL_SUFFIXES:
+            name = entry.name + suffix
+            path = self._record.path_of(name)
+            if self._listing.get(name) is None and is_writable(self._files.status(path)):
+                self._files.unlink(path)
 
     def remove(self, path: bytes) -> None:
         """Remove a surplus file or empty directory, unless a later request has claimed it."""
@@ -277,6 +344,7 @@ class Writer:
             if owner_of(self._disk, self._view, path, self._files.status(path)) is Owner.THIS:
                 self._disk.remover.remove_one(self._files, self._record.user, path)
 
-    def _require(self, path: bytes) -> None:
+    def _require_owned(self, path: bytes) -> None:
+        """Raise SourceChanged unless this scan owns the path."""
         if owner_of(self._disk, self._view, path, self._files.status(path)) is not Owner.THIS:
             raise outdated(path)
