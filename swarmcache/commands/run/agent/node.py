@@ -128,7 +128,7 @@ class Node:
 
     @property
     def fds(self) -> list[int]:
-        """Call ``advance`` when one of these is readable."""
+        """The descriptors to wait for. Call ``advance`` when one is readable."""
         if self.server is None or self.fetcher.started:
             return self.fetcher.fds + (self._observer.fds if self._observer else [])
         return [self.server.ready_fd]
@@ -152,25 +152,33 @@ class Node:
         return messages.Cached(index, copy.path, copy.since_ns)
 
     def advance(self) -> None:
+        """Start the fetcher once the daemon serves, and handle what the processes have sent."""
         had_fetched = self.fetcher.done
         self._watch_daemon()
-        starting = self.server is not None and self.has_daemon and not self.server.is_ready()
-        if not (starting or self.fetcher.started):
-            if self.server is None and self.has_daemon:  # a server says that itself
-                send(messages.Serving())
-            plan = self._plan
-            self._order = order = messages.Fetch(
-                plan.options, self._links, plan.editable, self.has_daemon, self._cache_users
-            )
-            self.fetcher.start(order)
-            self._watcher = WatcherProcess(order)
+
+        is_starting = self.server is not None and self.has_daemon and not self.server.is_ready()
+        if not (is_starting or self.fetcher.started):
+            self._start_fetching()
+
         self.fetcher.advance()
         if self._watcher is not None:
             self._watcher.advance()
         if self._observer is not None:
             self._observer.advance()
+
         if self._shared is not None and self.fetcher.done and not had_fetched:
             self._shared.settle()
+
+    def _start_fetching(self) -> None:
+        if self.server is None and self.has_daemon:  # a server says that itself
+            send(messages.Serving())
+
+        plan = self._plan
+        self._order = messages.Fetch(
+            plan.options, self._links, plan.editable, self.has_daemon, self._cache_users
+        )
+        self.fetcher.start(self._order)
+        self._watcher = WatcherProcess(self._order)
 
     def _watch_daemon(self) -> None:
         """Take over from another job. Each job tries once, and leaves it to the others then."""
@@ -221,7 +229,7 @@ class Node:
         send(messages.Storing(cache))
 
     def stop(self, wait_max_s: float, *, compare_originals: bool, hurried: bool) -> None:
-        """The daemon serves until the added files are saved."""
+        """End the node's processes. The daemon serves until the added files are saved."""
         self.fetcher.close()
         if self._observer is not None:
             self._observer.finish(hurried=hurried)

@@ -101,6 +101,7 @@ class Search:
                 self._given.setdefault(copy.path, copy)
 
     def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
+        """Find the added files. ``on_progress`` is called often while the disk answers."""
         self._on_progress = on_progress
         in_views = {behind_view(file.path): file for file in self._search_views()}
 
@@ -154,8 +155,9 @@ class Search:
     def _without_old_files(
         self, since_ns: int, directory: bytes, entries: Iterable[os.DirEntry[bytes]]
     ) -> Iterator[os.DirEntry[bytes]]:
-        """Nearly all files of a copy are unchanged. This rules them out at the least cost."""
-        since_ns = 0 if self._may_be_moved(directory, since_ns) else since_ns
+        """Drop a directory's unchanged files, which are nearly all, at the least cost."""
+        if self._may_be_moved(directory, since_ns):  # its files keep their times
+            since_ns = 0
         fd = os.open(directory, os.O_PATH)
         try:
             for count, entry in enumerate(entries):
@@ -164,7 +166,8 @@ class Search:
                 try:
                     if entry.is_file(follow_symlinks=False) and entry.name != CACHE_TAG:
                         ctime_ns = os.lstat(entry.name, dir_fd=fd).st_ctime_ns
-                        if ctime_ns <= (since_ns if ctime_ns % 10**9 else since_ns - _LAG_NS):
+                        lag_ns = 0 if ctime_ns % 10**9 else _LAG_NS
+                        if ctime_ns <= since_ns - lag_ns:
                             continue
                 except OSError:
                     pass  # the walk decides
@@ -196,7 +199,7 @@ class Search:
                     yield _file_beside(self._named.values(), path, top)
 
     def _among_links(self) -> Iterator[AddedFile]:
-        """A program that cuts names off the path of an input ends in the directory of links."""
+        """The files in the directories of links, where a program ends that shortens a path."""
         for top in self._links:
             for path, status in self._walk(top, lambda path: os.path.basename(path) != HUB_CACHE):
                 if stat.S_ISREG(status.st_mode):
@@ -299,27 +302,38 @@ def _walk(
 ) -> Iterator[tuple[bytes, os.stat_result]]:
     """The files and symbolic links at or below ``top``, except for caches and locks."""
     with suppress(OSError):
-        if not stat.S_ISDIR((status := os.lstat(top)).st_mode):
+        status = os.lstat(top)
+        if not stat.S_ISDIR(status.st_mode):
             yield top, status
             return
+
     directories = [top]
     while directories:
-        entries: list[os.DirEntry[bytes]] = []
-        with suppress(OSError), os.scandir(directory := directories.pop()) as listing:
-            sifted = sift(directory, listing) if sift else listing
-            entries = [entry for entry in sifted if not is_disposable(entry.name)]
-        if any(entry.name == CACHE_TAG and not entry.is_symlink() for entry in entries):
-            continue
-        for entry in entries:
+        for entry in _entries_to_examine(directories.pop(), sift):
             try:
                 if entry.is_dir(follow_symlinks=False):
-                    directories += [entry.path] if enter(entry.path) else []
+                    if enter(entry.path):
+                        directories.append(entry.path)
                 elif entry.is_symlink() or entry.is_file():
                     status = os.lstat(entry.path)
-                    if status.st_size or not entry.name.endswith(b".lock"):
+                    is_lock = not status.st_size and entry.name.endswith(b".lock")
+                    if not is_lock:
                         yield entry.path, status
             except OSError:
                 continue
+
+
+def _entries_to_examine(directory: bytes, sift: _Sift | None) -> list[os.DirEntry[bytes]]:
+    """The entries of a directory; none if it cannot be listed or is a program's cache."""
+    try:
+        with os.scandir(directory) as listing:
+            sifted = sift(directory, listing) if sift else listing
+            entries = [entry for entry in sifted if not is_disposable(entry.name)]
+    except OSError:
+        return []
+
+    is_cache = any(entry.name == CACHE_TAG and not entry.is_symlink() for entry in entries)
+    return [] if is_cache else entries
 
 
 def shared_start(one: bytes, other: bytes) -> int:
@@ -336,10 +350,13 @@ def is_disposable(name: bytes) -> bool:
 
 
 def _is_new(status: os.stat_result, since_ns: int) -> bool:
-    """A file that was last changed by a write is the job's even if its time is doubtful."""
+    """Whether the job may have created or changed a file or link since a time."""
     if stat.S_ISLNK(status.st_mode):
         return status.st_ctime_ns > since_ns and status.st_mtime_ns != LINK_MTIME_NS
     if status.st_uid != os.geteuid() and not status.st_mode & stat.S_IWUSR:  # a system daemon's
         return False
-    lag_ns = _LAG_NS if was_written(status) and not status.st_ctime_ns % 10**9 else 0
+
+    # A file that was last changed by a write is the job's even if its time is doubtful.
+    has_whole_seconds = not status.st_ctime_ns % 10**9
+    lag_ns = _LAG_NS if has_whole_seconds and was_written(status) else 0
     return status.st_ctime_ns > since_ns - lag_ns
