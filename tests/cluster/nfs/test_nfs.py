@@ -190,7 +190,7 @@ def test_users_share_a_prefetched_directory_except_what_an_acl_denies_them(nfs):
     data = f"{nfs.directory}/data"
     nfs.n1.run(f"swarmcache prefetch --all {data}", user="root")
     before = nfs.served_bytes()
-    links = f'cd "$(swarmcache get --strict {data})"; echo $(stat -c %h xaa secret); cat secret'
+    links = f'cd "$(swarmcache get --strict {data})"; echo $(stat -c %h aa secret); cat secret'
 
     of_ann = nfs.n2.run(links)
     assert (of_ann, nfs.served_bytes()) == ("2 2\nsecret", before)
