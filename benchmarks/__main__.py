@@ -49,7 +49,6 @@ from testbed.slow_server import SlowServerUnavailable
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,
     "swarm": swarm.measure,
-    "tracker_restart": tracker_restart.measure,
     "pair": pair.measure,
     "encryption": encryption.measure,
     "single": single.measure,
@@ -71,6 +70,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "lists": lists.measure,
     "memory": memory.measure,
     "many_files": many_files.measure,
+    "tracker_restart": tracker_restart.measure,
     "tracker_scale": tracker_scale.measure,
     "dashboard": dashboard.measure,
     "soak": soak.measure,
