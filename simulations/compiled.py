@@ -2,7 +2,7 @@
 
 It takes the arguments of ``python -m simulations``, except ``planted_bugs``, which patches source.
 The trace is the same and the CPU time about half. Both packages are copied to ``build/`` and their
-hot modules compiled there, which takes about two minutes after each change to the source.
+hot modules compiled there, which takes about seven CPU-minutes after each change.
 
 Needs the development dependencies, a C compiler and Python's headers. jemalloc (Debian:
 libjemalloc2) saves another fifth of the time.
