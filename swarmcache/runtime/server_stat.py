@@ -8,7 +8,10 @@ import os
 import stat
 import struct
 from contextlib import suppress
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from swarmcache.core.directories.snapshot import Entry
 
 _AT_SYMLINK_NOFOLLOW = 0x100
 _AT_EMPTY_PATH = 0x1000
@@ -72,3 +75,9 @@ def refresh_attributes(path: bytes, dir_fd: int) -> None:
     with suppress(OSError):
         if stat.S_ISREG(os.lstat(path, dir_fd=dir_fd).st_mode):
             os.close(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=dir_fd))
+
+
+def matches(entry: Entry, status: os.stat_result) -> bool:
+    """Whether a source file still has an entry's size and change marks."""
+    inode = status.st_ino if entry.inode else 0
+    return entry.marks == (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode)

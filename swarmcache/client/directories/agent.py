@@ -15,7 +15,7 @@ from swarmcache.client.answers import Progress
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.directories.packs import Pack, read_pack
-from swarmcache.client.directories.root import FILE, Root, matches
+from swarmcache.client.directories.root import FILE, Root
 from swarmcache.client.directories.scan import scan_directory, scan_selection
 from swarmcache.client.directories.workers import Workers
 from swarmcache.client.files.exchanges import Exchanges
@@ -35,6 +35,7 @@ from swarmcache.protocol.directories import (
     Reply,
     Scan,
 )
+from swarmcache.runtime.server_stat import matches
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
 

@@ -19,13 +19,13 @@ from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import nfs_options
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listings
-from swarmcache.client.directories.root import DIRECTORY, FILE, Root, matches
+from swarmcache.client.directories.root import DIRECTORY, FILE, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.core.directories.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
 from swarmcache.runtime.buffers import own_buffer
-from swarmcache.runtime.server_stat import refresh_attributes
+from swarmcache.runtime.server_stat import matches, refresh_attributes
 
 FILES_PER_TASK = 8
 TASKS_MIN = 8  # a part of a pack may have only a few files, which must not be read in turn

@@ -10,10 +10,6 @@ from swarmcache.client.calls.threads import current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
 
-TYPE_CHECKING = False  # avoids importing typing
-if TYPE_CHECKING:
-    from swarmcache.core.directories.snapshot import Entry
-
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 # O_NONBLOCK, because the name may have become a FIFO since the scan.
 FILE = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -64,9 +60,3 @@ class FileSystemTypes:
                     types[os.makedev(int(major), int(minor))] = os.fsdecode(mount.fs_type)
             self._types |= types
         return self._types[device]
-
-
-def matches(entry: Entry, status: os.stat_result) -> bool:
-    """Whether a source file still has an entry's size and change marks."""
-    found = (status.st_size, status.st_mtime_ns, status.st_ctime_ns, entry.inode and status.st_ino)
-    return found == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns, entry.inode)

@@ -22,6 +22,7 @@ from swarmcache.daemon.context import THREADS_PER_PLACE, Context
 from swarmcache.daemon.credentials import Credentials, acting_as, is_acting_as
 from swarmcache.daemon.directories.slot import DaemonSlot
 from swarmcache.errors import SourceFailed
+from swarmcache.runtime.server_stat import matches
 
 # The user's other requests take turns with these calls, so each must be short.
 FILES_PER_CALL = 16
@@ -87,7 +88,7 @@ class AccessCheck:
             if error.errno in _TRANSIENT:
                 raise SourceFailed(f"cannot open {os.fsdecode(path)!r}: {error}") from error
             return False
-        return status is not None and _has_marks(entry, status)
+        return status is not None and matches(entry, status)
 
 
 def _batches_of(segments: Mapping[int, Segment]) -> Iterator[Batch]:
@@ -112,8 +113,3 @@ def _status_after_open(path: bytes) -> os.stat_result | None:
         fd = os.open(located, _READ)
         stack.callback(os.close, fd)
         return os.fstat(fd)
-
-
-def _has_marks(entry: Entry, status: os.stat_result) -> bool:
-    inode = status.st_ino if entry.inode else 0
-    return entry.marks == (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode)

@@ -264,7 +264,7 @@ class UserFiles:
                 if mode not in self._unmasked:
                     self._set_mode(fd, mode)
                 os.utime(fd, ns=(now_ns, entry.mtime_ns))
-                os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=parent_fd, follow_symlinks=True)
+                _link_descriptor(fd, name, parent_fd)
                 created.add(entry.name)
             except FileExistsError:
                 pass
@@ -276,7 +276,7 @@ class UserFiles:
         """Give an open file a further name; False if that name exists."""
         name, parent_fd = self._locate(path, make=True)
         with suppress(FileExistsError):
-            os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=parent_fd, follow_symlinks=True)
+            _link_descriptor(fd, name, parent_fd)
             return True
         return False
 
@@ -341,8 +341,7 @@ class UserFiles:
     def new_link_to(self, fd: int) -> Iterator[str]:
         """``new_hard_link`` for an open file."""
         with self._scratch() as scratch:
-            to_fd = self._root.partial_fd
-            os.link(b"/proc/self/fd/%d" % fd, scratch, dst_dir_fd=to_fd, follow_symlinks=True)
+            _link_descriptor(fd, scratch, self._root.partial_fd)
             yield scratch
 
     @contextmanager
@@ -413,6 +412,11 @@ class UserFiles:
             closed = status.st_mode & stat.S_IRWXU != stat.S_IRWXU
             if is_directory(status) and status.st_uid == self._daemon_uid and closed:
                 os.chmod(name, status.st_mode | stat.S_IRWXU, dir_fd=parent_fd)
+
+
+def _link_descriptor(fd: int, name: bytes | str, directory_fd: int) -> None:
+    """Give an open file a name in a directory."""
+    os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=directory_fd, follow_symlinks=True)
 
 
 def is_stored_time(stored_ns: int, mtime_ns: int) -> bool:
