@@ -85,13 +85,16 @@ def shared_names(node, copy, tree):
     }
 
 
-def get_with_roots_snapshot(node, tree, uid):
+def scan(tree):
     workers = Workers(1)
     task = Scan(0, 1, False, False, [], shared=False, stable_inodes=True)
     snapshot = scan_directory(Root(bytes(tree)), task, workers, lambda: None)
     workers.close()
+    return snapshot
 
-    return get(node, tree, uid, LIES + CLIENT, snapshot)[0]
+
+def get_with_roots_snapshot(node, tree, uid, snapshot=None):
+    return get(node, tree, uid, LIES + CLIENT, snapshot or scan(tree))[0]
 
 
 def test_all_users_on_all_nodes_get_a_hit_on_roots_files(site, tree):
@@ -179,6 +182,43 @@ def test_a_denied_file_reaches_no_user_even_with_a_forged_snapshot(site, tree, d
     assert (honest / "b").is_symlink() or (honest / "b" / "secret").is_symlink()
     assert (honest / "a" / "0").stat().st_nlink == 2, "the other files are still shared"
     assert (forged / "b" / "secret").read_bytes() == bytes(SIZE)
+
+
+def test_access_to_a_new_file_does_not_open_the_private_one_that_it_has_replaced(site, tree):
+    secret = put(tree / "b" / "secret", SECRET)
+    secret.chmod(0o600)
+    prefetch(site, tree)
+    snapshot = scan(tree)
+    put(tree / "b" / "public", SIZE).replace(secret)
+
+    copy = get_with_roots_snapshot(site.a, tree, ANN, snapshot)
+
+    assert (copy / "b" / "secret").read_bytes() == bytes(SIZE)
+
+
+def test_access_through_a_symbolic_link_does_not_count(site, tree):
+    prefetch(site, tree)
+    snapshot = scan(tree)
+    (tree / "b").rename(tree / "moved")
+    (tree / "b").symlink_to("moved")
+
+    copy = get_with_roots_snapshot(site.a, tree, ANN, snapshot)
+
+    assert (copy / "b" / "0").read_bytes() == bytes(SIZE)
+
+
+@pytest.mark.box
+def test_access_on_another_mount_does_not_count(site, tree):
+    prefetch(site, tree)
+    snapshot = scan(tree)
+
+    subprocess.run(["mount", "--bind", tree / "b", tree / "b"], check=True)
+    try:
+        copy = get_with_roots_snapshot(site.a, tree, ANN, snapshot)
+    finally:
+        subprocess.run(["umount", "--lazy", tree / "b"], check=True)
+
+    assert (copy / "b" / "0").read_bytes() == bytes(SIZE)
 
 
 def test_the_permit_of_one_user_is_none_for_another(site, tree):
