@@ -13,6 +13,8 @@ from swarmcache.client.files.source import open_source
 from swarmcache.client.hub import jobs as hub_jobs
 from swarmcache.client.hub.repository import File, Repository
 from swarmcache.commands.app import build_app
+from swarmcache.core.directories.pack_groups import pack_group
+from swarmcache.core.directories.site import encode_permit, permit_key
 from swarmcache.core.directories.snapshot import (
     DirectorySource,
     Entry,
@@ -232,9 +234,9 @@ def data_plane_frames():
     }
 
 
-def group_of(contents):
+def group_of(contents, split=False):
     """The id and the chunks of the group of these versions, in the order that nodes agree on."""
-    group = Group.of(groupable(list(contents)))
+    group = Group.of(groupable(list(contents)), split=split)
     layout = group.layout
     own = [chunk_digests(MEMBER_CHUNK_BYTES, contents[member]) for member in group.members]
     digests = digests_of_files(layout, zip(layout.spans(0, layout.chunk_count), own, strict=True))
@@ -245,6 +247,20 @@ def group_of(contents):
             [layout.length_bytes(chunk), digests[chunk]] for chunk in range(layout.chunk_count)
         ],
     }
+
+
+def group_of_packs(source, snapshot, split):
+    """The id and the chunk sizes of the group of all packs of a snapshot."""
+    packs = [source.pack_version(segment) for segment in snapshot.segments]
+    group = pack_group(packs, snapshot.segments, split=split)
+    sizes_bytes = map(group.layout.length_bytes, range(group.layout.chunk_count))
+    return {"id": group.version_id, "chunks": list(sizes_bytes)}
+
+
+def permit_of(source):
+    """The content and the id of a permit that allows the first of two packs."""
+    permit = encode_permit(permit_key([b"a" * 32, b"b" * 32]), [True, False])
+    return {"content": permit, "id": source.permit_version(bytes(32), len(permit)).version_id}
 
 
 def encode_frame(message, payload):

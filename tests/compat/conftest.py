@@ -6,6 +6,7 @@ from tests.compat.frozen import RELEASES
 
 WITHOUT_DIRECTORIES = {"efa461f"}  # 0.2.0 cached the files of a directory singly
 BEFORE_0_4 = {"efa461f", "a3ec5a5"}  # without encryption, ``run --share`` and ``hf://`` names
+BEFORE_0_6 = {*BEFORE_0_4, "68682e9", "b9c6a07"}  # without site copies and the roster
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -34,4 +35,12 @@ def release_with_directories(request):
     params=[pytest.param(path, id=path.name) for path in RELEASES if path.name not in BEFORE_0_4],
 )
 def release_since_0_4(request):
+    return request.param
+
+
+@pytest.fixture(
+    scope="session",
+    params=[pytest.param(path, id=path.name) for path in RELEASES if path.name not in BEFORE_0_6],
+)
+def release_since_0_6(request):
     return request.param

@@ -73,6 +73,9 @@ def describe(data):
                 for alias in map(sources["directory"].pack_alias, snapshot.segments)
             ],
             "sparse": snapshot.sparse,
+            "pack_group": adapter.group_of_packs(sources["directory"], snapshot, split=False),
+            "split_pack_group": adapter.group_of_packs(sources["directory"], snapshot, split=True),
+            "permit": adapter.permit_of(sources["directory"]),
         }
     )
 

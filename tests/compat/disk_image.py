@@ -24,6 +24,7 @@ TOP = Path("/run/swarmcache-compat")
 SOURCES, CACHE = TOP / "sources", TOP / "cache"
 ARCHIVE = SOURCES / "archive.tar.gz"
 ARCHIVE_NAME = TOP / "archive-name"  # the name under which the release's client has unpacked it
+BORROWER = 61234  # a user whose copy has links to root's files, in the images from 0.6.0 on
 IMAGE_BYTES = 64 << 20
 LISTED = [SOURCES / f"list/{number:04d}" for number in range(1000)]
 
@@ -97,6 +98,21 @@ def _request(daemon):
     return {name: {"path": os.fspath(each), "hit": each.hit} for name, each in answers.items()}
 
 
+def _borrow(cluster, daemon):
+    """Get root's directory as another user. Returns the path of that user's copy."""
+    from testbed import fork_server
+
+    cluster.directory.chmod(0o755)
+    command = [sys.executable, "-c", fork_server.MAIN, "get", "--strict", SOURCES / "data"]
+    done = fork_server.run(command, user=BORROWER, env=daemon.env, cwd="/", capture_output=True)
+    assert done.returncode == 0, done.stderr
+    return os.fsdecode(done.stdout.strip())
+
+
+def _status(daemon):
+    return json.loads(daemon.run("status", "--json").stdout)
+
+
 def _unpacked(daemon):
     """The reply to a client that asks for the unpacked archive.
 
@@ -124,6 +140,7 @@ def _use(cluster, fill):
         _request(daemon)
         daemon.run("get", "--extract", ARCHIVE).check_returncode()
         daemon.run("pin", SOURCES / "data").check_returncode()
+        _borrow(cluster, daemon)
 
     def listing():
         rows = json.loads(daemon.run("ls", "--directories", "--json").stdout)
@@ -138,6 +155,9 @@ def _use(cluster, fill):
     observed = {"ls": sorted(([row[key] for key in keys] for row in rows), key=str)}
     observed |= {"answers": _request(daemon), "unpacked": _unpacked(daemon)}
     observed["unpacked"]["listed_as"] = archives
+    if (CACHE / str(BORROWER)).exists():
+        observed["borrowed"] = _contents(_borrow(cluster, daemon))
+        observed["used_bytes"] = _status(daemon)["node"]["disk"]["used_bytes"]
     observed["verify"] = daemon.run("verify").returncode
     observed["contents"] = _contents(CACHE / "root")
     peer = cluster.daemon("b", **settings)
@@ -166,9 +186,7 @@ def _pins_after_unpacking(daemon):
 
 
 def _nodes(daemon):
-    return len(
-        (json.loads(daemon.run("status", "--json").stdout)["cluster"] or {}).get("nodes", ())
-    )
+    return len((_status(daemon)["cluster"] or {}).get("nodes", ()))
 
 
 def main(action, image):

@@ -62,6 +62,7 @@ def main():
         documents["json_keys"] = live.json_keys(cluster, first, second)
         stored.write_cache(cluster.directory / "cache", target / "cache.tar.gz")
         (target / "leases").write_text(stored.write_journal(cluster.directory / "journal"))
+        (target / "roster").write_text(stored.write_roster(cluster.directory / "roster"))
         documents["rejection"] = stored.write_rejection_file(cluster.directory / "rejection")
         documents["meeting_place"] = jobs.meet(cluster.directory / "job")
         documents["job_directories"] = jobs.directories(cluster.directory / "node")

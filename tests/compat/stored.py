@@ -126,3 +126,12 @@ def write_journal(directory):
         journal.end(12)
         journal.present()
         return (directory / "leases").read_text().replace(boot_id(), "@BOOT_ID@")
+
+
+def write_roster(directory):
+    """Like ``write_journal``, for a tracker that three nodes have joined and one has left."""
+    with closing(adapter.open_journal(directory)) as journal:
+        for node in ("node1:7381", "node2:7381", "a name%:7381"):
+            journal.list_node(node, listed=True)
+        journal.list_node("node2:7381", listed=False)
+        return (directory / "leases").read_text().replace(boot_id(), "@BOOT_ID@")

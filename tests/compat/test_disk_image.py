@@ -1,5 +1,7 @@
 """A daemon opens the directory, list, environment and unpacked archive that a release cached."""
 
+import functools
+
 import pytest
 
 from tests.compat import disk_image
@@ -8,11 +10,15 @@ from tests.compat.frozen import differences, load
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 
-@pytest.fixture(scope="module")
-def observed(release_with_directories):
+@functools.cache
+def observations(release):
     """What the release saw right after it had filled the disk, and what the current code sees."""
-    release = release_with_directories
     return load(release, "disk_image"), disk_image.observe(release / "disk.img.xz")
+
+
+@pytest.fixture
+def observed(release_with_directories):
+    return observations(release_with_directories)
 
 
 @pytest.mark.parametrize("kind", ["directory", "list", "environment"])
@@ -67,3 +73,12 @@ def test_the_pin_of_0_3_0_moves_when_the_archive_is_unpacked_again(
     assert pins["writable"] == []
     if release_with_directories.name == "a3ec5a5":
         assert (pins["stored"], pins["shared"]) == ([], ["root"])
+
+
+def test_a_user_keeps_the_files_of_a_site_copy_and_they_count_once(release_since_0_6):
+    old, new = observations(release_since_0_6)
+    roots_file = new["contents"][f"{disk_image.SOURCES.relative_to('/')}/data/part1/1"]
+
+    assert new["borrowed"]["part1/1"] == roots_file
+    assert differences(old["borrowed"], new["borrowed"]) == []
+    assert new["used_bytes"] == old["used_bytes"]

@@ -87,3 +87,11 @@ def test_the_journal_is_written_in_the_old_format(release, tmp_path):
     old, new = (re.sub(r"present \d+\.\d+", "present", text) for text in texts)
 
     assert new == old
+
+
+def test_the_old_journal_yields_its_roster(release_since_0_6, tmp_path):
+    text = (release_since_0_6 / "roster").read_text()
+    (tmp_path / "leases").write_text(text.replace("@BOOT_ID@", stored.boot_id()))
+
+    with closing(adapter.open_journal(tmp_path)) as journal:
+        assert journal.roster == {"node1:7381", "a name%:7381"}

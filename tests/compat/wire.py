@@ -144,14 +144,13 @@ def gossip():
     }
 
 
-def group():
-    """Small files that share a chunk, and others around the size of one."""
-    sizes = (100, 200_000, 70_000, 5, 262_143, 262_144, 7, 600_000)
+def group(sizes, split=False):
     return adapter.group_of(
         {
             chunks.FileVersion(b"/nfs/%d" % at, size_bytes, 7): bytes([at]) * size_bytes
             for at, size_bytes in reversed(list(enumerate(sizes)))
-        }
+        },
+        split,
     )
 
 
@@ -164,7 +163,9 @@ def encodings():
         {
             "data_plane": adapter.data_plane_frames(),
             "version_ids": {each.origin: each.version_id for each in versions},
-            "group": group(),
+            # Small files that share a chunk, and others around the size of one.
+            "group": group((100, 200_000, 70_000, 5, 262_143, 262_144, 7, 600_000)),
+            "split_group": group((100, 1 << 20, 600_000, 800_000), split=True),
             "manifest_root": manifest.root,
             "chunk_sizes": [chunks.choose_chunk_size(10**power) for power in range(13)],
             "chunk_mask": chunks.mask_to_bytes(chunks.mask_of([0, 3, 17])),
