@@ -581,7 +581,7 @@ class CacheDir:
         """The disk's space; reservations count as used. Raises LocalError."""
         file_count, stored_bytes = self.index.totals()
         for record, size in self.registry.sizes():
-            file_count += size.files if record.complete else 0
+            file_count += size.files if record.is_finished else 0
             stored_bytes += size.size_bytes
         with disk_errors("query free space"):
             disk = os.fstatvfs(self.root.fd)
@@ -594,7 +594,7 @@ class CacheDir:
 
     def unfinished_bytes(self) -> int:
         """The part of the used space that is reserved, or taken by incomplete directories."""
-        records = [each.record for each in self.registry.all() if not each.record.complete]
+        records = [each.record for each in self.registry.all() if not each.record.is_finished]
         sizes = self.registry.charges.of(records)
         return self.account.reserved_bytes() + sum(size.size_bytes for size in sizes)
 

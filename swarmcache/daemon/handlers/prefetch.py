@@ -265,7 +265,9 @@ class PrefetchHandler:
             if wanted.tree is not None:
                 return await self._placer.place(version, wanted.tree, wanted.file_server)
             source = SourceFile(version, wanted.file_server)
-            return await self.obtain(source, wanted.user, wanted.chunk_size_bytes)
+            was_here = await self.obtain(source, wanted.user, wanted.chunk_size_bytes)
+            await self._context.on_disk(self._cache.trees.hold_prefetched, version)
+            return was_here
         finally:
             progress.cancel()
 

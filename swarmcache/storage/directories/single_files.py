@@ -143,6 +143,15 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
     return replaceable
 
 
+def hold_prefetched(disk: Registry, version: FileVersion, replica: Replica) -> None:
+    """Let the site copies that await a large file hold it, so that it stays as long as they do."""
+    for cached in disk.all():
+        entry = cached.awaited.pop(version.path, None)
+        if cached.record.staged and is_version(entry, version):
+            disk.set_used(cached)
+            _hold_guest(disk, cached, replica, set())
+
+
 def _held_versions(disk: Registry, path: bytes) -> set[bytes]:
     versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
     return {each for each in versions if each in disk.holds.counts}

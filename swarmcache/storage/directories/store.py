@@ -359,6 +359,17 @@ class DirectoryStore:
             raise DiskFailed("no cache directory is usable")
         return sorted(ranks, key=ranks.__getitem__, reverse=True)
 
+    def hold_prefetched(self, version: FileVersion) -> None:
+        """See ``single_files.hold_prefetched``. Replica and copy may be on two disks."""
+        replica = None
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.gate.visit():
+                replica = replica or disk.replicas.index.find(version.version_id)
+
+        if replica is not None:
+            for disk in self.disks():
+                single_files.hold_prefetched(disk, version, replica)
+
     def place_download(self, version: FileVersion) -> Disk | None:
         """The disk that has reserved room for a file, if a build is waiting for it."""
         for key, build in list(self._builds.items()):

@@ -15,6 +15,7 @@ from swarmcache.client.directories.scan import scan_directory
 from swarmcache.client.directories.workers import Workers
 from swarmcache.protocol.directories import Scan
 from testbed import fork_server
+from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import LocalDaemons
 from tests.support.users import ANN, BEN
@@ -133,6 +134,40 @@ def test_a_file_that_has_changed_since_the_prefetch_is_read_by_the_user(site, tr
     assert moved_bytes == SIZE
     assert contents(copy) == contents(tree)
     assert shared_names(site.b, copy, tree) == contents(tree).keys() - {"a/0"}
+
+
+def test_a_pinned_site_copy_keeps_the_large_files_of_a_later_prefetch(site, tree):
+    prefetch(site, tree)
+    site.b.run("pin", tree).check_returncode()
+    large = put(tree / "large", 2 << 20)
+    prefetch(site, tree)
+    large.unlink()
+    put(tree / "newer", 2 << 20)
+    prefetch(site, tree)
+
+    def large_files_after_forget():
+        site.b.run("forget", "--unused-for=0", tree)
+        rows = json.loads(site.b.run("ls", "--json", tree).stdout)
+        return [Path(row["path"]).name for row in rows if row["size_bytes"] > SIZE]
+
+    wait_until(lambda: "large" not in large_files_after_forget(), 60, "the old file to go")
+    assert large_files_after_forget() == ["newer"]
+    assert get(site.b, tree, ANN)[1] == 0
+
+
+def test_a_prefetch_removes_from_a_site_copy_what_the_source_has_lost(site, tree):
+    put(tree / "large", 2 << 20)
+    prefetch(site, tree)
+    of_ann, _ = get(site.b, tree, ANN)
+    before = contents(tree)
+    (tree / "a").rename(tree / "renamed")
+    (tree / "b" / "0").unlink()
+
+    prefetch(site, tree)
+
+    of_root = site.b.cache_dir / "root" / tree.relative_to("/")
+    assert contents(of_root).keys() == contents(tree).keys() - {"large"}
+    assert contents(of_ann) == before
 
 
 def test_one_node_asks_the_file_server_for_all(site, tree):

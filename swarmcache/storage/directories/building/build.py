@@ -29,6 +29,7 @@ from blake3 import blake3
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.loans import total_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
+from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.directories.building.admission import Allowance, demand_for
@@ -427,9 +428,27 @@ class Build:
 
     def stage(self) -> None:
         """End without the large files. The copy is not answered, but it ages like one that was."""
-        self._record.used_s, self._cached.saved = time.time(), False
-        self._record.staged = True
+        record, cached = self._record, self._cached
+        if record.user.uid == SITE_UID:  # no ``get`` by root may ever follow, and commit it
+            cached.awaited = {entry.real_path(record.root): entry for entry in self.large_files()}
+            if not is_in_use(self._disk, cached):
+                self._drop_outdated()
+
+        record.unlinked_files = len(self._plan.fetched)
+        record.used_s = time.time()
+        record.staged = True
+        cached.saved = False
         self.abort()
+
+    def _drop_outdated(self) -> None:
+        """Remove the names that the source has lost, and release former large files."""
+        record = self._record
+        with self._writing() as (files, writer):
+            self._remove_surplus(files, writer)
+
+        record.leftovers = []
+        record.guests = list(self._plan.present)
+        self._disk.holds.keep_only(self._cached, held_replicas(record))
 
     def abort(self) -> None:
         """Leave the copy incomplete. A later build reuses it; until then it is evicted first."""

@@ -375,6 +375,7 @@ def new_record(
         pack_digests={},
         lots={},
         loans={},
+        unlinked_files=0,
         large_files={},
         guests=[],
         stamps={b"": 0},

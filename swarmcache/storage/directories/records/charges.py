@@ -251,5 +251,5 @@ def _counted(record: Record) -> Size:
     return Size(
         record.stored_bytes + record.added_bytes,
         record.inodes + record.added_inodes,
-        record.files - len(record.large_files),
+        record.files - len(record.large_files) - record.unlinked_files,
     )

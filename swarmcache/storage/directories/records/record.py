@@ -110,8 +110,10 @@ class Record(Struct, omit_defaults=True):
     # By segment: the files that a site copy has lent, and those that a user's copy has borrowed.
     lots: dict[int, Lot] = {}
     loans: dict[int, list[Loan]] = {}
+    unlinked_files: int = 0  # the large files of a staged copy that are not in ``large_files``
     large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
-    # The version ids of replicas that requests for single files have put into the copy.
+    # The version ids of replicas that requests for single files have put into the copy, or that a
+    # prefetch has brought for it.
     guests: list[bytes] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
     stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck.stamps``
@@ -259,6 +261,8 @@ class CachedDirectory:
     aborted_s: float = 0.0
     overwritten_ns: int = 0  # when the build of an overlapping copy may last have replaced a file
     kept: set[bytes] = field(default_factory=set)  # the replicas that it holds
+    # The large files that a prefetch has yet to bring to a site copy, by real path.
+    awaited: dict[bytes, Entry] = field(default_factory=dict)
     held_files: dict[bytes, bytes] = field(default_factory=dict)  # small files: path by version id
     checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O
     last_check: PassedCheck | None = None  # unless its files have changed since

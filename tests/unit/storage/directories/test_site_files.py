@@ -7,6 +7,7 @@ import subprocess
 import time
 
 import pytest
+from blake3 import blake3
 
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.disk import User
@@ -14,7 +15,7 @@ from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.checks import CopyCheck
 from tests.support.users import ANN, BEN
 from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import MIB, MTIME_NS, Tree, content
+from tests.unit.storage.directories.test_directories import MIB, MTIME_NS, Tree, content, version_of
 
 pytestmark = pytest.mark.as_root
 
@@ -126,6 +127,46 @@ def test_a_corrupt_file_of_root_is_not_linked_and_its_substitute_needs_room(open
         (site / name).unlink()
     with pytest.raises(NoSpace):
         SharedTree("/d", files, SECOND).get(cache)
+
+
+def prefetch(cache, files):
+    """Do what a node does when root prefetches /d from another node."""
+    tree = Tree("/d", files, user=ROOT)
+    build = tree.begin(cache)
+    for index in build.segments:
+        build.unpack(index, tree.pack(index))
+    build.stage()
+
+    for entry in build.large_files():
+        data = tree.files[entry.name]
+        version = version_of(b"/d/" + entry.name, data)
+        if not cache.renew(version.version_id):
+            partial = cache.begin(version, 2 * MIB)
+            partial.write_chunk(0, data, blake3(data).digest())
+            partial.publish([])
+        cache.trees.hold_prefetched(version)
+
+
+def test_a_prefetched_copy_is_no_unfinished_download(open_cache):
+    cache = open_cache()
+
+    prefetch(cache, files_of(2) | {"large": bytes(2 * MIB)})
+
+    assert cache.all_directories[0].unfinished_bytes() == 0
+    assert cache.status().file_count == 3
+
+
+def test_a_site_copy_holds_only_its_current_large_files_also_after_a_restart(open_cache):
+    same, old, new = bytes(2 * MIB), bytes(2 * MIB - 1), bytes(2 * MIB - 2)
+    prefetch(open_cache(), {"same": same, "changed": old})
+    prefetch(open_cache(), {"same": same, "changed": new})
+
+    cache = open_cache()
+
+    held = cache.trees.holds.counts
+    assert version_of(b"/d/same", same).version_id in held
+    assert version_of(b"/d/changed", new).version_id in held
+    assert version_of(b"/d/changed", old).version_id not in held
 
 
 def test_a_prefetched_copy_still_lends_after_a_restart(open_cache):
