@@ -206,7 +206,7 @@ def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     for field, text in {
         "slots_max": "The limit on concurrent transfers with the file server.",
         "slots_used": "Slots in use.",
-        "waiting": "Swarms and writes queued for a slot.",
+        "waiting": "Reads and writes queued for a slot.",
     }.items():
         yield _of_servers(GaugeMetricFamily, field, text, status["file_servers"], field)
     hung = [{"name": it["name"], "nodes": len(it["hung"])} for it in status["file_servers"]]

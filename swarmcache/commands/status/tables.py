@@ -54,7 +54,7 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
     if nodes or cluster is not None:
         yield from limits.text(f"Cluster: {_nodes_summary(nodes)}")
     if cluster is None:
-        what = "Swarms and slots" if nodes else "The cluster"
+        what = "Transfers and slots" if nodes else "The cluster"
         reason = status.get("reason") or "no tracker"
         yield from limits.text(f"{what} cannot be shown: {reason}", WARNING)
         cluster = {}

@@ -128,7 +128,7 @@ def test_without_a_tracker_nodes_and_the_reason_are_shown() -> None:
     lines = shown({"members": [member("n1", state="dead", disk="sick")], "reason": "gone"})
 
     assert cells(lines, "n1")[:3] == ["n1", "dead", "sick"]
-    assert "Swarms and slots cannot be shown: gone" in lines
+    assert "Transfers and slots cannot be shown: gone" in lines
 
 
 def test_the_file_server_table_appears_once_one_is_used() -> None:
