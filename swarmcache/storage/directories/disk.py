@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Protocol
 
 from swarmcache.storage.directories.registry import Registry
@@ -20,6 +21,11 @@ class Reserver(Protocol):
         """Reserve room, evicting if that is allowed and needed. Raises NoSpace, LocalError."""
 
 
+class Evicting(Forecaster, Protocol):
+    def take_all_or_none(self, directory_ids: Collection[bytes]) -> bool:
+        """Evict these cached directories for space, unless one of them has to stay."""
+
+
 class Disk(Protocol):
     """Implemented by ``CacheDir``, which contains the registry and so cannot be imported here."""
 
@@ -35,7 +41,7 @@ class Disk(Protocol):
     def downloads(self) -> Reserver: ...
 
     @property
-    def evictor(self) -> Forecaster: ...
+    def evictor(self) -> Evicting: ...
 
     @property
     def evictions(self) -> EvictionLog: ...

@@ -404,6 +404,24 @@ class Evictor:
         self._registry.trash.empty()
         return gone
 
+    def take_all_or_none(self, directory_ids: Collection[bytes]) -> bool:
+        """Evict these cached directories for space, unless one of them has to stay.
+
+        This is for copies that share their files, so that only the last to go frees them.
+        """
+        newest_s = self.newest_s()
+        old = {copy.directory_id for copy in self.directories.summaries() if copy.may_go(newest_s)}
+        if not old.issuperset(directory_ids):
+            return False
+        if len(self.directories.without_used(directory_ids)) < len(directory_ids):
+            return False
+
+        with self._pass_lock:
+            for directory_id in directory_ids:
+                self._evict_directory(directory_id, newest_s, _Goal(for_space=True))
+        self._registry.trash.empty()
+        return True
+
     def _evict_directory(
         self,
         directory_id: bytes,

@@ -82,6 +82,7 @@ class Room(Enum):
     EVICTED = "by evicting copies that it shares no file with"
     UNSHARED = "by evicting any other copies, so it needs room for the shared files too"
     REUSED = "also from the former versions of its large files, unless the copy is in use"
+    RECLAIMED = "also by evicting other users' copies that have links to its former small files"
     ON_ALL_DISKS = "the large files find their own, on several disks"
 
 
@@ -201,6 +202,8 @@ class Build:
             if not self._reuses_room:
                 return False
         self._disk.holds.add(self._cached, plan.present)
+        if room is Room.RECLAIMED and not self._reclaim():
+            return False
         self._downloads = {
             path: 0 if room is Room.ON_ALL_DISKS else size_bytes - former * self._reuses_room
             for path, (size_bytes, former) in plan.downloads.items()
@@ -218,6 +221,26 @@ class Build:
             may_evict=room is not Room.FREE,
         )
         return True
+
+    def _reclaim(self) -> bool:
+        """Evict the other users' copies that keep the files which this build replaces.
+
+        The evictor would not choose them: they free nothing while this copy has those files too.
+        Returns False if one has to stay, or if the room would still not suffice.
+        """
+        charges = self._disk.charges
+        freed = charges.on_loan(self._old) - charges.on_loan(self._record)
+        if freed == NOTHING:
+            return False
+        attainable_bytes = self.directory.attainable_bytes(self._record.user.name)
+        if self.own_bytes + self.download_bytes > attainable_bytes + freed.size_bytes:
+            return False
+
+        own_id = self._old.directory_id
+        site_copies = charges.lenders_of(own_id) or {own_id}
+        sharers = {*site_copies, *charges.borrowers_of(site_copies)} - {own_id}
+        existing = [key for key in sorted(sharers) if self._disk.get(key) is not None]
+        return self.directory.evictor.take_all_or_none(existing)
 
     def start(self) -> None:
         """Make the new snapshot that of the copy. Until the commit it keeps its former replicas."""

@@ -129,6 +129,31 @@ def test_a_corrupt_file_of_root_is_not_linked_and_its_substitute_needs_room(open
         SharedTree("/d", files, SECOND).get(cache)
 
 
+@pytest.mark.parametrize("updater", [ROOT, FIRST], ids=["root", "user"])
+def test_an_update_evicts_the_idle_copies_that_keep_its_old_files(open_cache, tmp_path, updater):
+    cache = open_cache(room_mib=7)
+    for user in (ROOT, FIRST, SECOND):
+        SharedTree("/d", files_of(10), user).get(cache)
+
+    copy = SharedTree("/d", files_of(10, version=1), updater).get(cache)
+
+    assert content(copy) == files_of(10, version=1)
+    assert units_on_disk(tmp_path) == charged_units(cache) == 10
+
+
+@pytest.mark.parametrize(("count", "is_held"), [(10, True), (20, False)])
+def test_an_update_that_cannot_get_its_room_evicts_no_sharing_copy(open_cache, count, is_held):
+    cache = open_cache(room_mib=7)
+    copies = [SharedTree("/d", files_of(10), user).get(cache) for user in (ROOT, FIRST, SECOND)]
+    if is_held:
+        cache.hold(*directory_ids(cache, SECOND))
+
+    with pytest.raises(NoSpace):
+        SharedTree("/d", files_of(count, version=1), ROOT).get(cache)
+
+    assert all(content(copy) == files_of(10) for copy in copies)
+
+
 def prefetch(cache, files):
     """Do what a node does when root prefetches /d from another node."""
     tree = Tree("/d", files, user=ROOT)
