@@ -108,6 +108,7 @@ async def test_the_page_shows_evictions_and_their_ages(browser):
         await asyncio.to_thread(browser.wait_for_text, "#eviction-figures", "8.0 GiB in 5 copies")
 
         assert browser.texts("#eviction-figures b") == ["8.0 GiB", "3.0 GiB"]
+        assert browser.texts("#eviction-figures span")[1].startswith("37.5")
         assert browser.texts("#eviction-ages li")[2].split() == ["Up", "to", "1", "h", "5"]
         assert browser.console() == []
 

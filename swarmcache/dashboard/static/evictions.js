@@ -10,17 +10,18 @@ export function showEvictions(period, data) {
   const total = (key) => sum(period.series[key]);
   const count = sum(period.evictions_by_age);
   const refetched = total("refetched_bytes");
-  // A fetch counts as repeated when it begins, and its bytes count when they arrive.
-  const fetched = Math.max(total("file_server_bytes") + total("peer_bytes"), refetched);
+  const evicted = total("evicted_bytes");
+  // What is fetched again may have been evicted before the period.
+  const hasShare = refetched > 0 && refetched <= evicted;
   const figure = (label, value, note) =>
     html("div", {},
       html("dt", { class: "muted" }, label),
       html("dd", {}, html("b", {}, value), " ", html("span", { class: "muted" }, note)));
   render(byId("eviction-figures"),
-    figure("Evicted", size(total("evicted_bytes")),
+    figure("Evicted", size(evicted),
       `in ${number(count)} ${count === 1 ? "copy" : "copies"}`),
     figure("Fetched again after an eviction", size(refetched),
-      refetched ? `${percent(refetched, fetched)} of the fetched bytes` : ""));
+      hasShare ? `${percent(refetched, evicted)} of the evicted bytes` : ""));
   chart.show({
     period,
     started_at_s: data.started_at_s,
