@@ -74,6 +74,7 @@ class Open(Message):
     unneeded: Annotated[list[bytes], Meta(max_length=UNNEEDED_MAX)] = []
     excluded: list[bytes] = []
     quota: Quota | None = None
+    for_job: bool = False  # with ``listing``: it counts in the statistics like a ``get``
 
 
 class Alive(Message):

@@ -74,7 +74,7 @@ def get_tree(request: Request) -> Answer | None:
                 return fall_back(root.path, fault, fault.reason_code)
             opening = options.request(request.left_s())
             opening.excluded = _as_many_as_fit(options.excluded.get(asked, []))
-            opening.listing = options.with_snapshot
+            opening.listing = opening.for_job = options.with_snapshot
             opening.quota = options.quota
             result, snapshot = Session(connections, root, ()).run(opening, progress)
         except SourceUnreadable as error:

@@ -16,6 +16,7 @@ from swarmcache.core.directories.recency import parent_of
 # Enough for templates, settings and scripts. They are not in the cache, and 128 jobs may share a
 # node.
 DUPLICATES_MAX_BYTES = 4 << 20
+READABLE_BY_ALL = 0o444
 
 _BLOCK_BYTES = 4096
 _READ_BY_OTHERS = 0o044

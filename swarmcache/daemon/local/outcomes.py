@@ -51,11 +51,15 @@ class Outcomes:
 
     def answered_directory(self, request: Open, answer: Done | Fallback, elapsed_s: float) -> None:
         """The last message of a directory's session has been sent."""
-        if request.listing:  # for ``locate`` or ``prefetch``, not for a job
+        if request.listing and not request.for_job:  # ``locate`` or ``prefetch``
             return
+
         if isinstance(answer, Done):
             self._observe(HIT if answer.hit else MISS, elapsed_s)
-        elif not (answer.per_file or request.selection):
+            return
+
+        client_goes_on = answer.per_file or request.selection or answer.left_out_bytes
+        if not client_goes_on:
             self._fell_back(answer.reason_code, elapsed_s)
 
     def reported(self, _connection: LocalConnection, report: FellBack, _fds: list[int]) -> None:

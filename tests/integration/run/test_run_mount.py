@@ -256,6 +256,19 @@ def test_run_warns_of_private_files_in_a_wholly_mounted_directory(tmp_path, node
     assert "readable by all" not in own.stderr
 
 
+def test_run_warns_of_private_files_in_the_data_of_a_permanent_daemon(tmp_path, node):  # noqa: F811
+    for name, mode in {"nfs/a/key": 0o600, "nfs/b/table": 0o640, "nfs/c/public": 0o644}.items():
+        put(tmp_path, name)
+        (tmp_path / name).chmod(mode)
+    inputs = ("--data=A=nfs/a", "--data=B=nfs/b/table", "--data=C=nfs/c")
+
+    done = run(tmp_path, *inputs, "true", socket=node.socket)
+
+    assert "nfs/a/key' as readable by all" in done.stderr
+    assert "nfs/b/table' as readable by all" in done.stderr
+    assert done.stderr.count("readable by all") == 2
+
+
 def test_a_job_reads_its_own_log_and_uv_finds_its_project_unchanged(tmp_path):
     put(tmp_path, "nfs/pyproject.toml")
     script = "stat -c %z nfs/pyproject.toml; cp nfs/log seen"

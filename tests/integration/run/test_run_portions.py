@@ -58,11 +58,13 @@ def test_a_smaller_cache_gets_all_its_shards_from_a_larger_one(tmp_path, argumen
             for node in (large, small, small)
         ]
         with Client(small.socket) as client:
-            read_bytes = client.status()["node"]["read_bytes"]
+            status = client.status()["node"]
 
     assert [len(SHARDS) - len(originals) for originals, _ in results] == [8, 4, 4]
     assert [len(lines_about_mounts(said)) for _, said in results] == [1, 1, 1]
-    assert read_bytes == 0
+    assert status["read_bytes"] == 0
+    assert status["fallbacks"]["no_space"] == 2, "each job's portion counts once"
+    assert status["get_durations"]["hit"]["counts"][-1] > 0
 
 
 def test_an_input_that_fits_may_fill_the_cache(tmp_path):

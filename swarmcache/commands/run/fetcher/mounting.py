@@ -18,6 +18,7 @@ from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.commands.run.fetcher.copying import Channel, Copying, Shortage
+from swarmcache.commands.run.fetcher.public_modes import public_mode_warning
 from swarmcache.commands.run.fetcher.requests import Query
 from swarmcache.commands.run.mounts.mounter import Mounter, Outcome
 from swarmcache.commands.run.mounts.namespace import Namespace
@@ -242,10 +243,7 @@ class Mounting:
         points = {mount.point for mount in outcome.mounted}
         exposed = [*outcome.exposed, *(path + b"/*" for path in self._table.exposing & points)]
         if exposed:
-            send_problem(
-                f"--mount: the job sees {listed(sorted(exposed))} as readable by all, and"
-                " cp or tar would pass that on: use 'swarmcache cp', which keeps it private"
-            )
+            send_problem(public_mode_warning("--mount", listed(sorted(exposed))))
 
         crowded = self._table.crowded & points
         if crowded:

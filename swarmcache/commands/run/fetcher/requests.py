@@ -20,11 +20,11 @@ from swarmcache.commands.run.fetcher.progress import NodeProgress
 from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.writes import Writes
 from swarmcache.core.run.stopwatch import Phase, Stopwatch
-from swarmcache.errors import SwarmcacheError
+from swarmcache.errors import ReasonCode, SwarmcacheError
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.directories import Quota
 from swarmcache.protocol.local import Space
-from swarmcache.protocol.run import Fetch, Kind
+from swarmcache.protocol.run import CacheUsers, Fetch, Kind
 
 if TYPE_CHECKING:
     from swarmcache.client.answers import OnProgress
@@ -84,6 +84,11 @@ class Requests:
         except SwarmcacheError:  # that of 0.5.0 refuses, and any other fault shows in ``get``
             return None
 
+    def report_lack_of_room(self) -> None:
+        """Have the daemon count a fallback for what the job has left out, since it does not fit."""
+        with Client() as client:
+            client.connections.report_fallbacks([ReasonCode.NO_SPACE])
+
     def cached_bytes(self) -> int:
         """The size of all copies that the job has got."""
         return sum(list(self._cached.values()))
@@ -124,6 +129,8 @@ class Requests:
             case Kind.DATA:
                 writable = self._exclusions.writable_in(query.paths)[:WRITABLE_MAX]
                 request.options = DirectoryOptions(stale_s, writable)
+                # For the originals' modes, which a permanent daemon's copies lack.
+                request.options.with_snapshot = self._order.cache_users is CacheUsers.ALL_JOBS
                 return get_answers(request.replace(bundle=None))
             case Kind.ENVIRONMENT:
                 return [_get_environment(request, stale_s)]

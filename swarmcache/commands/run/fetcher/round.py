@@ -20,14 +20,16 @@ from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.linking import Linking
 from swarmcache.commands.run.fetcher.placing import has_neighbours
+from swarmcache.commands.run.fetcher.public_modes import first_exposed, public_mode_warning
 from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.requests import Query, Requests
 from swarmcache.commands.run.mounts.namespace import Namespace
+from swarmcache.commands.run.reports import send_problem
 from swarmcache.commands.run.watch.journal import Journal
 from swarmcache.commands.run.workspace.added_files import mark_unpacked
 from swarmcache.commands.run.writes import FILE_CLOCK_LAG_S, Writes
 from swarmcache.core.run import retries, rounds
-from swarmcache.protocol.run import Fetch, Kind, Link, Mount
+from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Link, Mount
 
 if TYPE_CHECKING:  # a job without mounts does not import it
     from swarmcache.commands.run.fetcher.mounting import Mounting
@@ -140,6 +142,8 @@ class Round:
         copying = self._mounting.fetch([job_input.given.path for job_input in batch])
         for job_input in batch:
             job_input.is_searched = copying.is_complete
+        if copying.shortages:
+            self._context.requests.report_lack_of_room()
         if copying.is_postponed:
             self._context.post(rounds.Postponed(batch))
 
@@ -204,6 +208,10 @@ class Round:
         elif given.kind is Kind.ARCHIVE and link_directories:
             with suppress(OSError):  # without the mark, a chmod counts as a change
                 mark_unpacked(link_directories[0], copy)
+        elif given.kind is Kind.DATA and self._context.order.cache_users is CacheUsers.ALL_JOBS:
+            exposed = first_exposed(job_input.copies)
+            if exposed:
+                send_problem(public_mode_warning(given.option, f"the private file {exposed!r}"))
 
     def _note_answers(self, inputs: Sequence[JobInput], answers: Sequence[Answer]) -> None:
         """Announce the copies, and ask for a retry if that may bring more."""

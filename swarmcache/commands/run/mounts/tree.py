@@ -14,7 +14,7 @@ from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, need
 from swarmcache.core.directories.layout import layout_of
 from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
-from swarmcache.core.run.mount_modes import exposes
+from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.core.run.mounts import Directory
 from swarmcache.protocol.run import Mount
@@ -22,7 +22,6 @@ from swarmcache.protocol.run import Mount
 # uv installs a project again if the ctime of one of these has changed.
 _PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
 _FILE_KINDS = (Kind.FILE, Kind.HARD_LINK)
-_READABLE_BY_ALL = 0o444
 
 
 @dataclass(frozen=True)
@@ -113,7 +112,7 @@ class Tree:
                 self._real_paths[path] = entry.source
         elif verdict is Verdict.COPY:
             parent.files += 1
-            if entry.mode and exposes(_READABLE_BY_ALL, entry.mode):
+            if entry.mode and exposes(READABLE_BY_ALL, entry.mode):
                 self._private_files.setdefault(parent.path, entry)
         else:
             self._originals.add(path)
