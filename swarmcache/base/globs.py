@@ -24,11 +24,11 @@ class Globs:
     def match(self, directory: bytes, name: bytes) -> bool:
         if not self.globs:
             return False
-        return (
-            self._relative.match(name)
-            or self._relative.match(name.rpartition(b"/")[2])
-            or self.match_path(directory + b"/" + name)
-        )
+        return self.match_name(name) or self.match_path(directory + b"/" + name)
+
+    def match_name(self, name: bytes) -> bool:
+        """Whether one of the relative globs matches the name or its last component."""
+        return self._relative.match(name) or self._relative.match(name.rpartition(b"/")[2])
 
     def match_path(self, path: bytes) -> bool:
         """Whether one of the absolute globs matches."""

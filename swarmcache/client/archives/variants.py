@@ -53,11 +53,11 @@ class Writable(Variant):
 
     def finish(self, directory: bytes) -> None:
         with IMPORTING:
-            from fnmatch import fnmatchcase
+            from swarmcache.base.globs import Globs
 
+        writable = Globs(self._globs)
         for file in regular_files(directory):
-            names = (file.path[len(directory) + 1 :], file.name)
-            if any(fnmatchcase(name, glob) for glob in self._globs for name in names):
+            if writable.match_name(file.path[len(directory) + 1 :]):
                 os.chmod(file, stat.S_IMODE(file.stat().st_mode) | stat.S_IWUSR)
 
 

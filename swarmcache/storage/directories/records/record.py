@@ -8,7 +8,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
-from fnmatch import fnmatchcase
 from functools import lru_cache
 from itertools import groupby
 
@@ -16,6 +15,7 @@ from blake3 import blake3
 from msgspec import Struct, structs
 from msgspec import field as stored_as
 
+from swarmcache.base.globs import Globs
 from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.recency import PassedCheck, is_within
 from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
@@ -26,6 +26,12 @@ from swarmcache.storage.space import INODES_PER_COPY
 # LMDB opens it for writing even in a reader.
 ALWAYS_WRITABLE = b"lock.mdb"
 DECODED_SEGMENTS_MAX = 16
+_COMPILED_GLOBS_MAX = 256  # one set for each copy that is being built or checked
+
+
+@lru_cache(_COMPILED_GLOBS_MAX)
+def _compiled(globs: tuple[bytes, ...]) -> Globs:
+    return Globs(globs)
 
 
 def is_lock_file(entry: Entry) -> bool:
@@ -182,11 +188,12 @@ class Record(Struct, omit_defaults=True):
         return path[len(self.root) + 1 :] if is_within(path, self.root) else None
 
     def is_writable(self, name: bytes) -> bool:
-        """Whether a file is a private copy. A glob matches the whole name or its last component."""
-        base = name.rpartition(b"/")[2]
-        if (always := base == ALWAYS_WRITABLE or name in self.lock_files) or not self.writable:
-            return always
-        return any(fnmatchcase(each, glob) for glob in self.writable for each in (name, base))
+        """Whether a file is a private copy: a lock file, or a match of ``--writable``."""
+        if name.rpartition(b"/")[2] == ALWAYS_WRITABLE or name in self.lock_files:
+            return True
+        if not self.writable:
+            return False
+        return _compiled(tuple(self.writable)).match_name(name)
 
     def is_plain(self, entry: Entry) -> bool:
         """Whether it is a read-only small file, which the checksum of its segment covers."""
