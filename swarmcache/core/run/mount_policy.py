@@ -12,11 +12,12 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from swarmcache.core.directories.layout import Layout, is_in_any
+from swarmcache.core.directories.lock_files import (
+    may_be_lock,
+)
 
 RECENT_DAYS = 30
 GIT = b".git"
-
-_LOCK_SUFFIXES = (b"/lock.mdb", b"/LOCK", b".lck")
 
 
 class Verdict(Enum):
@@ -51,7 +52,7 @@ def decide(entry: Candidate, layout: Layout, project: Project) -> Verdict:
         return Verdict.ORIGINAL
 
     # Every container image has stale locks, and cannot be started with a mount inside it.
-    is_lock = path.endswith(_LOCK_SUFFIXES) or (entry.is_empty_file and path.endswith(b".lock"))
+    is_lock = may_be_lock(path, is_empty=entry.is_empty_file)
     if (is_lock or path in layout.open_databases) and not is_in_any(path, layout.container_roots):
         return Verdict.ORIGINAL
 

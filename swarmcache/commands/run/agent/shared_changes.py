@@ -13,6 +13,9 @@ from swarmcache.base.copies import was_written
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
 from swarmcache.commands.run.workspace.added_files import CACHE_TAG, AddedFile, Copy, is_disposable
+from swarmcache.core.directories.lock_files import (
+    LOCK_SUFFIX,
+)
 from swarmcache.core.directories.recency import is_within
 
 
@@ -70,6 +73,6 @@ def _changed_directory(copy: Copy) -> bytes:
 
 def _is_cache_or_lock(entry: os.DirEntry[bytes]) -> bool:
     """Whether a job that only reads may have created this, and so changed its directory."""
-    if is_disposable(entry.name) or entry.name.endswith(b".lock"):
+    if is_disposable(entry.name) or entry.name.endswith(LOCK_SUFFIX):
         return True
     return entry.is_dir(follow_symlinks=False) and os.path.lexists(entry.path + b"/" + CACHE_TAG)

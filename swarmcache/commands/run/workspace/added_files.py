@@ -19,6 +19,10 @@ from swarmcache.base.locations import LINK_MTIME_NS, OWN_DIRECTORY
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
+from swarmcache.core.directories.lock_files import (
+    LMDB_LOCK,
+    is_library_lock,
+)
 from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.protocol.run import Input, Kind
 
@@ -316,8 +320,7 @@ def _walk(
                         directories.append(entry.path)
                 elif entry.is_symlink() or entry.is_file():
                     status = os.lstat(entry.path)
-                    is_lock = not status.st_size and entry.name.endswith(b".lock")
-                    if not is_lock:
+                    if not is_library_lock(entry.name, is_empty=not status.st_size):
                         yield entry.path, status
             except OSError:
                 continue
@@ -346,7 +349,7 @@ def _is_reserved(path: bytes) -> bool:
 
 
 def is_disposable(name: bytes) -> bool:
-    return name in (b"__pycache__", b"lock.mdb") or name.startswith(b".swarmcache-")
+    return name in (b"__pycache__", LMDB_LOCK) or name.startswith(b".swarmcache-")
 
 
 def _is_new(status: os.stat_result, since_ns: int) -> bool:

@@ -17,14 +17,16 @@ from msgspec import field as stored_as
 
 from swarmcache.base.globs import Globs
 from swarmcache.core.directories.loans import Loan, Lot
+from swarmcache.core.directories.lock_files import (
+    LMDB_LOCK,
+    is_library_lock,
+)
 from swarmcache.core.directories.recency import PassedCheck, is_within
 from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
 from swarmcache.errors import BadMessage
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.space import INODES_PER_COPY
 
-# LMDB opens it for writing even in a reader.
-ALWAYS_WRITABLE = b"lock.mdb"
 DECODED_SEGMENTS_MAX = 16
 _COMPILED_GLOBS_MAX = 256  # one set for each copy that is being built or checked
 
@@ -35,11 +37,8 @@ def _compiled(globs: tuple[bytes, ...]) -> Globs:
 
 
 def is_lock_file(entry: Entry) -> bool:
-    """Libraries such as ``datasets`` open these for writing in order to read something else.
-
-    The lock files of package managers have content, and stay read-only.
-    """
-    return not entry.size_bytes and entry.name.endswith(b".lock") and entry.kind is Kind.FILE
+    """Whether an entry is a library's lock, which must be writable in the copy."""
+    return entry.kind is Kind.FILE and is_library_lock(entry.name, is_empty=not entry.size_bytes)
 
 
 class Scope(IntEnum):
@@ -189,7 +188,7 @@ class Record(Struct, omit_defaults=True):
 
     def is_writable(self, name: bytes) -> bool:
         """Whether a file is a private copy: a lock file, or a match of ``--writable``."""
-        if name.rpartition(b"/")[2] == ALWAYS_WRITABLE or name in self.lock_files:
+        if name.rpartition(b"/")[2] == LMDB_LOCK or name in self.lock_files:
             return True
         if not self.writable:
             return False
@@ -201,7 +200,7 @@ class Record(Struct, omit_defaults=True):
 
     def writable_among(self, names: list[bytes]) -> set[bytes]:
         """``is_writable`` for many names, which is quick if none is."""
-        if not self.writable and ALWAYS_WRITABLE not in b"/".join(names):
+        if not self.writable and LMDB_LOCK not in b"/".join(names):
             return self.lock_files.intersection(names)
         return set(filter(self.is_writable, names))
 
