@@ -181,9 +181,9 @@ def _is_network(fs_type: bytes, source: bytes) -> bool:
 
 
 def _unescaped(field: bytes) -> bytes:
-    """As in ``procfs``, without ``re``."""
+    """Undo octal escapes like ``procfs.unescaped``, whose import would slow down a hit."""
     first, *rest = field.split(b"\\")
-    return first + b"".join(bytes([int(each[:3], 8)]) + each[3:] for each in rest)
+    return first + b"".join(bytes([int(part[:3], 8)]) + part[3:] for part in rest)
 
 
 def is_hub_name(path: bytes) -> bool:

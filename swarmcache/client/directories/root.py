@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from swarmcache.base.procfs import parse_mountinfo
+from swarmcache.base.procfs import read_mountinfo
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
@@ -54,8 +54,8 @@ class FileSystemTypes:
         """Empty for a device that is no mount of its own, such as a Btrfs subvolume."""
         if device not in self._types:  # the table is read again, because of automounts
             types = {device: ""}
-            with suppress(OSError), open("/proc/self/mountinfo", "rb") as table:
-                for mount in parse_mountinfo(table.read()):
+            with suppress(OSError):
+                for mount in read_mountinfo():
                     major, minor = mount.device.split(b":")
                     types[os.makedev(int(major), int(minor))] = os.fsdecode(mount.fs_type)
             self._types |= types

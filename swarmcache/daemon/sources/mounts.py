@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from swarmcache.base.file_servers import file_server_of
-from swarmcache.base.procfs import parse_mountinfo
+from swarmcache.base.procfs import parse_mountinfo, unescaped
 from swarmcache.errors import LocalError, SourceUnreadable
 
 if TYPE_CHECKING:  # ``run`` imports this module, and reads no settings
@@ -99,16 +99,18 @@ class MountTable:
     def _read(self) -> dict[bytes, Mount]:
         """By mount point; of several on one point the last, which hides the others."""
         self._file.seek(0)
-        mounts, text = {}, self._file.read()
+        text = self._file.read()
+
+        mounts = {}
         for mount_id, _, root, point, fs_type, source, options in parse_mountinfo(text):
             uid = _FUSE_USER.search(options) if fs_type.startswith(b"fuse") else None
-            mounts[_unescape(point)] = Mount(
-                _unescape(point),
+            mounts[unescaped(point)] = Mount(
+                unescaped(point),
                 os.fsdecode(fs_type),
-                _unescape(source).decode(errors="replace")[:SOURCE_NAME_MAX],
+                unescaped(source).decode(errors="replace")[:SOURCE_NAME_MAX],
                 int(uid[1]) if uid is not None else 0,
                 mount_id,
-                _unescape(root),
+                unescaped(root),
             )
         return mounts
 
@@ -150,9 +152,3 @@ def unmatched_file_servers(config: Config, mounts: Iterable[Mount]) -> list[str]
     return [
         name for name, entry in entries if not entry.paths and name not in {*matched, "default"}
     ]
-
-
-def _unescape(field: bytes) -> bytes:
-    """The mount table writes space, tab, newline and backslash as three octal digits."""
-    parts = field.split(b"\\")
-    return parts[0] + b"".join(bytes([int(part[:3], 8)]) + part[3:] for part in parts[1:])

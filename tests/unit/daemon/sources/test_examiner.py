@@ -15,13 +15,15 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.base import procfs
+from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
 from swarmcache.daemon.sources.examiner import (
     SourceExaminer,
     SourceFile,
     same_version,
 )
-from swarmcache.daemon.sources.mounts import Mount, MountTable, _unescape, find_mount
+from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
 from tests.support.disk_helpers import as_stranger, needs_root
 
@@ -347,7 +349,8 @@ def test_the_mount_table_knows_the_owner_of_a_fuse_mount(
     ],
 )
 def test_escapes_of_the_mount_table_are_undone(field: bytes, plain: bytes) -> None:
-    assert _unescape(field) == plain
+    assert procfs.unescaped(field) == plain
+    assert _unescaped(field) == plain
 
 
 def run_with_mounts_of_its_own(script: str, point: Path) -> None:
