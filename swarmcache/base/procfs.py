@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
@@ -51,6 +52,29 @@ def process_ids() -> list[int]:
 def last_process_id() -> bytes:
     """A value that changes when a process or thread starts."""
     return _read("/proc/loadavg").rpartition(b" ")[2]
+
+
+def descriptors_of(process: str) -> Iterator[tuple[int, bytes]]:
+    """The number and path of each file descriptor of a process. Raises OSError.
+
+    It reads only the texts of the links, so a hung file server cannot block it.
+    """
+    directory_fd = os.open(f"{process}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        for name in os.listdir(directory_fd):
+            try:
+                path = os.readlink(name.encode(), dir_fd=directory_fd)
+            except OSError:
+                continue  # it was closed
+            yield int(name), path
+    finally:
+        os.close(directory_fd)
+
+
+def is_open_for_writing(fd: int, process: str) -> bool:
+    """Whether a process can write to a file descriptor. Raises OSError."""
+    # The link's permissions are the descriptor's access mode.
+    return bool(os.lstat(f"{process}/fd/{fd}").st_mode & stat.S_IWUSR)
 
 
 def mapped_files(process: str) -> Iterator[tuple[int, bytes]]:
@@ -122,12 +146,13 @@ def inotify_watch_counts(uid: int) -> list[int]:
     """The number of watches in each inotify instance of a user's processes."""
     counts = []
     for pid in process_ids():
+        process = f"/proc/{pid}"
         with suppress(OSError):
-            is_users = os.stat(f"/proc/{pid}").st_uid == uid
-            for fd in os.listdir(f"/proc/{pid}/fd") if is_users else ():
-                with suppress(OSError):
-                    if os.readlink(f"/proc/{pid}/fd/{fd}") == "anon_inode:inotify":
-                        counts.append(_read(f"/proc/{pid}/fdinfo/{fd}").count(b"inotify wd:"))
+            if os.stat(process).st_uid != uid:
+                continue
+            for fd, path in descriptors_of(process):
+                if path == b"anon_inode:inotify":
+                    counts.append(_read(f"{process}/fdinfo/{fd}").count(b"inotify wd:"))
     return counts
 
 

@@ -8,13 +8,12 @@ before the switch and just after it.
 from __future__ import annotations
 
 import os
-import stat
 import struct
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from swarmcache.base.procfs import processes_of
+from swarmcache.base.procfs import descriptors_of, is_open_for_writing, processes_of
 from swarmcache.commands.run import system_calls
 from swarmcache.core.directories.recency import with_ancestors
 
@@ -103,8 +102,9 @@ def _working_directories() -> Iterator[bytes]:
 def paths_open_for_writing() -> Iterator[bytes]:
     """The files that this user's processes have opened for writing."""
     for process in processes_of(os.geteuid()):
+        directory = f"/proc/{process.pid}"
         with suppress(OSError):
-            for fd in list(os.scandir(b"/proc/%d/fd" % process.pid)):
-                with suppress(OSError):  # the link's permissions are the descriptor's access mode
-                    if fd.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
-                        yield os.readlink(fd)
+            for fd, path in descriptors_of(directory):
+                with suppress(OSError):
+                    if is_open_for_writing(fd, directory):
+                        yield path

@@ -126,7 +126,7 @@ def _files_of(process: str, *, descriptors: bool) -> _Files:
     files, whole = _Files(mark, now_s, set(), set()), False
     with _gone_or_hidden():
         if descriptors:
-            files.paths.update(_open_paths(process))
+            files.paths.update(path for _, path in procfs.descriptors_of(process))
             whole = True
     for inode, path in procfs.mapped_files(process):
         files.mapped.add(inode)
@@ -147,18 +147,6 @@ def mounts_of(process: str, file_systems: Set[FileSystem], chroot: bytes = b"") 
         for each in procfs.read_mountinfo(process)
         if each.device in file_systems
     ]
-
-
-def _open_paths(process: str) -> Iterator[bytes]:
-    fd = os.open(f"{process}/fd", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        for name in os.listdir(fd):
-            try:
-                yield os.readlink(name.encode(), dir_fd=fd)
-            except OSError:
-                continue  # it was closed
-    finally:
-        os.close(fd)
 
 
 def _open_files(process: str, mount_ids: Set[int]) -> Iterator[FileId]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -106,14 +105,7 @@ class Sampler:
         if member.is_swarmcache or not command_line:
             return
 
-        former_paths, member.open_paths = member.open_paths, set()
-        for path, link in _descriptors_of(pid):
-            member.open_paths.add(path)
-            if path not in former_paths:
-                with suppress(OSError):  # the link's permissions are the descriptor's access mode
-                    is_written = bool(os.lstat(link).st_mode & stat.S_IWUSR)
-                    if os.readlink(link) == path:
-                        yield OpenFile(path, is_written, member.sees_mounts)
+        yield from _newly_opened(f"/proc/{pid}", member)
 
         if now_s >= member.maps_at_s:
             member.maps_at_s = now_s + member.maps_pause_s
@@ -134,16 +126,21 @@ class Sampler:
             yield Program(words, os.readlink(b"/proc/%d/cwd" % pid), process.environ)
 
 
-def _descriptors_of(pid: int) -> Iterator[tuple[bytes, bytes]]:
-    """The path of each open file, and its link in /proc. Raises OSError."""
-    for number in os.listdir(b"/proc/%d/fd" % pid):
-        link = b"/proc/%d/fd/%s" % (pid, number)
-        try:
-            path = os.readlink(link)
-        except OSError:
+def _newly_opened(process: str, member: _Member) -> Iterator[OpenFile]:
+    """The files that a process has opened since the last sample. Raises OSError."""
+    former_paths = member.open_paths
+    member.open_paths = set()
+    for fd, path in procfs.descriptors_of(process):
+        if not _is_file_name(path):
             continue
-        if _is_file_name(path):
-            yield path, link
+        member.open_paths.add(path)
+        if path in former_paths:
+            continue
+
+        with suppress(OSError):
+            is_written = procfs.is_open_for_writing(fd, process)
+            if os.readlink(f"{process}/fd/{fd}".encode()) == path:  # or the number was reused
+                yield OpenFile(path, is_written, member.sees_mounts)
 
 
 def _is_file_name(path: bytes) -> bool:
