@@ -16,6 +16,7 @@ import stat
 from contextlib import suppress
 
 from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX
+from swarmcache.base.paths import is_below, with_ancestors
 from swarmcache.client.answers import Answer
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.connection.local_socket import Connections, reason_of
@@ -24,7 +25,6 @@ from swarmcache.client.files.link_names import replace_link
 from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
 from swarmcache.client.request import Request, get_files
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,
@@ -201,7 +201,7 @@ def _note_link(listing: Listing, name: bytes) -> None:
         if error.errno not in LEADS_NOWHERE:  # a dangling link is skipped
             listing.note_unseen(name, error)
         return
-    inside = target == listing.root or target.startswith(listing.root + b"/")
+    inside = target == listing.root or is_below(target, listing.root)
     if stat.S_ISREG(mode) and not inside:
         listing.links[name] = None
         listing.link_targets[name] = target

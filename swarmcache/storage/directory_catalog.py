@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
-from swarmcache.core.directories.recency import is_within
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.protocol.layers import LAYER_NAME
 from swarmcache.storage.cache_dir import CacheDir

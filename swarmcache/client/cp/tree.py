@@ -26,6 +26,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from swarmcache.base.paths import is_within
 from swarmcache.client.calls.threads import check_cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.deferred_signals import deferred_signals
@@ -497,7 +498,7 @@ class TreeCopy:
     def _note_growth(self, source: bytes, target: bytes, unit: _Unit) -> None:
         """Record a growing file that is not a log. One of a checkpoint is a failure like any."""
         named_source, named_target = next(
-            pair for pair in self._pairs if (source + b"/").startswith(os.path.join(pair[0], b""))
+            pair for pair in self._pairs if is_within(source, pair[0])
         )
         names = [os.path.basename(real_path_of(path)) for path in (named_source, named_target)]
         if any(map(names_checkpoint, [*names, source.removeprefix(named_source)])):

@@ -21,6 +21,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from swarmcache.base.globs import Globs
+from swarmcache.base.paths import is_within
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import Names, nfs_options
@@ -70,7 +71,7 @@ class Region:
 
     def name_of(self, path: bytes) -> bytes | None:
         """The name in the tree of a real path; None if it is outside this region."""
-        if not (path + b"/").startswith(self.path.rstrip(b"/") + b"/"):
+        if not is_within(path, self.path):
             return None
         return os.path.join(self.name, path[len(self.path) :].lstrip(b"/")).rstrip(b"/")
 

@@ -19,6 +19,7 @@ from functools import partial
 
 import msgspec
 
+from swarmcache.base.paths import is_within
 from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.archives.variants import NoArchive, Variant, regular_files
 from swarmcache.client.calls.names import absolute
@@ -35,7 +36,6 @@ from swarmcache.client.environments.venvs import (
     plan_venv,
 )
 from swarmcache.client.files.source import Source, real_path_of
-from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import ArchiveRefused
 from swarmcache.protocol.layers import LAYER_NAME
 

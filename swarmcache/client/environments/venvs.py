@@ -9,12 +9,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarmcache.base.paths import is_within
 from swarmcache.client.answers import Answer
 from swarmcache.client.directories.scan import SYSTEM_PREFIXES
 from swarmcache.client.environments.layer import Derived, Layer, Link, Text, read
 from swarmcache.client.environments.prefixes import Relocation
 from swarmcache.client.files.source import lexists, real_path_of
-from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import NotCached, SourceUnreadable
 from swarmcache.protocol.directories import UNNEEDED_MAX
 from swarmcache.protocol.layers import BASE_NAME

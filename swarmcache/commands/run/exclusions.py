@@ -7,7 +7,7 @@ import os
 from dataclasses import dataclass
 
 from swarmcache.base.globs import Globs, has_wildcard, literal_start
-from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.base.paths import with_ancestors
 from swarmcache.protocol.run import Options
 
 

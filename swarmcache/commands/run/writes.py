@@ -13,9 +13,9 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import descriptors_of, is_open_for_writing, processes_of
 from swarmcache.commands.run import system_calls
-from swarmcache.core.directories.recency import with_ancestors
 
 FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much
 _EVENT = struct.Struct("iIII")  # struct inotify_event, without its name

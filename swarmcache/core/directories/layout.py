@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 
-from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.base.paths import with_ancestors
 
 JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal")  # of SQLite
 _PACKAGE_DIRECTORIES = (b"/site-packages", b"/dist-packages")

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
+from swarmcache.base.paths import parent_of
 from swarmcache.core.directories.layout import layout_of
-from swarmcache.core.directories.recency import parent_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Segment, Snapshot
 from swarmcache.protocol.directories import Quota
 

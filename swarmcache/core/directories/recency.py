@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 
 # Beyond this many marks the oldest is merged into one for all paths, which only costs rescans.
@@ -189,20 +190,3 @@ def _essence(entry: Entry | None, path: bytes) -> tuple[object, ...]:
         elif part not in (b"", b"."):
             target.append(part)
     return entry.kind, *target
-
-
-def is_within(path: bytes, directory: bytes) -> bool:
-    """Whether a path is the directory or lies below it."""
-    return path == directory or path.startswith(directory.rstrip(b"/") + b"/")
-
-
-def parent_of(path: bytes) -> bytes:
-    """The directory of a path or a relative name; empty at the top."""
-    return path.rpartition(b"/")[0]
-
-
-def with_ancestors(path: bytes) -> Iterator[bytes]:
-    """An absolute path and the directories above it, without ``/``."""
-    while path:
-        yield path
-        path = path.rpartition(b"/")[0]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import groupby, takewhile
 from typing import NamedTuple
 
-from swarmcache.core.directories.recency import parent_of, with_ancestors
+from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.run.observations import NAMES_MAX, ServerReads
 
 # Smaller files, such as scripts and settings, are not worth an option.

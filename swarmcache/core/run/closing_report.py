@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.units import rounded_size
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.run.advice import Finding, Surroundings, findings
 from swarmcache.core.run.observations import InputUse, Observation
 from swarmcache.core.run.observers import Outcome

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from swarmcache.core.directories.recency import parent_of
+from swarmcache.base.paths import parent_of
 
 # Enough for templates, settings and scripts. They are not in the cache, and 128 jobs may share a
 # node.

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
 from swarmcache.base.clock import now_s
-from swarmcache.core.directories.recency import is_within
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.revision import Ration
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.source_waits import late

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from swarmcache.core.directories.recency import with_ancestors
+from swarmcache.base.paths import with_ancestors
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.read_access import ReadAccess
 from swarmcache.daemon.local.ipc import LocalConnection

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 
-from swarmcache.core.directories.recency import is_within
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.ipc import is_admin

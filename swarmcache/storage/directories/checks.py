@@ -11,7 +11,7 @@ from functools import cache
 
 from blake3 import blake3
 
-from swarmcache.core.directories.recency import is_within
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.records.owners import ScanView
 from swarmcache.storage.directories.records.record import LargeFile, Listing, Record

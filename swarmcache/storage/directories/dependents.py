@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from weakref import WeakKeyDictionary
 
 from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.core.directories.recency import is_within
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.storage.directories.records.record import CachedDirectory, Listing
 from swarmcache.storage.directories.registry import Registry

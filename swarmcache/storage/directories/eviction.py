@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.storage.directories.lifetime import trash
 from swarmcache.storage.directories.lifetime.protection import Look
 from swarmcache.storage.directories.records.record import CachedDirectory, Scope, copies_for

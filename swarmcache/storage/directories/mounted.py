@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import NamedTuple
 
-from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.base.paths import is_below, is_within, with_ancestors
 from swarmcache.storage.directories.records.record import CachedDirectory
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import is_directory
@@ -56,7 +56,7 @@ class CacheMounts:
             top = self._disk.replicas.tree.directory(user)
             with self._disk.visiting(user, "examine the mounted copies") as files:
                 for path, points in self._points.items():
-                    if path.startswith(top + b"/") and is_directory(files.status(path[len(top) :])):
+                    if is_below(path, top) and is_directory(files.status(path[len(top) :])):
                         directories[path] = points
         return directories
 

@@ -21,8 +21,8 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.directories.lifetime.protection import Protection
 from swarmcache.storage.directories.lifetime.removal import Remover

@@ -7,8 +7,8 @@ import stat
 from collections.abc import Collection
 
 from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.base.paths import is_below, is_within, with_ancestors
 from swarmcache.chunks import FileVersion, origin_with_identity
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable
@@ -49,7 +49,7 @@ def source_of(disk: Registry, copy: FileVersion) -> FileVersion | None:
     for cached in disk.all():
         record = cached.record
         top = disk.copy_path(record)
-        if copy.path.startswith(top + b"/"):
+        if is_below(copy.path, top):
             path = record.root + copy.path[len(top) :]
             if (entry := _plain_entry(disk, cached, path)) is not None:
                 file_id = f"tree-of-{record.user.uid}:{entry.inode}"

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import copy
 
+from swarmcache.base.paths import is_below
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.recency import PassedCheck
@@ -176,7 +177,7 @@ class DirectoryStore:
         """The user's cached directory whose copy is at this path. Does not block."""
         for disk in self.disks():
             top = disk.replicas.tree.directory(user)
-            if copy_path.startswith(top + b"/"):
+            if is_below(copy_path, top):
                 cached = disk.get(directory_id(user, copy_path[len(top) :]))
                 return None if cached is None else (disk, cached)
         return None
@@ -215,7 +216,7 @@ class DirectoryStore:
         """See ``single_files.replace_outdated``."""
         for disk in self.disks():
             top = disk.replicas.tree.directory(user)
-            if copy_path.startswith(top + b"/"):
+            if is_below(copy_path, top):
                 with disk.gate.visit():
                     single_files.replace_outdated(disk, copy_path[len(top) :], inodes, user)
 

@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.core.directories.recency import Owner, parent_of, with_ancestors
+from swarmcache.base.paths import parent_of, with_ancestors
+from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.records.owners import ScanView, outdated
 from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope

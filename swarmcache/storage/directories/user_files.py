@@ -21,8 +21,8 @@ from typing import Self
 
 from swarmcache.base import procfs
 from swarmcache.base.copies import was_written
+from swarmcache.base.paths import with_ancestors
 from swarmcache.core.copy_modes import CopyModes
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
+from swarmcache.base.paths import is_within
 from swarmcache.base.views import view_of
 from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
 from swarmcache.commands.run.agent.observer_process import ObserverProcess
@@ -31,7 +32,6 @@ from swarmcache.commands.run.workspace.node_cache import NodeCache
 from swarmcache.commands.run.workspace.owners import IsNeeded, needed_by_jobs
 from swarmcache.commands.run.workspace.places import Place, socket_places
 from swarmcache.commands.run.workspace.view_locks import HeldViews
-from swarmcache.core.directories.recency import is_within
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import CacheUsers, Plan

@@ -7,9 +7,9 @@ import stat
 from collections.abc import Iterable
 from contextlib import suppress
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.workspace.added_files import AddedFile, Zone, is_same_file
-from swarmcache.core.directories.recency import with_ancestors
 
 
 def shared_names_of(paths: Iterable[bytes]) -> list[bytes]:

@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from swarmcache.base.paths import is_below, is_within
 from swarmcache.client.answers import Answer
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.client.route import DIRECTORIES_IN_FLIGHT
 from swarmcache.commands.run.fetcher.requests import Query, Requests
 from swarmcache.commands.run.mounts.sources import Sources, outermost
-from swarmcache.core.directories.recency import is_within
 from swarmcache.core.run import retries, room
 from swarmcache.core.run.mounts import MOUNTS_MAX
 from swarmcache.errors import ReasonCode
@@ -102,7 +102,7 @@ class Copying:
         def fetch_within(root: bytes) -> None:
             pending.remove(root)
             inner_files = [path for path in files if is_within(path, root)]
-            self.fetch(inner_files, [path for path in directories if path.startswith(root + b"/")])
+            self.fetch(inner_files, [path for path in directories if is_below(path, root)])
 
         bulky = self._fetch_side_by_side(outer_files[:MOUNTS_MAX], roots)
         if bulky and self._channel.wait_for_turn():

@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager, suppress
 
 from swarmcache.base.globs import literal_start
 from swarmcache.base.job_mounts import add_points, read_points
+from swarmcache.base.paths import is_below, is_within
 from swarmcache.base.procfs import read_mountinfo
 from swarmcache.base.quantities import rounded_size
 from swarmcache.client.answers import Answer, MountedAnswer
@@ -27,7 +28,6 @@ from swarmcache.commands.run.mounts.sources import Sources, matches_of, outermos
 from swarmcache.commands.run.mounts.table import Table
 from swarmcache.commands.run.mounts.tree import Job, Tree
 from swarmcache.commands.run.reports import listed, send, send_problem
-from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
 from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
@@ -259,7 +259,7 @@ def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:
 
 def _may_match_in(root: bytes, glob: bytes) -> bool:
     start = literal_start(glob)
-    return not glob.startswith(b"/") or start.startswith(root + b"/") or root.startswith(start)
+    return not glob.startswith(b"/") or is_below(start, root) or root.startswith(start)
 
 
 def _keep_automounts(points: Iterable[bytes]) -> None:

@@ -14,10 +14,10 @@ from contextlib import suppress
 from itertools import islice
 
 from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
 from swarmcache.commands.run.workspace.added_files import shared_start
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
-from swarmcache.core.directories.recency import with_ancestors
 
 # Each node lists the directory, which takes an NFS call for about every 200 names.
 LISTED_MAX = 20_000

@@ -18,6 +18,7 @@ from functools import cached_property
 from itertools import islice
 
 from swarmcache.base.copies import user_directory_of
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.base.views import behind_view
 from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.commands.run.fetcher import neighbours
@@ -26,7 +27,6 @@ from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.view import View, entries_of
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace.settings import run_setting
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.run.private_copies import is_small
 from swarmcache.errors import NotCached, SwarmcacheError
 from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind

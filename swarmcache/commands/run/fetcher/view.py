@@ -15,6 +15,7 @@ from pathlib import Path
 
 from swarmcache.api import Client
 from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX, OWN_DIRECTORY
+from swarmcache.base.paths import is_within
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.files.link_names import replace_link
 from swarmcache.commands.run.reports import send_problem
@@ -22,7 +23,6 @@ from swarmcache.commands.run.workspace.leftovers import remove_files
 from swarmcache.commands.run.workspace.marks import add_marks
 from swarmcache.commands.run.workspace.removal import remove_tree
 from swarmcache.commands.run.workspace.view_locks import claim_view
-from swarmcache.core.directories.recency import is_within
 from swarmcache.core.run.private_copies import is_small
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from swarmcache.protocol.local import LinkIntoView, ResetView

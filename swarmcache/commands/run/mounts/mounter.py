@@ -18,11 +18,11 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmcache.base.copies import is_alike
+from swarmcache.base.paths import with_ancestors
 from swarmcache.commands.run.mounts.duplicates import Duplicates
 from swarmcache.commands.run.mounts.namespace import Namespace
 from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.system_calls import bind, make_read_only, unmount
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.run.mount_modes import exposes, is_misleading
 from swarmcache.protocol.run import Mount, Serving
 

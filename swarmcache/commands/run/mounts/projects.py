@@ -10,10 +10,10 @@ from contextlib import suppress
 from functools import cache, cached_property
 
 from swarmcache.base.globs import Globs
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.commands.run.mounts.recent_work import RecentWork, directories_first
 from swarmcache.commands.run.mounts.sources import Sources
 from swarmcache.commands.run.mounts.tree import Tree
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.core.run.mount_policy import Project
 from swarmcache.protocol.run import Options

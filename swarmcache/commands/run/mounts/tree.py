@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from swarmcache.base.copies import user_directory_of
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, needs_exec
 from swarmcache.core.directories.layout import layout_of
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
 from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide

@@ -9,6 +9,7 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 
 from swarmcache.base.copies import user_directory_of
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
 from swarmcache.commands.run.observer.inotify import (
     HEAD,
@@ -21,7 +22,6 @@ from swarmcache.commands.run.observer.inotify import (
 from swarmcache.commands.run.observer.inventory import Inventory
 from swarmcache.commands.run.watch.journal import Journal
 from swarmcache.commands.run.workspace import links
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.run.observations import InputUse
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol.run import Cached, Fetch, Input, Kind, Mount

@@ -10,9 +10,9 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from itertools import compress
 
+from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view
 from swarmcache.commands.run.observer.inotify import IN_OPEN, Inotify, name_in, open_event, watch_of
-from swarmcache.core.directories.recency import is_within
 from swarmcache.core.run.mount_policy import GIT
 from swarmcache.core.run.observations import InputUse, opened_of
 

@@ -6,12 +6,12 @@ import os
 from collections.abc import Container
 from collections.abc import Set as AbstractSet
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.commands.run.observer import inotify
 from swarmcache.commands.run.observer.inotify import HEAD, IN_ISDIR, IN_OPEN
 from swarmcache.commands.run.observer.own_reads import is_own
 from swarmcache.commands.run.observer.sampling import OpenFile
 from swarmcache.commands.run.observer.scout import Scout
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.run.observations import NAMES_MAX, DirectoryReads, ServerReads
 
 _DIRECTORIES_MAX = 512  # with reads, and again with writes

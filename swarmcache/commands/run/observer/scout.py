@@ -22,10 +22,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.commands.run.observer import inotify
 from swarmcache.commands.run.observer.own_reads import is_own, is_swarmcache, own_places
 from swarmcache.commands.run.observer.sampling import Program
-from swarmcache.core.directories.recency import is_within, with_ancestors
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
 

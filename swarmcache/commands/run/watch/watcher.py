@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 from typing import NoReturn
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.commands.run.mounts import namespace
 from swarmcache.commands.run.mounts.mounter import Mounter
@@ -18,7 +19,6 @@ from swarmcache.commands.run.watch.journal import Journal
 from swarmcache.commands.run.watch.originals import State, compare
 from swarmcache.commands.run.workspace import links
 from swarmcache.commands.run.writes import paths_open_for_writing
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.run import watch
 from swarmcache.protocol.run import Fetch, Link, Mount
 

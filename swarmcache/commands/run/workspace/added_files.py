@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
 from swarmcache.base.locations import LINK_MTIME_NS, OWN_DIRECTORY
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
@@ -23,7 +24,6 @@ from swarmcache.core.directories.lock_files import (
     LMDB_LOCK,
     is_library_lock,
 )
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.protocol.run import Input, Kind
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 
 from blake3 import blake3
 
+from swarmcache.base.paths import is_within
 from swarmcache.chunks import Manifest
-from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.reuse import is_same_file, is_version, is_worth_verifying
 from swarmcache.core.directories.snapshot import (
     PACKED_FILE_MAX_BYTES,

@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Set
 
-from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.storage.fs.process_scan import FileSystem, mounts_of, scan_processes
 
 # After a path in a text, these make it the start of another name: "data" is not in "data2".

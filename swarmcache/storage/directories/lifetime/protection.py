@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
-from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.base.paths import is_below, is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import DiskFailed
 from swarmcache.protocol.layers import LINKING_DIRECTORIES
@@ -252,7 +252,7 @@ def _disputes(inner: Listing, outer: Listing, top: bytes) -> bool:
     """Whether a link of ``outer`` below ``top``, the root of ``inner``, is another entry there."""
     for index in outer.indexes_below(top):
         for name, link in outer.segment(index).items():
-            if link.kind is Kind.SYMLINK and name.startswith(top + b"/"):
+            if link.kind is Kind.SYMLINK and is_below(name, top):
                 entry = inner.get(name[len(top) + 1 :])
                 if entry is not None and (entry.kind, entry.target) != (link.kind, link.target):
                     return True

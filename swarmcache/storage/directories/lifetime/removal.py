@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, was_written
 from swarmcache.base.locations import ASIDE_PREFIX
-from swarmcache.core.directories.recency import is_within, with_ancestors
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.records.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.user_files import UserFiles, is_directory

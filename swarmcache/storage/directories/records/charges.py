@@ -16,9 +16,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.loans import Ledger
 from swarmcache.core.directories.overlaps import NOTHING, Overlaps, Size
-from swarmcache.core.directories.recency import is_within
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.records.record import Listing, Record, Scope
 

@@ -6,7 +6,7 @@ from random import Random
 import msgspec
 import pytest
 
-from swarmcache.core.directories.recency import is_within
+from swarmcache.base.paths import is_within
 from swarmcache.core.run import observations
 from swarmcache.core.run.advice import Surroundings, findings
 from swarmcache.core.run.closing_report import closing_report

@@ -2,8 +2,8 @@
 
 import pytest
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.core.directories.layout import layout_of
-from swarmcache.core.directories.recency import with_ancestors
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 
 ORIGINAL, RECENT_WORK, ONE_MOUNT, COPY = Verdict

@@ -1,0 +1,27 @@
+"""Compares and splits normalised paths as text, without access to the file system."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+
+def is_within(path: bytes, directory: bytes) -> bool:
+    """Whether a path is the directory or lies below it."""
+    return path == directory or path.startswith(directory.rstrip(b"/") + b"/")
+
+
+def is_below(path: bytes, directory: bytes) -> bool:
+    """Whether a path lies below a directory, which has no final slash: the root is ``b""``."""
+    return path.startswith(directory + b"/")
+
+
+def parent_of(path: bytes) -> bytes:
+    """The directory of a path or a relative name; empty at the top."""
+    return path.rpartition(b"/")[0]
+
+
+def with_ancestors(path: bytes) -> Iterator[bytes]:
+    """An absolute path and the directories above it, without ``/``."""
+    while path:
+        yield path
+        path = path.rpartition(b"/")[0]
