@@ -961,12 +961,12 @@ async def test_cancelling_a_task_cancels_its_copy(
 
     monkeypatch.setattr(module, "copy_files", copy_slowly)
     task = asyncio.create_task(async_client.cp(source, tmp_path / "server" / "target"))
-    await asyncio.to_thread(writing.wait, DEADLINE_S)
+    assert await asyncio.to_thread(writing.wait, DEADLINE_S)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     check_cancelled.set()
-    await asyncio.to_thread(ended.wait, DEADLINE_S)
+    assert await asyncio.to_thread(ended.wait, DEADLINE_S)
 
     assert list((tmp_path / "server").iterdir()) == []
 
