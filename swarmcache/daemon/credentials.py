@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from swarmcache.base.libc import libc
 from swarmcache.storage.fs.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
@@ -21,7 +22,6 @@ _NO_ID = ctypes.c_uint32(0xFFFFFFFF)  # changes nothing, and the call returns th
 _SYS_SETGROUPS = {"x86_64": 116, "aarch64": 159, "riscv64": 159, "ppc64le": 81, "s390x": 206}.get(
     os.uname().machine
 )
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +86,8 @@ def is_acting_as(client: Credentials) -> bool:
 
     ``acting_as`` has no effect without the capabilities for it, or on an unknown architecture.
     """
-    uid = ctypes.c_uint32(_libc.setfsuid(_NO_ID)).value
-    gid = ctypes.c_uint32(_libc.setfsgid(_NO_ID)).value
+    uid = ctypes.c_uint32(libc.setfsuid(_NO_ID)).value
+    gid = ctypes.c_uint32(libc.setfsgid(_NO_ID)).value
     return (uid, gid, set(os.getgroups())) == (client.uid, client.gid, set(client.groups))
 
 
@@ -95,16 +95,16 @@ def _switch(to: Credentials) -> None:
     uid, gid, groups = to.uid, to.gid, to.groups
     if _SYS_SETGROUPS is not None:
         array = (ctypes.c_uint32 * len(groups))(*groups)
-        _libc.syscall(ctypes.c_long(_SYS_SETGROUPS), ctypes.c_long(len(groups)), array)
-    _libc.setfsgid(ctypes.c_uint32(gid))
-    _libc.setfsuid(ctypes.c_uint32(uid))
+        libc.syscall(ctypes.c_long(_SYS_SETGROUPS), ctypes.c_long(len(groups)), array)
+    libc.setfsgid(ctypes.c_uint32(gid))
+    libc.setfsuid(ctypes.c_uint32(uid))
 
 
 def _peer_groups(sock: socket.socket, count_max: int = _GROUPS_USUAL_MAX) -> tuple[int, ...]:
     """Calls the C library because ``socket.getsockopt`` returns at most 256 groups."""
     array = (ctypes.c_uint32 * count_max)()
     size_bytes = ctypes.c_uint32(ctypes.sizeof(array))
-    failed = _libc.getsockopt(
+    failed = libc.getsockopt(
         sock.fileno(), socket.SOL_SOCKET, _SO_PEERGROUPS, array, ctypes.byref(size_bytes)
     )
     count = size_bytes.value // ctypes.sizeof(ctypes.c_uint32)

@@ -20,6 +20,7 @@ import os
 import time
 from contextlib import suppress
 
+from swarmcache.base.libc import libc
 from swarmcache.client.calls.names import nfs_options
 from swarmcache.storage.fs.disk_calls import write_all
 
@@ -146,7 +147,7 @@ def _commit_s(fd: int) -> float:
 def _send_page_cache(fd: int) -> bool:
     """Call ``sync_file_range`` for the whole file; False if it is unavailable. Raises OSError."""
     whole = ctypes.c_int64(0)
-    if ctypes.CDLL(None, use_errno=True).sync_file_range(fd, whole, whole, _WRITE_AND_WAIT) == 0:
+    if libc.sync_file_range(fd, whole, whole, _WRITE_AND_WAIT) == 0:
         return True
     code = ctypes.get_errno()
     if code in (errno.ENOSYS, errno.EPERM, errno.EINVAL):  # sandboxes, seccomp filters

@@ -11,6 +11,7 @@ import sys
 from typing import NoReturn
 
 from swarmcache.base import code_archive
+from swarmcache.base.libc import libc
 from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
@@ -33,7 +34,7 @@ def ignore_job_signals() -> None:
 
 def die_with(parent: int) -> None:
     """In a new child: have the kernel kill this process when its parent exits."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     if os.getppid() != parent:
         os._exit(1)
 

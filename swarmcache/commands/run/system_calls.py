@@ -9,22 +9,23 @@ import ctypes
 import errno
 import os
 
+from swarmcache.base.libc import last_error, libc
+
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_SLAVE = 1, 32, 4096, 16384, 1 << 19
 _MNT_DETACH = 2
 _IN_WRITES = 0x3C2  # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
 _SIGPIPE, _SIGXFSZ = 13, 25  # importing ``signal`` would take a third of a task's start
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _check(result: int) -> int:
     if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        raise last_error()
     return result
 
 
 def _mount(source: bytes | None, target: bytes, flags: int) -> None:
-    _check(_libc.mount(source, target, None, ctypes.c_ulong(flags), None))
+    _check(libc.mount(source, target, None, ctypes.c_ulong(flags), None))
 
 
 def unshare() -> None:
@@ -33,8 +34,8 @@ def unshare() -> None:
     Root needs no user namespace, in which it would lose its access to other users' files.
     """
     uid, gid = os.geteuid(), os.getegid()
-    if uid != 0 or _libc.unshare(_CLONE_NEWNS) != 0:
-        _check(_libc.unshare(_CLONE_NEWUSER | _CLONE_NEWNS))
+    if uid != 0 or libc.unshare(_CLONE_NEWNS) != 0:
+        _check(libc.unshare(_CLONE_NEWUSER | _CLONE_NEWNS))
         maps = {"setgroups": "deny", "uid_map": f"{uid} {uid} 1", "gid_map": f"{gid} {gid} 1"}
         for name, text in maps.items():
             with open(f"/proc/self/{name}", "w") as file:
@@ -51,8 +52,8 @@ def join(holder: int, namespace: str) -> None:
         if f"mnt:[{os.fstat(mounts.fileno()).st_ino}]" != namespace:
             raise OSError(errno.ESRCH, os.strerror(errno.ESRCH))
         if not os.path.samefile(user.fileno(), "/proc/self/ns/user"):
-            _check(_libc.setns(user.fileno(), _CLONE_NEWUSER))
-        _check(_libc.setns(mounts.fileno(), _CLONE_NEWNS))
+            _check(libc.setns(user.fileno(), _CLONE_NEWUSER))
+        _check(libc.setns(mounts.fileno(), _CLONE_NEWNS))
 
 
 def bind(source: bytes, target: bytes) -> None:
@@ -66,20 +67,20 @@ def make_read_only(point: bytes) -> None:
 
 
 def unmount(point: bytes) -> None:
-    _check(_libc.umount2(point, _MNT_DETACH))
+    _check(libc.umount2(point, _MNT_DETACH))
 
 
 def open_inotify() -> int:
-    return _check(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+    return _check(libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
 
 
 def watch(inotify: int, directory: bytes, mask: int) -> int:
     """Returns the number that the directory's events have."""
-    return _check(_libc.inotify_add_watch(inotify, directory, mask))
+    return _check(libc.inotify_add_watch(inotify, directory, mask))
 
 
 def unwatch(inotify: int, number: int) -> None:
-    _check(_libc.inotify_rm_watch(inotify, number))
+    _check(libc.inotify_rm_watch(inotify, number))
 
 
 def watch_writes(inotify: int, directory: bytes) -> int:
@@ -96,4 +97,4 @@ def watch_writes(inotify: int, directory: bytes) -> int:
 def restore_signals() -> None:
     """Python ignores these two, and a program that it executes would inherit that."""
     for number in (_SIGPIPE, _SIGXFSZ):
-        _libc.signal(number, None)
+        libc.signal(number, None)

@@ -6,6 +6,7 @@ import ctypes
 import subprocess
 from pathlib import Path
 
+from swarmcache.base.libc import libc
 from swarmcache.errors import LocalError
 
 START_MAX_S = 90  # systemd's own limit for the start of a unit
@@ -48,6 +49,5 @@ def check_command(command: Path, *, without_capabilities: bool) -> None:
 
 def _drop_capabilities() -> None:
     """Empty the bounding set, so that root has no capabilities after ``exec``."""
-    prctl = ctypes.CDLL(None).prctl
     for capability in range(_CAPABILITIES):
-        prctl(_PR_CAPBSET_DROP, ctypes.c_ulong(capability), 0, 0, 0)
+        libc.prctl(_PR_CAPBSET_DROP, ctypes.c_ulong(capability), 0, 0, 0)

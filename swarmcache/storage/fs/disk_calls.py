@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
+from swarmcache.base.libc import last_error, libc
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 
 # Flags for opening entries of a cache directory. None follows a symbolic link.
@@ -50,21 +51,20 @@ _KEEP_SIZE, _PUNCH_HOLE = 1, 2  # FALLOC_FL_* of linux/falloc.h
 # SQLite integers are signed 64 bit; some stacked file systems use the topmost bit of an inode.
 _INODE_MASK = (1 << 63) - 1
 
-_libc = ctypes.CDLL(None, use_errno=True)
 # Not os.posix_fallocate: where the file system cannot preallocate, glibc emulates it by writing to
 # the whole range instead of failing.
-_fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate
+_fallocate = getattr(libc, "fallocate64", None) or libc.fallocate
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 _fallocate.restype = ctypes.c_int
-_fstatfs = _libc.fstatfs
+_fstatfs = libc.fstatfs
 _fstatfs.argtypes = (ctypes.c_int, ctypes.c_char_p)
 _fstatfs.restype = ctypes.c_int
-_syncfs = _libc.syncfs
+_syncfs = libc.syncfs
 _syncfs.argtypes = (ctypes.c_int,)
 _syncfs.restype = ctypes.c_int
-_renameat2 = getattr(_libc, "renameat2", None)  # since glibc 2.28
+_renameat2 = getattr(libc, "renameat2", None)  # since glibc 2.28
 _RENAME_EXCHANGE = 2
-_syscall = _libc.syscall
+_syscall = libc.syscall
 _syscall.restype = ctypes.c_long
 _OPENAT2 = 437  # on all architectures, as all system calls since Linux 5.1
 _HOW = struct.Struct("=QQQ")  # struct open_how of linux/openat2.h: flags, mode, resolve
@@ -210,8 +210,7 @@ def clone(fd: int, from_fd: int) -> bool:
 def _is_tmpfs(fd: int) -> bool:
     status = ctypes.create_string_buffer(_STATFS_BYTES)
     if _fstatfs(fd, status) != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
+        raise last_error()
     return int.from_bytes(status.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder) == _TMPFS_MAGIC
 
 
@@ -221,8 +220,7 @@ def sync_file_system(fd: int) -> None:
     Raises OSError; since Linux 5.8 also for earlier writeback errors.
     """
     if _syncfs(fd) != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code))
+        raise last_error()
 
 
 def prepare_to_read_past_cache(fd: int) -> None:

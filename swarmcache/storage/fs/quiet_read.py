@@ -17,9 +17,10 @@ import os
 import platform
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import NoReturn
 
 from blake3 import blake3
+
+from swarmcache.base.libc import last_error, libc
 
 # BLAKE3 is at full speed from 128 KiB on.
 PIECE_BYTES = 256 * 1024
@@ -31,9 +32,8 @@ _WHO_THREAD = 1  # IOPRIO_WHO_PROCESS, which with id 0 is the calling thread
 # glibc has no wrapper for this call. Numbers from the kernel's asm/unistd.h.
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, "s390x": 282}
 _ioprio_set = _IOPRIO_SET.get(platform.machine())
-_libc = ctypes.CDLL(None, use_errno=True)
 # The mmap module does not expose the address of a read-only mapping.
-_mmap = getattr(_libc, "mmap64", None) or _libc.mmap
+_mmap = getattr(libc, "mmap64", None) or libc.mmap
 _mmap.argtypes = (
     ctypes.c_void_p,
     ctypes.c_size_t,
@@ -44,9 +44,9 @@ _mmap.argtypes = (
 )
 _mmap.restype = ctypes.c_void_p
 _MAP_FAILED = ctypes.c_void_p(-1).value
-_munmap = _libc.munmap
+_munmap = libc.munmap
 _munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
-_mincore = _libc.mincore
+_mincore = libc.mincore
 _mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
 
 
@@ -105,11 +105,11 @@ def _absent_pages(fd: int, offset_bytes: int, length_bytes: int) -> list[tuple[i
     span = offset_bytes + length_bytes - begin
     address = _mmap(None, span, mmap.PROT_READ, mmap.MAP_SHARED, fd, begin)
     if address == _MAP_FAILED:
-        _raise_errno()
+        raise last_error()
     try:
         pages = ctypes.create_string_buffer(-(-span // mmap.PAGESIZE))
         if _mincore(address, span, pages) != 0:
-            _raise_errno()
+            raise last_error()
     finally:
         _munmap(address, span)
     runs: list[tuple[int, int]] = []
@@ -122,11 +122,6 @@ def _absent_pages(fd: int, offset_bytes: int, length_bytes: int) -> list[tuple[i
         else:
             runs.append((at, mmap.PAGESIZE))
     return runs
-
-
-def _raise_errno() -> NoReturn:
-    code = ctypes.get_errno()
-    raise OSError(code, os.strerror(code))
 
 
 @contextmanager
@@ -145,4 +140,4 @@ def _idle_priority() -> Iterator[None]:
 
 def _set_priority(priority: int) -> None:
     if _ioprio_set is not None:
-        _libc.syscall(_ioprio_set, _WHO_THREAD, 0, priority)
+        libc.syscall(_ioprio_set, _WHO_THREAD, 0, priority)
