@@ -17,7 +17,7 @@ from swarmcache.client.cp.deferred_signals import await_publications
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.target import TAKEN, real_place
-from swarmcache.client.cp.tree import TreeCopy
+from swarmcache.client.cp.tree.copy import TreeCopy
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import is_directory
 from swarmcache.errors import (

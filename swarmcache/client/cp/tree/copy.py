@@ -1,0 +1,89 @@
+"""Runs the steps of a recursive copy in order, and reports their outcomes."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+
+from swarmcache.client.calls.threads import check_cancelled
+from swarmcache.client.cp.deferred_signals import deferred_signals
+from swarmcache.client.cp.replica import Written, offer_published
+from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
+from swarmcache.client.cp.staging import Staging
+from swarmcache.client.cp.tree.changes import check_sources, withhold_unfinished
+from swarmcache.client.cp.tree.ledger import (
+    Ledger,
+)
+from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
+from swarmcache.client.cp.tree.stager import Stager
+
+
+class TreeCopy:
+    """One recursive copy.
+
+    ``pairs``: each source with its target. ``destination``: the path that the user named.
+    """
+
+    def __init__(self, run: Run, pairs: list[tuple[bytes, bytes]], destination: bytes) -> None:
+        self._run = run
+        self._ledger = Ledger(pairs, destination)
+        self._staging = Staging()
+        self._publishing = False
+        self._unregistered: deque[Written] | None = None  # once the publication has ended
+
+    def copy(self) -> Iterator[CopyOutcome]:
+        """Yield an outcome for each file and each failure."""
+        run = self._run
+        ledger = self._ledger
+        show_progress = run.on_progress
+
+        def on_progress(progress: CopyProgress) -> None:
+            self._staging.keep_alive()
+            show_progress(progress)
+
+        run.on_progress = on_progress
+        run.abandoned = self._abandoned
+
+        publishing = ExitStack()
+        try:
+            yield from Stager(run, ledger, self._staging).stage()
+            run.close()
+            yield from check_sources(ledger)
+            yield from withhold_unfinished(ledger)
+            failures = seal(ledger)
+
+            self._publishing = True
+            on_renamed = publishing.enter_context(deferred_signals())
+            check_cancelled()  # for the last time: half a publication is worse than a whole one
+            failures += publish(ledger, on_renamed)
+        finally:
+            with publishing:
+                self._staging.close()
+                unclosed = close_directories(ledger)
+
+        published = [file for unit in ledger.units if unit.published for file in unit.files]
+        self._unregistered = deque(published)
+        yield from failures + unclosed
+        if self._staging.notes:
+            yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)
+
+        while self._unregistered:
+            if run.register:
+                offer_published(run, self._unregistered[0])
+            yield self._unregistered.popleft().outcome
+
+    def _abandoned(self, reason: str) -> list[CopyOutcome]:
+        """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""
+        if self._unregistered is not None:
+            why = reason if self._run.register else ""
+            return [replace(file.outcome, not_registered=why) for file in self._unregistered.copy()]
+        if self._publishing:
+            reason += "; the complete copies may still replace the destination"
+        outcomes = [
+            CopyOutcome(source, target, error=reason) for source, target in self._ledger.pairs
+        ]
+        if self._staging:
+            outcomes[0].notes.append("temporary files may remain there until the next copy")
+        return outcomes

@@ -1,0 +1,95 @@
+"""The last steps of a recursive copy: sync, rename and set the final permissions."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+
+from swarmcache.client.calls.threads import check_cancelled
+from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.cp.publication import (
+    Publication,
+    newest_file,
+    sync,
+)
+from swarmcache.client.cp.run import CopyOutcome
+from swarmcache.client.cp.target import LATER_MTIME
+from swarmcache.client.cp.tree.ledger import (
+    Ledger,
+    withheld_outcome,
+)
+
+
+def seal(ledger: Ledger) -> list[CopyOutcome]:
+    """Give the new directories the mtimes of their sources, and sync them."""
+    failures = []
+    for directory in ledger.directories.values():
+        unit = directory.unit
+        if unit is None or unit.lacks:
+            continue
+        check_cancelled()
+
+        status = directory.status
+        with suppress(OSError):  # the files have a note if times cannot be set
+            os.utime(directory.path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+        try:
+            sync(directory.path)
+        except OSError as error:
+            reason = reason_of(error)
+            failures.append(ledger.fail(directory.source, directory.target, reason, unit))
+    return failures
+
+
+def publish(ledger: Ledger, on_progress: Callable[[], None]) -> list[CopyOutcome]:
+    """Rename the units that are not withheld, and return the failures."""
+    files = {file.staged: file for file in ledger.written()}
+
+    def on_new_mtime(staged: bytes, status: os.stat_result) -> None:
+        files[staged].status = status
+        files[staged].outcome.notes.append(LATER_MTIME)
+
+    publication = Publication(on_new_mtime, on_progress)
+    newest = newest_file({unit.staged: unit.key for unit in ledger.units if unit.staged})
+
+    failures = []
+    for unit in sorted(ledger.units, key=lambda unit: unit.key):
+        cause = ledger.withheld_by(unit) if unit.staged else unit.lacks
+        if cause:
+            if cause != unit.source:  # otherwise it has its outcome already
+                failures.append(withheld_outcome(unit.source, unit.target, cause))
+            continue
+
+        try:
+            if unit.staged:
+                publication.publish(unit.staged, unit.path, is_newest=unit.staged == newest)
+            unit.published = True
+        except OSError as error:
+            reason = f"cannot rename the copy to the destination: {reason_of(error)}"
+            failures.append(ledger.fail(unit.source, unit.target, reason, unit))
+
+    try:
+        publication.sync()
+    except OSError as error:
+        reason = f"cannot sync the directory after the final rename: {reason_of(error)}"
+        failures.append(CopyOutcome(ledger.pairs[0][0], ledger.destination, error=reason))
+    return failures
+
+
+def close_directories(ledger: Ledger) -> list[CopyOutcome]:
+    """Remove the permissions that only the copy needed, children first."""
+    failures = []
+    for directory in reversed(ledger.directories.values()):
+        is_in_place = directory.unit is None or directory.unit.published
+        if not (directory.closed and is_in_place):
+            continue
+
+        try:
+            mode = stat.S_IMODE(os.stat(directory.target).st_mode)
+            os.chmod(directory.target, mode & ~directory.closed)
+        except OSError as error:
+            reason = reason_of(error)
+            failures.append(CopyOutcome(directory.source, directory.target, error=reason))
+    return failures

@@ -1,0 +1,290 @@
+"""Walks the sources of a recursive copy, and writes them under temporary names."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from swarmcache.client.calls.threads import check_cancelled, current_names
+from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.publication import (
+    is_real_directory,
+)
+from swarmcache.client.cp.replica import Written
+from swarmcache.client.cp.run import CopyOutcome, Run
+from swarmcache.client.cp.source_changes import (
+    MARKER_MAX_BYTES,
+    is_log,
+    is_rewritten,
+)
+from swarmcache.client.cp.staging import Staging
+from swarmcache.client.cp.target import TAKEN, real_place
+from swarmcache.client.cp.tree.ledger import (
+    Directory,
+    Leaf,
+    Ledger,
+    Unit,
+)
+from swarmcache.client.files.source import is_directory, lexists, real_path_of
+from swarmcache.client.files.transient import is_transient
+
+
+class _Paths(NamedTuple):
+    """A source and its target, as the user would name them and as real paths."""
+
+    source: bytes
+    target: bytes
+    real_source: bytes
+    real_target: bytes
+
+    def below(self, name: bytes) -> _Paths:
+        """The paths of an entry of this directory."""
+        return _Paths(
+            os.path.join(self.source, name),
+            os.path.join(self.target, name),
+            os.path.join(self.real_source, name),
+            os.path.join(self.real_target, name),
+        )
+
+
+class Stager:
+    """Stages the sources of one copy, and enters them in its ledger. Methods yield failures."""
+
+    def __init__(self, run: Run, ledger: Ledger, staging: Staging) -> None:
+        self._run = run
+        self._ledger = ledger
+        self._staging = staging
+        self._listed_first: set[bytes] = set()
+        self._files = 0
+
+    def stage(self) -> Iterator[CopyOutcome]:
+        """Stage all sources, in two or three listings.
+
+        A program may save a checkpoint meanwhile. A listing that follows the read of a marker
+        finds what that points to. So small files go first, and a large one that was written since
+        the first listing causes a third.
+        """
+        yield from self._list_and_stage(markers_only=True)
+        self._listed_first = set(self._ledger.listed)
+
+        yield from self._list_and_stage(markers_only=False)
+
+        if any(map(self._is_late, self._ledger.written())):
+            yield from self._list_and_stage(markers_only=False)
+
+    def _list_and_stage(self, *, markers_only: bool) -> Iterator[CopyOutcome]:
+        for source, target in self._ledger.pairs:
+            yield from self._stage_source(source, target, markers_only=markers_only)
+
+    def _is_late(self, file: Written) -> bool:
+        """Whether a source has appeared or was rewritten since the first listing."""
+        source = file.outcome.source
+        is_new = source not in self._listed_first
+        return is_new or is_rewritten(self._ledger.listed[source], file.source_status)
+
+    def _stage_source(
+        self, source: bytes, target: bytes, *, markers_only: bool
+    ) -> Iterator[CopyOutcome]:
+        """Stage what is not yet staged of a source that the user has named."""
+        if (source, target) in self._ledger.done:
+            return
+
+        if not is_directory(source):
+            paths = _Paths(source, target, real_path_of(source), real_path_of(target))
+            yield from self._stage_leaf(paths, None, markers_only=markers_only)
+            return
+
+        real_source = real_path_of(source)
+        if os.path.commonpath([real_path_of(target), real_source]) == real_source:
+            yield self._ledger.fail(
+                source, target, "a directory cannot be copied into itself", None
+            )
+            return
+
+        real_target = real_place(
+            target.rstrip(b"/") or target, follow=target == self._ledger.destination
+        )
+        top = _Paths(source, target, real_source, real_target)
+        yield from self._stage_tree(top, markers_only=markers_only)
+
+    def _stage_tree(self, top: _Paths, *, markers_only: bool) -> Iterator[CopyOutcome]:
+        """Stage a directory and all below it, depth first and in the order of the names."""
+        waiting: list[tuple[_Paths, Directory | None]] = [(top, None)]
+        while waiting:
+            paths, parent = waiting.pop()
+            try:
+                entries = _sorted_entries(paths.source)
+                directory = self._directory(paths, parent)
+            except OSError as error:
+                # An earlier listing may have staged the directory.
+                holder = self._ledger.directories.get(paths.real_target, parent)
+                unit = holder.unit if holder else None
+                yield self._ledger.fail(paths.source, paths.target, reason_of(error), unit)
+                continue
+
+            subdirectories = []
+            for name, is_subdirectory in entries:
+                check_cancelled()
+                child = paths.below(name)
+                if is_transient(name) or (child.source, child.target) in self._ledger.done:
+                    continue
+
+                if is_subdirectory:
+                    subdirectories.append((child, directory))
+                else:
+                    yield from self._stage_leaf(child, directory, markers_only=markers_only)
+            waiting += reversed(subdirectories)
+
+    def _directory(self, paths: _Paths, parent: Directory | None) -> Directory:
+        """Find a directory of the destination, or stage a new one. Raises OSError."""
+        source, target, real_source, real_target = paths
+        if real_target in self._ledger.directories:
+            return self._ledger.directories[real_target]
+        if real_target in self._ledger.leaves:
+            raise OSError(errno.EEXIST, TAKEN)
+
+        status = os.stat(source)
+        mode, _ = self._run.modes.of(real_source, status)  # its files have the note
+        closed = ~mode & stat.S_IRWXU
+
+        path = target.rstrip(b"/") or target
+        unit = parent.unit if parent else None
+        if parent is not None and unit is not None:
+            path = os.path.join(parent.path, os.path.basename(target))
+            os.mkdir(path, mode | stat.S_IRWXU)
+        elif not lexists(path):
+            unit = Unit(source, target, status, path, self._staging.path_for(path))
+            path = unit.staged
+            os.mkdir(path, mode | stat.S_IRWXU)
+            self._ledger.units.append(unit)
+        elif not self._can_merge(path, follow=target == self._ledger.destination):
+            raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
+        elif closed:  # an earlier copy may have removed these bits
+            closed = _add_permissions(path, closed)
+
+        directory = Directory(source, target, status, path, unit, closed)
+        self._ledger.directories[real_target] = directory
+        return directory
+
+    @staticmethod
+    def _can_merge(path: bytes, *, follow: bool) -> bool:
+        return is_directory(path) if follow else is_real_directory(path, current_names())
+
+    def _stage_leaf(
+        self, paths: _Paths, parent: Directory | None, *, markers_only: bool
+    ) -> Iterator[CopyOutcome]:
+        """Stage a file or link. Without a ``parent``, the user has named it."""
+        source, target, real_source, real_target = paths
+        is_named = parent is None
+        unit = parent.unit if parent else None
+
+        try:
+            status = os.stat(source, follow_symlinks=is_named)
+        except (OSError, ValueError) as error:
+            if is_named and isinstance(error, FileNotFoundError | ValueError):
+                self._ledger.missing = self._ledger.missing or source
+                yield self._ledger.skip(source, target, reason_of(error))
+            elif not markers_only:
+                yield self._ledger.fail(source, target, reason_of(error), unit)
+            return
+
+        self._ledger.listed.setdefault(source, status)
+        is_file = stat.S_ISREG(status.st_mode)
+        if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
+            self._ledger.deferred[source, target] = unit
+            return
+
+        earlier = self._ledger.leaves.get(real_target)
+        has_other_source = earlier is not None and earlier.real_source != real_source
+        if not is_file and not stat.S_ISLNK(status.st_mode):
+            yield self._ledger.skip(source, target, "is neither a file nor a directory")
+        elif real_target in self._ledger.directories or has_other_source:
+            yield self._ledger.skip(source, target, TAKEN)
+        elif earlier is None:
+            leaf = self._add_leaf(paths, status, parent)
+            if is_file:
+                yield from self._stage_file(leaf, follow=is_named)
+            else:
+                yield from self._stage_link(leaf)
+
+    def _add_leaf(self, paths: _Paths, status: os.stat_result, parent: Directory | None) -> Leaf:
+        """Record a file or link. Outside a new directory, it is a unit of its own."""
+        source, target, real_source, real_target = paths
+        self._ledger.done.add((source, target))
+
+        if parent is not None and parent.unit is not None:
+            path = os.path.join(parent.path, os.path.basename(target))
+            unit = parent.unit
+        else:
+            path = target
+            unit = Unit(source, target, status, is_named=parent is None)
+            self._ledger.units.append(unit)
+        unit.newest_ns = max(unit.newest_ns, status.st_mtime_ns)
+
+        leaf = Leaf(source, target, status, path, unit, real_source)
+        self._ledger.leaves[real_target] = leaf
+        return leaf
+
+    def _stage_file(self, leaf: Leaf, *, follow: bool) -> Iterator[CopyOutcome]:
+        unit = leaf.unit
+        cause = self._ledger.withheld_by(unit)
+        if cause:
+            unit.lacks = cause
+            return
+
+        copy = FileCopy(self._run, self._files, leaf.source, leaf.target, follow=follow)
+        self._files += 1
+        if unit.is_directory:  # the directory has a temporary name, so the file needs none
+            written = copy.stage(leaf.path, lambda _: leaf.path)
+        else:
+            written = copy.stage(leaf.path, self._staging.path_for)
+
+        if written is None:
+            if copy.source_grew and not is_log(leaf.source):
+                self._ledger.note_growth(leaf.source, leaf.target, unit)
+            else:
+                self._ledger.fail(leaf.source, leaf.target, copy.outcome.error, unit)
+            yield copy.outcome
+            return
+
+        unit.files.append(written)
+        if unit.is_directory:
+            written.path = leaf.target
+        else:
+            unit.path = written.path
+            unit.staged = written.staged
+
+    def _stage_link(self, leaf: Leaf) -> Iterator[CopyOutcome]:
+        unit = leaf.unit
+        target = leaf.target
+        try:
+            text = os.readlink(leaf.source)
+            if unit.is_directory:
+                os.symlink(text, leaf.path)
+            elif not os.path.islink(target) and os.path.isdir(target):
+                raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
+            elif not os.path.islink(target) or os.readlink(target) != text:
+                unit.staged = self._staging.path_for(target)
+                unit.path = target
+                os.symlink(text, unit.staged)
+        except OSError as error:
+            yield self._ledger.fail(leaf.source, target, reason_of(error), unit)
+
+
+def _sorted_entries(directory: bytes) -> list[tuple[bytes, bool]]:
+    """The names in a directory, each with whether it is a real directory. Raises OSError."""
+    with os.scandir(directory) as listing:
+        return sorted((entry.name, entry.is_dir(follow_symlinks=False)) for entry in listing)
+
+
+def _add_permissions(path: bytes, wanted: int) -> int:
+    """Add bits to a mode, and return those that it lacked. Raises OSError."""
+    mode = stat.S_IMODE(os.stat(path).st_mode)
+    lacking = wanted & ~mode
+    if lacking:
+        os.chmod(path, mode | lacking)
+    return lacking
