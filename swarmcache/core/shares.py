@@ -47,20 +47,29 @@ class Shares:
 def choose_fairly(
     candidates: Iterable[Candidate], wanted_bytes: int, now_s: float, shares: Shares
 ) -> list[Candidate]:
-    """``choose_victims``, starting with the copies of users above the share.
+    """Choose the copies to evict, starting with those of users above the share.
 
     Old copies that no user is charged for go with the first.
     """
+    worths = {copy: replicas_elsewhere_first(copy, now_s) for copy in candidates}
+    old_first = sorted(worths, key=lambda copy: (copy.young, worths[copy], copy.version_id))
+
+    # What each user is above the share, without the copies that have been ranked so far.
     excess_bytes = {user: shares.excess_bytes(user) for user in shares.above}
     ranks: dict[Candidate, Worth] = {}
-    worths = {each: replicas_elsewhere_first(each, now_s) for each in candidates}
-    for each in sorted(worths, key=lambda each: (each.young, worths[each], each.version_id)):
-        least_bytes = min((excess_bytes.get(user, 0) for user in each.users), default=0)
-        if least_bytes > 0 or not (each.users or each.young):
-            rank = (_YOUNG_ABOVE_SHARE, -least_bytes) if each.young else (_OLD_ABOVE_SHARE,)
-            ranks[each] = (*rank, *worths[each])
-            for user in each.users:
-                excess_bytes[user] -= each.freed_bytes
-        elif not each.young:
-            ranks[each] = (_OLD_WITHIN_SHARE, *worths[each])
-    return choose_victims(ranks, wanted_bytes, now_s, lambda each, _: ranks[each])
+    for copy in old_first:
+        least_excess_bytes = min((excess_bytes.get(user, 0) for user in copy.users), default=0)
+        is_above_share = least_excess_bytes > 0
+        if is_above_share:
+            for user in copy.users:
+                excess_bytes[user] -= copy.freed_bytes
+
+        if copy.young:
+            if is_above_share:
+                ranks[copy] = (_YOUNG_ABOVE_SHARE, -least_excess_bytes, *worths[copy])
+        elif is_above_share or not copy.users:
+            ranks[copy] = (_OLD_ABOVE_SHARE, *worths[copy])
+        else:
+            ranks[copy] = (_OLD_WITHIN_SHARE, *worths[copy])
+
+    return choose_victims(ranks, wanted_bytes, now_s, lambda copy, _: ranks[copy])

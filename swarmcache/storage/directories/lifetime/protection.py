@@ -20,11 +20,11 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
-from swarmcache.base.paths import is_below, is_within, with_ancestors
+from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import DiskFailed
 from swarmcache.protocol.layers import LINKING_DIRECTORIES
@@ -38,13 +38,14 @@ from swarmcache.storage.directories.records.record import (
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.disk_calls import disk_errors
 from swarmcache.storage.fs.in_use import FILES_MAX
+from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
-Look = dict["Protection", UsedPaths]  # by disk
+Look = dict["Protection", UsedPaths]  # the scans of /proc that several calls share, by disk
 
 
 class Protection:
-    """For the copies of one cache directory, by id. Thread-safe.
+    """Tells which copies of one cache directory must stay, by their ids. Thread-safe.
 
     Methods other than ``is_held`` and ``held_paths`` are slow and raise LocalError.
     """
@@ -59,9 +60,12 @@ class Protection:
         self._replicas = replicas
         self._lock = lock
         self._copies = copies
+
+        # Cached results of reading the listings.
         self._listed_links: WeakKeyDictionary[Listing, set[bytes]] = WeakKeyDictionary()
-        self._disputes: WeakKeyDictionary[Listing, WeakKeyDictionary[Listing, bool]]
-        self._disputes = WeakKeyDictionary()
+        self._conflicts: WeakKeyDictionary[Listing, WeakKeyDictionary[Listing, bool]]
+        self._conflicts = WeakKeyDictionary()
+
         # Of the whole node: its disks, and by how many copies each large file is held.
         self.disks: Sequence[Protection] = [self]
         self.holders: Mapping[bytes, int] = {}
@@ -74,12 +78,16 @@ class Protection:
             return None
         if not even_pinned and directory_id in self.pins():
             return None
+
         with self._lock:
             cached = self._copies.get(directory_id)
             if cached is None or self.is_held(cached):
                 return None
-            if (cached.record.pinned_by and not even_pinned) or cached.record.used_s > newest_s:
+            if cached.record.pinned_by and not even_pinned:
                 return None
+            if cached.record.used_s > newest_s:
+                return None
+
             cached.busy = True
             return cached
 
@@ -88,9 +96,11 @@ class Protection:
     def pins(self) -> dict[bytes, set[int]]:
         """The uids whose pins cover each pinned copy."""
         pins: dict[bytes, set[int]] = {}
-        for disk, cached in self._everywhere(lambda _, each: bool(each.record.pinned_by)):
-            for each in (cached, *disk.linked(cached)):
-                pins.setdefault(each.record.directory_id, set()).update(cached.record.pinned_by)
+        for disk, cached in self._copies_on_all_disks():
+            if not cached.record.pinned_by:
+                continue
+            for covered in (cached, *disk.linked(cached)):
+                pins.setdefault(covered.record.directory_id, set()).update(cached.record.pinned_by)
         return pins
 
     # --- holds ----------------------------------------------------------------------------------
@@ -98,8 +108,9 @@ class Protection:
     def held(self) -> set[bytes]:
         """The copies that are held, also through links."""
         held = {key for key, cached in list(self._copies.items()) if self.is_held(cached)}
-        for disk, cached in self._everywhere(Protection._is_held_whole):
-            held.update(each.record.directory_id for each in disk.linked(cached))
+        for disk, cached in self._copies_on_all_disks():
+            if disk._is_held_whole(cached):
+                held.update(linked.record.directory_id for linked in disk.linked(cached))
         return held
 
     def is_held(self, cached: CachedDirectory) -> bool:
@@ -127,34 +138,43 @@ class Protection:
         Calls with the same ``look``, which begins empty, share their scans of /proc.
         """
         asked = {key: cached for key in directory_ids if (cached := self._copies.get(key))}
+        if not asked:
+            return set()
+
+        if look is None:
+            look = {}
         users = {cached.record.user for cached in asked.values()}
-        scans: Look = {} if look is None else look
+        used = self._used_copies(users, look, named=to_evict)
+        if not to_evict:
+            return used.intersection(asked)
 
-        def is_used(disk: Protection, cached: CachedDirectory) -> bool:
-            record = cached.record
-            if record.user not in users:
-                return False
-            if disk not in scans:
-                scans[disk] = disk._used_paths(named=to_evict)
-            paths = [disk._copy_path(cached), *(each.copy for each in record.large_files.values())]
-            return any(path in scans[disk] for path in paths)
-
-        used = {
-            each.record.directory_id
-            for disk, cached in (self._everywhere(is_used) if asked else ())
-            for each in (cached, *disk.linked(cached))
-        }
         return {
             key
             for key, cached in asked.items()
-            if key in used
-            or (to_evict and (self._is_within(cached, used) or self._has_open_large_file(cached)))
+            if key in used or self._is_within(cached, used) or self._has_open_large_file(cached)
         }
 
+    def _used_copies(self, users: set[User], look: Look, *, named: bool) -> set[bytes]:
+        """These users' copies in which a process uses a path, and those that they link to."""
+        used: set[bytes] = set()
+        for disk, cached in self._copies_on_all_disks():
+            record = cached.record
+            if record.user not in users:
+                continue
+            if disk not in look:
+                look[disk] = disk._used_paths(named=named)
+
+            large_paths = [large.copy for large in record.large_files.values()]
+            if any(path in look[disk] for path in (disk._copy_path(cached), *large_paths)):
+                used.add(record.directory_id)
+                used.update(linked.record.directory_id for linked in disk.linked(cached))
+        return used
+
     def _is_within(self, cached: CachedDirectory, directory_ids: set[bytes]) -> bool:
-        user, root = cached.record.user, cached.record.root
-        above = {directory_id(user, each) for each in with_ancestors(root)}
-        return any(each in self._copies for each in above & directory_ids)
+        """Whether one of these copies is on this disk and contains ``cached``."""
+        record = cached.record
+        ids_above = {directory_id(record.user, path) for path in with_ancestors(record.root)}
+        return any(key in self._copies for key in ids_above & directory_ids)
 
     def _used_paths(self, *, named: bool) -> UsedPaths:
         file_system = self._replicas.use_check.file_system
@@ -162,16 +182,17 @@ class Protection:
             return paths_in_use(self._replicas.root.path, file_system, named=named)
 
     def _has_open_large_file(self, cached: CachedDirectory) -> bool:
-        """Leases also reveal the processes that are hidden in /proc."""
+        """Whether a large file of a copy is open, even in a process that /proc hides."""
         version_ids = [
-            each.version_id
-            for each in list(cached.record.large_files.values())
-            if self.holders.get(each.version_id, 0) < 2  # or it stays for the other copy
+            large.version_id
+            for large in list(cached.record.large_files.values())
+            if self.holders.get(large.version_id, 0) < 2  # or it stays for the other copy
         ]
+
         for start in range(0, len(version_ids), FILES_MAX):
-            some = version_ids[start : start + FILES_MAX]
-            with self._replicas.unused(some) as unused:
-                if unused != set(some):
+            batch = version_ids[start : start + FILES_MAX]
+            with self._replicas.unused(batch) as unused:
+                if unused != set(batch):
                     return True
         return False
 
@@ -179,39 +200,51 @@ class Protection:
 
     def linked(self, cached: CachedDirectory) -> list[CachedDirectory]:
         """The user's other copies that a copy's links lead to, directly or not."""
-        found, pending = [cached], [(self, cached)]
+        found = [cached]
+        pending = [(self, cached)]
         while pending:
             disk, linking = pending.pop()
-            targets = disk._targets(linking)
-            owners = [(e, e._owner_of(target, cached)) for target in targets for e in self.disks]
-            owners += [(disk, each) for each in disk._linking_parents(linking)]
-            for other, owner in owners:
+            owners = [
+                (owner_disk, owner_disk._owner_of(target, cached.record.user))
+                for target in disk._targets(linking)
+                for owner_disk in self.disks
+            ]
+            owners += [(disk, parent) for parent in disk._linking_parents(linking)]
+
+            for owner_disk, owner in owners:
                 if owner is not None and owner not in found:
                     found.append(owner)
-                    pending.append((other, owner))
+                    pending.append((owner_disk, owner))
         return found[1:]
 
     def _linking_parents(self, cached: CachedDirectory) -> list[CachedDirectory]:
         """The directories around a copy that have a link where the copy has something else."""
-        record, parents = cached.record, []
-        above = with_ancestors(os.path.dirname(record.root).rstrip(b"/"))
-        around = (self._copies.get(directory_id(record.user, each)) for each in above)
-        for parent in filter(None, around) if record.scope is Scope.DIRECTORY else ():
+        record = cached.record
+        if record.scope is not Scope.DIRECTORY:
+            return []
+
+        parents = []
+        for parent in self._copies_around(parent_of(record.root), record.user):
             with self._lock:
-                ours, theirs = cached.listing, parent.listing
-                known = self._disputes.setdefault(ours, WeakKeyDictionary())
+                inner = cached.listing
+                outer = parent.listing
+                conflicts = self._conflicts.setdefault(inner, WeakKeyDictionary())
+
             with suppress(DiskFailed), self._replicas.partials.gate.visit():
-                if theirs not in known:
-                    known[theirs] = _disputes(
-                        ours, theirs, parent.record.name_of(record.root) or b""
-                    )
-                parents += [parent] if known[theirs] else []
+                if outer not in conflicts:
+                    top = parent.record.name_of(record.root) or b""
+                    conflicts[outer] = _has_conflicting_link(inner, outer, top)
+                if conflicts[outer]:
+                    parents.append(parent)
         return parents
 
     def _targets(self, cached: CachedDirectory) -> set[bytes]:
-        """The texts of the links that the source has into the cache, and of those in a layer."""
-        record, listing, replicas = cached.record, cached.listing, self._replicas
+        """The paths in the cache that a copy links to, by links of its source or of a layer."""
+        record = cached.record
+        listing = cached.listing
+        replicas = self._replicas
         roots = tuple(disk._replicas.root.path + b"/" for disk in self.disks)
+
         targets: set[bytes] = set()
         with (
             suppress(DiskFailed),
@@ -220,36 +253,48 @@ class Protection:
             UserFiles(replicas.root, replicas.tree, record.user) as files,
         ):
             if listing not in self._listed_links:
-                links = (entry.target for entry in listing if entry.kind is Kind.SYMLINK)
-                self._listed_links[listing] = {each for each in links if each.startswith(roots)}
+                texts = (entry.target for entry in listing if entry.kind is Kind.SYMLINK)
+                self._listed_links[listing] = {text for text in texts if text.startswith(roots)}
             targets |= self._listed_links[listing]
+
             for directory in LINKING_DIRECTORIES:
                 for path, _ in files.walk(record.path_of(directory), lambda _: False):
-                    if (text := files.link_text(path) or b"").startswith(roots):
+                    text = files.link_text(path)
+                    if text and text.startswith(roots):
                         targets.add(text)
         return targets
 
-    def _owner_of(self, target: bytes, linking: CachedDirectory) -> CachedDirectory | None:
-        """The innermost copy of the same user on this disk that contains a path of the cache."""
-        user = linking.record.user
-        top, path = self._replicas.tree.directory(user), os.path.normpath(target)
-        for each in with_ancestors(path[len(top) :]) if is_within(path, top) else ():
-            if (cached := self._copies.get(directory_id(user, each))) is not None:
-                return cached
-        return None
+    def _owner_of(self, target: bytes, user: User) -> CachedDirectory | None:
+        """The user's innermost copy on this disk that contains a path of the cache."""
+        top = self._replicas.tree.directory(user)
+        path = os.path.normpath(target)
+        if not is_within(path, top):
+            return None
+        return next(self._copies_around(path[len(top) :], user), None)
+
+    def _copies_around(self, source: bytes, user: User) -> Iterator[CachedDirectory]:
+        """The user's copies of a source and of the directories above it, innermost first."""
+        for root in with_ancestors(source):
+            cached = self._copies.get(directory_id(user, root))
+            if cached is not None:
+                yield cached
 
     def _copy_path(self, cached: CachedDirectory) -> bytes:
         return self._replicas.tree.path(cached.record.user, cached.record.root)
 
-    def _everywhere(
-        self, wanted: Callable[[Protection, CachedDirectory], bool]
-    ) -> Iterator[tuple[Protection, CachedDirectory]]:
-        for disk in self.disks if self in self.disks else [self]:
-            yield from ((disk, each) for each in list(disk._copies.values()) if wanted(disk, each))
+    def _copies_on_all_disks(self) -> Iterator[tuple[Protection, CachedDirectory]]:
+        """Each copy with its disk. A disk that is not among the node's sees only its own."""
+        disks = self.disks if self in self.disks else [self]
+        for disk in disks:
+            for cached in list(disk._copies.values()):
+                yield disk, cached
 
 
-def _disputes(inner: Listing, outer: Listing, top: bytes) -> bool:
-    """Whether a link of ``outer`` below ``top``, the root of ``inner``, is another entry there."""
+def _has_conflicting_link(inner: Listing, outer: Listing, top: bytes) -> bool:
+    """Whether ``outer`` has a symbolic link where ``inner`` has a different entry.
+
+    ``top``: the name in ``outer`` of the root of ``inner``.
+    """
     for index in outer.indexes_below(top):
         for name, link in outer.segment(index).items():
             if link.kind is Kind.SYMLINK and is_below(name, top):

@@ -40,15 +40,16 @@ class Bin:
         self.record = record
         self.left = Size(record.stored_bytes, record.inodes)
         self.files = UserFiles(replicas.root, replicas.tree, record.user)
-        self.removals: Iterator[Size] | None = None
         self.exists = bool(record.created_s)
+        self._removals: Iterator[Size] | None = None  # where the last removal stopped
         self._records = records
         self._refused = False
 
     def open(self) -> bool:
         """Write the record; False if the disk has no room for it. Raises LocalError."""
         if not (self.exists or self._refused):
-            self.record.created_s, self.exists = time.time(), True
+            self.record.created_s = time.time()
+            self.exists = True
             try:
                 self._records.save(self.record)
             except NoSpace:
@@ -59,17 +60,38 @@ class Bin:
         """Move a directory into the open bin; whether that was possible. Raises OSError."""
         return files.move(path, self.record.root + b"/" + secrets.token_hex(8).encode())
 
-    def remove_all(self) -> Iterator[Size]:
-        """Yield what the removal of each entry has freed. Raises OSError."""
-        files, directories = self.files, [self.record.root]
-        for path, is_directory in files.walk(self.record.root, lambda _: True):
+    def remove_entries(self, count: int) -> int:
+        """Remove up to ``count`` entries, and return how many there were. Raises LocalError."""
+        removals = self._removals or self._remove_all()
+        self._removals = None  # after an error, the next call starts a new walk
+
+        removed = 0
+        with disk_errors(f"remove {os.fsdecode(self.record.root)}"), self.files:
+            for freed in islice(removals, count):
+                self.left -= freed
+                removed += 1
+
+        if removed == count:
+            self._removals = removals
+        return removed
+
+    def _remove_all(self) -> Iterator[Size]:
+        """Remove the entries one by one, and yield what each has freed. Raises OSError."""
+        directories = [self.record.root]
+        for path, is_directory in self.files.walk(self.record.root, lambda _: True):
             if is_directory:
                 directories.append(path)
-            elif (status := files.status(path)) is not None:
-                files.unlink(path)
-                yield Size(512 * status.st_blocks if status.st_nlink == 1 else 0, 1)
+                continue
+
+            status = self.files.status(path)
+            if status is not None:
+                self.files.unlink(path)
+                freed_bytes = 512 * status.st_blocks if status.st_nlink == 1 else 0
+                yield Size(freed_bytes, inodes=1)
+
         for path in reversed(directories):
-            yield Size(inodes=int(files.rmdir(path)))
+            is_removed = self.files.rmdir(path)
+            yield Size(inodes=int(is_removed))
 
 
 class Trash:
@@ -85,9 +107,11 @@ class Trash:
         self._removing = threading.Lock()
 
     def new_bin(self, user: User, size: Size) -> Bin:
-        """It counts from ``add`` on."""
+        """Make a bin for a copy of this size. It is not part of the trash until ``add``."""
         record = Record(user, BIN_PREFIX + secrets.token_hex(16).encode(), Scope.EXTRACTION)
-        record.evicted, record.stored_bytes, record.inodes = True, size.size_bytes, size.inodes
+        record.evicted = True
+        record.stored_bytes = size.size_bytes
+        record.inodes = size.inodes
         return Bin(self._replicas, self._records, record)
 
     def restore(self, record: Record) -> None:
@@ -98,11 +122,16 @@ class Trash:
             self._bins.append(filled)
 
     def bins(self, user: str = "") -> list[Bin]:
-        return [each for each in list(self._bins) if user in ("", each.record.user.name)]
+        """The bins, oldest first."""
+        bins = list(self._bins)
+        if not user:
+            return bins
+        return [trash_bin for trash_bin in bins if trash_bin.record.user.name == user]
 
     def amount(self, measure: Measure, user: str = "") -> int:
-        sizes = (each.left for each in self.bins(user))
-        return sum(measure.of(each.size_bytes, copies_for(each.inodes)) for each in sizes)
+        """How much the removal of all bins would free."""
+        sizes = (trash_bin.left for trash_bin in self.bins(user))
+        return sum(measure.of(size.size_bytes, copies_for(size.inodes)) for size in sizes)
 
     def shrink_to(self, amount: int, measure: Measure, user: str = "") -> None:
         while self.amount(measure, user) > amount:
@@ -110,21 +139,18 @@ class Trash:
 
     def empty(self) -> None:
         """Remove the bins that exist now."""
-        for each in self.bins():
-            while each in self._bins:
+        for trash_bin in self.bins():
+            while trash_bin in self._bins:
                 self.remove_some(STEP_ENTRIES)
 
     def remove_some(self, count: int, user: str = "") -> None:
         """Remove up to ``count`` entries of the oldest bin."""
         with self._removing, self._replicas.partials.gate.visit():
-            for oldest in self.bins(user)[:1]:
-                # After an error the next call starts again.
-                removals, oldest.removals = oldest.removals or oldest.remove_all(), None
-                with disk_errors(f"remove {os.fsdecode(oldest.record.root)}"), oldest.files:
-                    for freed in islice(removals, count):
-                        oldest.left, count = oldest.left - freed, count - 1
-                if count:
-                    self._records.remove(oldest.record.directory_id.hex())
-                    self._bins.remove(oldest)
-                else:
-                    oldest.removals = removals
+            bins = self.bins(user)
+            if not bins:
+                return
+
+            oldest = bins[0]
+            if oldest.remove_entries(count) < count:
+                self._records.remove(oldest.record.directory_id.hex())
+                self._bins.remove(oldest)
