@@ -23,22 +23,38 @@ def get_unless_mounted(request: Request, stage: Stage) -> Iterator[Answer]:
     """Answer for the mounted paths, and run a stage for the others."""
     points = set(own_points())
     answers = [_answer(path, points) if points else None for path in request.paths]
-    others = stage(request.part([index for index, each in enumerate(answers) if each is None]))
+
+    unanswered = [index for index, answer in enumerate(answers) if answer is None]
+    stage_answers = stage(request.part(unanswered))
     for answer in answers:
-        yield next(others) if answer is None else answer
+        yield next(stage_answers) if answer is None else answer
 
 
 def _answer(asked: bytes, points: set[bytes]) -> Answer | None:
+    """The answer for a path that is mounted or contains mounts; None for any other.
+
+    ``points``: the mount points, and with a final slash the directories that ``--mount`` named.
+    """
     real = real_path_of(asked)
     parts = real.split(b"/")
-    above = [b"/".join(parts[: depth + 1]) for depth in range(len(parts))]
-    if points.isdisjoint(above):
-        if not (os.path.isdir(real) and any(each.startswith(real + b"/") for each in points)):
-            return None
-        if not any(each + b"/" in points for each in above):
-            reason = "a part of it is mounted: give the whole directory to run --mount"
-            return Answer(asked, real, reason=reason, reason_code=ReasonCode.UNCACHEABLE)
-    elif not os.path.exists(real):
+    at_and_above = [b"/".join(parts[: depth + 1]) for depth in range(len(parts))]
+
+    is_mounted = not points.isdisjoint(at_and_above)
+    if is_mounted:
+        return _hit(asked, real) if os.path.exists(real) else None
+
+    has_mounts = os.path.isdir(real) and any(point.startswith(real + b"/") for point in points)
+    if not has_mounts:
         return None
+
+    is_in_named_directory = any(path + b"/" in points for path in at_and_above)
+    if is_in_named_directory:
+        return _hit(asked, real)
+
+    reason = "a part of it is mounted: give the whole directory to run --mount"
+    return Answer(asked, real, reason=reason, reason_code=ReasonCode.UNCACHEABLE)
+
+
+def _hit(asked: bytes, real: bytes) -> Answer:
     size_bytes = os.path.getsize(real) if os.path.isfile(real) else 0
     return MountedAnswer(asked, requested_path(asked), cached=True, hit=True, size_bytes=size_bytes)

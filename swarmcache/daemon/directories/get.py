@@ -10,6 +10,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.core.directories.request import Goal, Phase, ScanHangs, TimedOut
 from swarmcache.core.directories.revision import OverQuota, Ration
 from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOTE
+from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -20,7 +21,7 @@ from swarmcache.protocol.directories import Done, Fallback, Open, Tick
 
 
 class DirectoryGet:
-    """The work between ``Open`` and ``Done``."""
+    """Serves one request for a directory, from its ``Open`` to its ``Done``."""
 
     def __init__(
         self,
@@ -36,7 +37,9 @@ class DirectoryGet:
         self._wait_s = math.inf if request.wait_s is None else request.wait_s
         self._file_server = directory.file_server
         self._prefix = os.path.join(directory.source.root, b"")
-        self._cause = ""  # of a timeout, as of the last tick: the timeout itself ends the downloads
+        # Noted at each tick, because the timeout itself ends the downloads that would show it.
+        self._timeout_cause = ""
+
         subject = Subject(
             replace(directory.source, selection=request.selection),
             connection.user,
@@ -46,16 +49,19 @@ class DirectoryGet:
             stable_inodes=directory.stable_inodes,
             credentials=connection.credentials,
         )
+
         received_s = now_s()
+        max_stale_s = request.max_stale_s or 0.0
         goal = Goal(
             called_s=received_s - request.elapsed_s,
-            stale_s=math.inf if directory.immutable else request.max_stale_s or 0.0,
+            stale_s=math.inf if directory.immutable else max_stale_s,
             build_until_s=received_s + self._wait_s,
             until_s=received_s + self._wait_s + LATE_S,
             copy=request.copy,
             selection=bool(request.selection),
             ration=ration,
         )
+
         self._driver = RequestDriver(shared, subject, goal, channel)
         channel.threads = THREADS_LOCAL if directory.local else THREADS_REMOTE
         channel.progress = self._progress
@@ -65,7 +71,7 @@ class DirectoryGet:
         try:
             listing = await self._driver.run()
         except TimedOut:
-            raise late(self._wait_s, self._cause) from None
+            raise late(self._wait_s, self._timeout_cause) from None
         except ScanHangs:
             raise no_response(self._file_server) from None
         except OverQuota as error:
@@ -74,39 +80,55 @@ class DirectoryGet:
             fallback.scan_s = self._driver.machine.totals.scan_s
             return fallback, b""
 
-        done, copy = self._driver.machine.totals, self._driver.copy
+        done = self._driver.machine.totals
+        copy = self._driver.copy
         if copy is not None:
-            done.path, done.originals = copy.path, copy.originals
-            done.files, done.size_bytes = copy.files, copy.size_bytes
+            done.path = copy.path
+            done.originals = copy.originals
+            done.files = copy.files
+            done.size_bytes = copy.size_bytes
             self._context.count_hits(done.hit, done.size_bytes if done.hit else 0)
         return done, listing
 
     def _progress(self) -> Tick:
-        machine, at_s = self._driver.machine, now_s()
-        tick, fetching = machine.progress, self._context.state.fetching
-        active = [each for each in map(fetching, self._driver.downloading) if each is not None]
+        """The next progress report, with what the request waits for."""
+        machine = self._driver.machine
+        tick = machine.progress
+        at_s = now_s()
+        is_releasing = machine.phase is Phase.RELEASING
+
+        fetches = map(self._context.state.fetching, self._driver.downloading)
+        active = [fetch for fetch in fetches if fetch is not None]
         if active:
-            queued = all(each.waiting_for_slot for each in active)
-            tick.waiting_for = f"a slot of {self._file_server}" if queued else ""
-            if at_s >= self._channel.advanced_s + SLOW_READ_S and any(
-                each.is_delayed_by_file_server(at_s) for each in active
-            ):
-                tick.waiting_for = file_server(self._file_server)
-            tick.waiting_for_slot = queued
-            tick.peers = len(
-                {peer for each in active if each.download for peer in each.download.peers}
-            )
-        elif machine.phase is not Phase.RELEASING:
+            self._describe_downloads(tick, active, at_s)
+        elif not is_releasing:
             tick.waiting_for = "the scan" if machine.waits_for_scan else ""
             tick.waiting_for_slot = False
-        if self._wait_s < math.inf and machine.phase is not Phase.RELEASING:
-            slow = machine.waits_for_scan or self._waits_for_read(at_s)
-            self._cause = file_server(self._file_server) if slow else tick.waiting_for
+
+        if self._wait_s < math.inf and not is_releasing:
+            if machine.waits_for_scan or self._waits_for_read(at_s):
+                self._timeout_cause = file_server(self._file_server)
+            else:
+                self._timeout_cause = tick.waiting_for
         return tick
+
+    def _describe_downloads(self, tick: Tick, active: list[Fetching], at_s: float) -> None:
+        """Enter into a report how many peers the downloads have, and what they wait for."""
+        downloads = [fetch.download for fetch in active if fetch.download]
+        tick.peers = len({peer for download in downloads for peer in download.peers})
+        tick.waiting_for_slot = all(fetch.waiting_for_slot for fetch in active)
+
+        is_stalled = at_s >= self._channel.advanced_s + SLOW_READ_S
+        if is_stalled and any(fetch.is_delayed_by_file_server(at_s) for fetch in active):
+            tick.waiting_for = file_server(self._file_server)
+        elif tick.waiting_for_slot:
+            tick.waiting_for = f"a slot of {self._file_server}"
+        else:
+            tick.waiting_for = ""
 
     def _waits_for_read(self, at_s: float) -> bool:
         """Whether a pack or a large file of the directory waits for the file server."""
         return any(
-            each.version.path.startswith(self._prefix) and each.waits_for_file_server(at_s)
-            for each in self._context.state.downloads()
+            fetch.version.path.startswith(self._prefix) and fetch.waits_for_file_server(at_s)
+            for fetch in self._context.state.downloads()
         )
