@@ -58,8 +58,11 @@ class Pinned(msgspec.Struct, frozen=True):
 
 
 class _Layout(msgspec.Struct):
-    """A node's Hub cache, by relative path. ``selected``: for each link to the job's files, what
-    follows the path that ``get`` has printed."""
+    """A node's Hub cache, by relative path.
+
+    ``selected``: the links to the job's files. Each target is appended to the path of the copy.
+    ``links``: the links into the user's caches. ``contents``: the small files that are copied.
+    """
 
     selected: dict[bytes, bytes] = {}
     links: dict[bytes, bytes] = {}
@@ -80,6 +83,7 @@ def pin(name: bytes, environ: Mapping[str, str], on_download: OnDownload | None 
         (result,) = resolver.resolve()
         if isinstance(result, SourceUnreadable):
             raise result
+
         layout = zlib.compress(msgspec.msgpack.encode(_layout(result, variables)))
         path = os.fsencode(result.path)
         warning = result.warning and f"{os.fsdecode(name)!r}: {result.warning}"
@@ -98,30 +102,20 @@ def make_hub_cache(directory: bytes, copies: Sequence[tuple[Pinned, bytes]]) -> 
 
     ``copies``: every pin of the job, each with the path that ``get`` has printed for it here.
     """
-    layouts = [msgspec.msgpack.decode(zlib.decompress(p.layout), type=_Layout) for p, _ in copies]
-    links = {name: target for each in layouts for name, target in each.links.items()}
-    contents = {name: content for each in layouts for name, content in each.contents.items()}
-    for layout, (pinned, path) in zip(layouts, copies, strict=True):
-        links |= {name: path + below for name, below in layout.selected.items()}
-        name = parse(pinned.asked)
-        for variable in layout.libraries:
-            link = f"{_LIBRARY_CACHES}/{variable}/{name.folder}"
-            links[os.fsencode(link)] = os.fsencode(f"../../{name.folder}")
-        if not is_commit(name.revision):
-            contents[os.fsencode(f"{name.folder}/refs/{name.revision}")] = pinned.commit.encode()
-    parents: set[bytes] = set()
-    for path in [*links, *contents]:
-        while (path := os.path.dirname(path)) and path not in parents:
-            parents.add(path)
+    links, contents = _merge_layouts(copies)
+    parents = _parents_of([*links, *contents])
+
     os.makedirs(directory, exist_ok=True)
-    for path in [os.path.join(directory, each) for each in sorted(parents)]:
+    for parent in sorted(parents):
+        path = os.path.join(directory, parent)
         if os.path.islink(path):  # nothing may be written through it, into the user's cache
             os.unlink(path)
         os.makedirs(path, exist_ok=True)
-    for path in links.keys() - parents:  # one pin links to a repository that another lays out
-        _link(os.path.join(directory, path), links[path])
-    for path, content in contents.items():
-        files.write(os.fsdecode(os.path.join(directory, path)), content)
+
+    for name in links.keys() - parents:  # one pin links to a repository that another lays out
+        _link(os.path.join(directory, name), links[name])
+    for name, content in contents.items():
+        files.write(os.fsdecode(os.path.join(directory, name)), content)
 
 
 def job_variables(
@@ -138,59 +132,125 @@ def job_variables(
     Unless the job loads ``by_name``, Hugging Face's variables stay the user's.
     """
     variables = Variables(environ)
-    names = [parse(each.asked) for each in pins]
-    libraries = [each for each in LIBRARY_VARIABLES if variables.first(each)]
-    wanted: dict[str, str] = {}
-    if by_name and pins and directory is not None:
-        top = os.fsdecode(directory)
-        wanted = {each: top for each in CACHE_VARIABLES if variables.first(each)}
-        wanted[CACHE_VARIABLES[0]] = top
-        wanted |= {each: f"{top}/{_LIBRARY_CACHES}/{each}" for each in libraries}
-    # Offline, ``load_dataset`` does not look into the Hub cache. So only a model is a reason.
-    findable = any(name.kind == "model" for name in names) and (bool(wanted) or not libraries)
-    if by_name and findable and not variables.first(*OFFLINE_VARIABLES):
-        wanted[OFFLINE_VARIABLES[0]] = "1"
     if not pins and variables.commits:  # a ``run`` inside another one
         return {}
-    # A variable cannot be removed here, so it gets a value that means the same.
-    defaults = {CACHE_VARIABLES[0]: variables.cache, OFFLINE_VARIABLES[0]: ""}
-    undone = {
-        each: variables.environ.get(each, defaults.get(each, ""))
-        for each in environ
-        if environ[each] != variables.environ.get(each)
-    }
+
+    restored = _restored_variables(environ, variables)
     if not pins:
-        return undone
-    commits = {name.key: each.commit for name, each in zip(names, pins, strict=True)}
-    changed = {each: (value, variables.environ.get(each)) for each, value in wanted.items()}
+        return restored
+
+    names = [parse(pinned.asked) for pinned in pins]
+    has_model = any(name.kind == "model" for name in names)
+    wanted = _loading_variables(variables, directory, has_model=has_model) if by_name else {}
+
+    commits = {name.key: pinned.commit for name, pinned in zip(names, pins, strict=True)}
+    changed = {key: (value, variables.environ.get(key)) for key, value in wanted.items()}
     run = Run(variables.job, variables.commits | commits, changed)
     # Escaped to ASCII, since a path may be no UTF-8.
-    return undone | wanted | {RUN_VARIABLE: json.dumps(msgspec.to_builtins(run))}
+    return restored | wanted | {RUN_VARIABLE: json.dumps(msgspec.to_builtins(run))}
+
+
+def _restored_variables(environ: Mapping[str, str], variables: Variables) -> dict[str, str]:
+    """The user's own values of the variables that an earlier ``run`` has changed."""
+    # A variable cannot be removed here, so it gets a value that means the same.
+    defaults = {CACHE_VARIABLES[0]: variables.cache, OFFLINE_VARIABLES[0]: ""}
+    return {
+        variable: variables.environ.get(variable, defaults.get(variable, ""))
+        for variable, value in environ.items()
+        if value != variables.environ.get(variable)
+    }
+
+
+def _loading_variables(
+    variables: Variables, directory: bytes | None, *, has_model: bool
+) -> dict[str, str]:
+    """The variables that make libraries find the job's repositories by name."""
+    libraries = _library_variables_in(variables)
+    wanted: dict[str, str] = {}
+    if directory is not None:
+        top = os.fsdecode(directory)
+        wanted = {variable: top for variable in CACHE_VARIABLES if variables.first(variable)}
+        wanted[CACHE_VARIABLES[0]] = top
+        for variable in libraries:
+            wanted[variable] = f"{top}/{_LIBRARY_CACHES}/{variable}"
+
+    # Offline, ``load_dataset`` does not look into the Hub cache. So only a model is a reason.
+    is_in_every_cache = directory is not None or not libraries
+    if has_model and is_in_every_cache and not variables.first(*OFFLINE_VARIABLES):
+        wanted[OFFLINE_VARIABLES[0]] = "1"
+    return wanted
+
+
+def _library_variables_in(variables: Variables) -> list[str]:
+    return [variable for variable in LIBRARY_VARIABLES if variables.first(variable)]
 
 
 def _layout(resolved: Resolved, variables: Variables) -> _Layout:
-    folder, commit = resolved.name.folder, resolved.commit
+    """List the user's caches, and plan a node's Hub cache for one name."""
+    folder = resolved.name.folder
     repository = Repository(variables.cache, folder)
-    snapshot = f"{folder}/snapshots/{commit}"
+    snapshot = f"{folder}/snapshots/{resolved.commit}"
+
     # With HF_HUB_OFFLINE=0 a script may add to a snapshot, which links to its blob by "../..".
     shared = [*files.names_in(repository.cache), f"{folder}/blobs"]
     for part in ("snapshots", "trees", ".no_exist"):
-        shared += [
-            f"{folder}/{part}/{each}" for each in files.names_in(f"{repository.path}/{part}")
-        ]
-    shared += [f"{snapshot}/{file}" for file in repository.present(commit)]
+        names = files.names_in(f"{repository.path}/{part}")
+        shared += [f"{folder}/{part}/{name}" for name in names]
+    shared += [f"{snapshot}/{file}" for file in repository.present(resolved.commit)]
+
     # Every load reads these, so they are copied.
-    copied = [f"{folder}/refs/{each}" for each in files.names_below(f"{repository.path}/refs")]
-    copied += [tree] if (tree := f"{folder}/trees/{commit}.json") in shared else []
-    links = {each: f"{repository.cache}/{each}" for each in set(shared).difference(copied)}
+    copied = [f"{folder}/refs/{ref}" for ref in files.names_below(f"{repository.path}/refs")]
+    tree = f"{folder}/trees/{resolved.commit}.json"
+    if tree in shared:
+        copied.append(tree)
+
+    links = {name: f"{repository.cache}/{name}" for name in set(shared).difference(copied)}
     for variable in LIBRARY_VARIABLES:
-        if cache := variables.directory(variable):
-            top = f"{_LIBRARY_CACHES}/{variable}"
-            links |= {f"{top}/{each}": f"{cache}/{each}" for each in files.names_in(cache)}
+        library_cache = variables.directory(variable)
+        if library_cache:
+            for name in files.names_in(library_cache):
+                links[f"{_LIBRARY_CACHES}/{variable}/{name}"] = f"{library_cache}/{name}"
+
     selected = {f"{snapshot}/{file}": resolved.place_of(file, "") for file in resolved.sizes}
-    contents = {os.fsencode(each): files.read(f"{repository.cache}/{each}") for each in copied}
-    libraries = [each for each in LIBRARY_VARIABLES if variables.first(each)]
-    return _Layout(_encoded(selected), _encoded(links), contents, libraries)
+    contents = {os.fsencode(name): files.read(f"{repository.cache}/{name}") for name in copied}
+    return _Layout(_encoded(selected), _encoded(links), contents, _library_variables_in(variables))
+
+
+def _merge_layouts(
+    copies: Sequence[tuple[Pinned, bytes]],
+) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
+    """The link targets and the file contents of a node's Hub cache, by relative path."""
+    layouts = [
+        msgspec.msgpack.decode(zlib.decompress(pinned.layout), type=_Layout) for pinned, _ in copies
+    ]
+    links: dict[bytes, bytes] = {}
+    contents: dict[bytes, bytes] = {}
+    for layout in layouts:
+        links |= layout.links
+        contents |= layout.contents
+
+    # What the job has pinned overrides what any layout has from the user's cache.
+    for layout, (pinned, copy_path) in zip(layouts, copies, strict=True):
+        links |= {link: copy_path + below for link, below in layout.selected.items()}
+
+        name = parse(pinned.asked)
+        for variable in layout.libraries:
+            library_link = f"{_LIBRARY_CACHES}/{variable}/{name.folder}"
+            links[os.fsencode(library_link)] = os.fsencode(f"../../{name.folder}")
+        if not is_commit(name.revision):
+            contents[os.fsencode(f"{name.folder}/refs/{name.revision}")] = pinned.commit.encode()
+    return links, contents
+
+
+def _parents_of(names: list[bytes]) -> set[bytes]:
+    """All directories above these relative paths."""
+    parents: set[bytes] = set()
+    for name in names:
+        parent = os.path.dirname(name)
+        while parent and parent not in parents:
+            parents.add(parent)
+            parent = os.path.dirname(parent)
+    return parents
 
 
 def _encoded(paths: dict[str, str]) -> dict[bytes, bytes]:
@@ -198,6 +258,7 @@ def _encoded(paths: dict[str, str]) -> dict[bytes, bytes]:
 
 
 def _link(path: bytes, target: bytes) -> None:
+    """Create a symbolic link, or change its target atomically."""
     try:
         os.symlink(target, path)
     except FileExistsError:
