@@ -40,9 +40,10 @@ _HELD_FD_MIN = 1024  # leaves the descriptors that ``select`` can watch
 
 
 class Node:
-    """The processes and directories of a job on one node. Without a server it has the rest.
+    """The processes and directories of a job on one node.
 
-    ``has_daemon``: the permanent one, another job's, or the server until it exits.
+    ``server``: the job's own daemon, if it has started one.
+    ``has_daemon``: whether any daemon serves the job: the permanent one, another job's, or its own.
     """
 
     def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:

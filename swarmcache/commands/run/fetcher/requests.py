@@ -98,7 +98,8 @@ class Requests:
         progress = self.progress.add_request()
         while True:
             with Client() as client, self.progress.attempt(progress) as on_progress:
-                sent_s, began_s = time.time(), time.monotonic()
+                sent_s = time.time()
+                began_s = time.monotonic()
                 request = Request(client.connections, query.paths, on_progress=on_progress)
                 try:
                     answers = list(self._send(client, request, query))
@@ -158,7 +159,10 @@ class Requests:
         repeated = [answer for answer in answers if answer.hit and answer.asked in self._cached]
         if repeated:
             send(messages.Repeated(sum(answer.size_bytes for answer in repeated)))
-        self._cached.update((each.asked, each.size_bytes) for each in answers if each.cached)
+
+        for answer in answers:
+            if answer.cached:
+                self._cached[answer.asked] = answer.size_bytes
 
 
 def _get_environment(request: Request, stale_s: float | None) -> Answer:

@@ -66,6 +66,7 @@ class Table:
         return sorted(further.difference(self.roots))
 
     def _enter(self, tree: Tree) -> list[bytes]:
+        """Enter the mounts of a tree, and return the directories that need their own copy."""
         wholes: list[Directory] = []
         further: list[bytes] = []
         for directory in tree.top.visible():
