@@ -14,6 +14,7 @@ import os
 from contextlib import ExitStack, suppress
 from itertools import islice
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
 from swarmcache.client.calls.threads import GRACE_S
@@ -210,8 +211,9 @@ def _precheck(connections: Connections, bundle: Bundle) -> tuple[str, str]:
 
     Return the obstacle and its reason code, or empty strings.
     """
-    from swarmcache.client.locate import files_of, room_for
-    from swarmcache.protocol.local import LOCATIONS_FILES_MAX
+    with IMPORTING:
+        from swarmcache.client.locate import files_of, room_for
+        from swarmcache.protocol.local import LOCATIONS_FILES_MAX
 
     errors: list[str] = []
 
@@ -239,7 +241,8 @@ def _precheck(connections: Connections, bundle: Bundle) -> tuple[str, str]:
         needed_bytes += room.needed_bytes
         room_bytes = room.room_bytes
     if needed_bytes > room_bytes:
-        from swarmcache.base.units import rounded_size
+        with IMPORTING:
+            from swarmcache.base.units import rounded_size
 
         obstacle = (
             f"its files need {rounded_size(needed_bytes)}, but at most {rounded_size(room_bytes)}"
@@ -279,8 +282,9 @@ def _remove_links(answers: Iterable[Answer]) -> None:
 
 def _remove_copies(connections: Connections, copies: list[bytes]) -> None:
     """Remove these copies of the user from the cache."""
-    from swarmcache.client.connection.cache_client import ask
-    from swarmcache.protocol.local import Rm
+    with IMPORTING:
+        from swarmcache.client.connection.cache_client import ask
+        from swarmcache.protocol.local import Rm
 
     with suppress(SwarmcacheError):  # best effort: the daemon may have exited
         for _ in ask(connections, Rm(copies, spare_held=True)) if copies else ():

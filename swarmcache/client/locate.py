@@ -19,6 +19,7 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import default_cache_dir
 from swarmcache.base.path_expansion import user_name
 from swarmcache.client.bundles import NoBundle, read_if_bundle
@@ -190,7 +191,8 @@ def path_by_settings(real_path: bytes, config_file: Path | None = None) -> bytes
     first. A directory of another user is never chosen: the default is below /var/tmp, where any
     user could have created it. Raises ConfigError, DirectoryUnusable.
     """
-    from swarmcache.config import load
+    with IMPORTING:
+        from swarmcache.config import load
 
     uid = os.geteuid()
     user = user_name(uid)

@@ -15,6 +15,7 @@ import os
 import stat
 from contextlib import suppress
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX
 from swarmcache.base.paths import is_below, with_ancestors
 from swarmcache.client.answers import Answer
@@ -342,8 +343,9 @@ def _compare(root: bytes, listing: Listing) -> tuple[list[bytes], list[bytes]]:
 def _take_out(connections: Connections, listing: Listing, root: bytes, former: list[bytes]) -> None:
     """Remove the copies of deleted sources, so that jobs do not read them. Raises NotMirrored,
     OSError."""
-    from swarmcache.client.connection.cache_client import ask
-    from swarmcache.protocol.local import Outcome, Rm
+    with IMPORTING:
+        from swarmcache.client.connection.cache_client import ask
+        from swarmcache.protocol.local import Outcome, Rm
 
     for name in former:
         path = os.path.join(listing.root, name)
