@@ -26,6 +26,12 @@ SIZE_MAX_BYTES = (1 << 63) - 1
 
 # name, mode, size, mtime, checksum, type, link target, magic, prefix of the name
 _FIELDS = struct.Struct("100s8s16x12s12s8sc100s6s82x155s12x")
+_NAME = slice(0, 100)
+_SIZE = slice(124, 136)
+_CHECKSUM = slice(148, 156)
+_TYPE = slice(156, 157)
+_MAGIC = slice(257, 262)
+_GNU_REAL_SIZE = slice(483, 495)  # of a sparse file
 _POSIX_MAGIC = b"ustar\0"  # GNU's differs, and has times and a sparse map in place of the prefix
 _KINDS = {
     **dict.fromkeys((b"0", b"\0", b"7", b"S"), Kind.FILE),
@@ -54,49 +60,64 @@ class _Extensions:
 
 
 def is_header(block: bytes) -> bool:
-    """By its checksum, which some old programs computed from signed bytes."""
+    """Whether a block has the checksum of a tar header."""
+    if len(block) != HEADER_BYTES:
+        return False
     try:
-        stored = _number(block[148:156])
+        stored = _number(block[_CHECKSUM])
     except ValueError:
         return False
-    total = sum(block) - sum(block[148:156]) + 8 * ord(" ")
-    return len(block) == HEADER_BYTES and (
-        stored == total or stored == total - 256 * sum(byte > 127 for byte in block)
-    )
+
+    total = sum(block) - sum(block[_CHECKSUM]) + 8 * ord(" ")
+    if stored == total:
+        return True
+    # Some old programs added up signed bytes.
+    return stored == total - 256 * sum(byte > 127 for byte in block)
 
 
 def tar_members(stream: Stream, *, end_is_known: bool) -> Iterator[Member]:
-    """``end_is_known``: a truncated stream raises by itself, so no end marker is needed.
+    """Yield the members of a tar file. Raises ArchiveRefused and OSError.
 
-    Raises ArchiveRefused and OSError.
+    ``end_is_known``: a truncated stream raises by itself, so no end marker is needed.
     """
-    shared, own = _Extensions(), None
-    while (header := _next_header(stream, end_is_known, in_member=own is not None)) is not None:
-        offset, type_flag = stream.position - HEADER_BYTES, header[156:157]
+    for_all = _Extensions()
+    for_next: _Extensions | None = None
+    while True:
+        header = _next_header(stream, end_is_known, in_member=for_next is not None)
+        if header is None:
+            return
+
+        offset = stream.position - HEADER_BYTES
+        type_flag = header[_TYPE]
         try:
             if type_flag == b"g":
-                _read_extensions(stream, header, shared)
+                _read_extensions(stream, header, for_all)
             elif type_flag in _EXTENDED_TYPES:
-                _read_extensions(stream, header, own := own or _Extensions())
+                for_next = for_next or _Extensions()
+                _read_extensions(stream, header, for_next)
             elif type_flag == b"V":  # a label
-                _skip(stream, _size(header[124:136]), header[:100])
-                own = None
+                _skip(stream, _size(header[_SIZE]), header[_NAME])
+                for_next = None
+            elif for_next is None:
+                yield _member(stream, header, for_all.values, None)
             else:
-                values = shared.values if own is None else shared.values | own.values
-                yield _member(stream, header, values, own.extents if own else None)
-                own = None
+                yield _member(stream, header, for_all.values | for_next.values, for_next.extents)
+                for_next = None
         except ValueError as error:
             raise corrupt(f"the tar header at byte {offset} has an invalid field") from error
-        if len(stream.read(padding := -stream.position % HEADER_BYTES)) < padding:
+
+        padding_bytes = -stream.position % HEADER_BYTES
+        if len(stream.read(padding_bytes)) < padding_bytes:
             raise truncated("its last tar block is incomplete")
 
 
 def _next_header(stream: Stream, end_is_known: bool, *, in_member: bool) -> bytes | None:
-    """None at the end. Reads on after an end marker, since archives may be joined."""
+    """Read a header; None at the end. It reads past end markers, since archives may be joined."""
     start = stream.position
     block = stream.read(HEADER_BYTES)
     if is_header(block):
         return block
+
     if in_member and not any(block):
         raise truncated(f"a member is missing after its extended header, at byte {start}")
     if not block and start:
@@ -106,16 +127,22 @@ def _next_header(stream: Stream, end_is_known: bool, *, in_member: bool) -> byte
             "it has no end marker, so it may be truncated",
             remedy="if it is complete, append 1024 zero bytes to it",
         )
+
+    # Skip whole blocks of zeros.
     stream.put_back(block)
     zeros_bytes = stream.skip_zeros()
     stream.put_back(bytes(zeros_bytes % HEADER_BYTES))
-    offset, block = stream.position, stream.read(HEADER_BYTES)
-    if offset and zeros_bytes and len(block) < HEADER_BYTES and not block.strip(b"\0\r\n"):
+    offset = stream.position
+    block = stream.read(HEADER_BYTES)
+
+    only_padding_left = len(block) < HEADER_BYTES and not block.strip(b"\0\r\n")
+    if offset and zeros_bytes and only_padding_left:
         return None
-    if not start and (offset or block[257:262] != b"ustar"):
+    if not start and (offset or block[_MAGIC] != b"ustar"):
         raise NoArchive("it is neither a tar file (plain, gz, bz2, xz, zst) nor a zip file")
     if offset - start >= 2 * HEADER_BYTES and is_header(block):
         return block
+
     if offset > start:
         raise corrupt(f"data follows the zero block at byte {start} of the tar file")
     if len(block) < HEADER_BYTES:
@@ -126,20 +153,23 @@ def _next_header(stream: Stream, end_is_known: bool, *, in_member: bool) -> byte
 def _member(
     stream: Stream, header: bytes, values: dict[bytes, bytes], extents: array[int] | None
 ) -> Member:
-    """Raises ValueError for an invalid field."""
+    """The member that a header and its extensions describe. Raises ValueError if invalid."""
     name, mode, size, mtime, _, type_flag, target, magic, prefix = _FIELDS.unpack(header)
     name = _text(name)
     if magic == _POSIX_MAGIC and prefix[0]:
         name = _text(prefix) + b"/" + name
     name = values.get(b"GNU.sparse.name") or values.get(b"path") or name
+
     if type_flag == b"M" or b"GNU.volume.filename" in values:
         raise ArchiveRefused("it is a later volume of a multi-volume tar file")
     if type_flag not in _KINDS or (type_flag == b"S" and magic == _POSIX_MAGIC):
         problem = f"its member {shown(name)} has the unsupported tar type {shown(type_flag)}"
         raise ArchiveRefused(problem)
+
     size_bytes = _decimal(values[b"size"]) if values.get(b"size") else _size(size)
     mtime_ns = _time_ns(values[b"mtime"]) if values.get(b"mtime") else _number(mtime) * SECOND_NS
     member = Member(name, _KINDS[type_flag], _number(mode), mtime_ns)
+
     if member.kind is not Kind.FILE:
         member.target = values.get(b"linkpath") or _text(target)
         if type_flag == b"D":  # the listing of an incremental archive
@@ -148,23 +178,43 @@ def _member(
     if name.endswith(b"/") and not size_bytes:  # V7 has no type for directories
         member.kind = Kind.DIRECTORY
         return member
+
     member.size_bytes = size_bytes
-    real_size = values.get(b"GNU.sparse.realsize") or values.get(b"GNU.sparse.size")
+    member.extents = extents
     if type_flag == b"S":
-        member.size_bytes, extents = _size(header[483:495]), _read_gnu_map(stream, header)
-    elif real_size or extents is not None or b"GNU.sparse.major" in values:
-        member.size_bytes = _decimal(real_size or b"")
-        version = values.get(b"GNU.sparse.major", b"0"), values.get(b"GNU.sparse.minor", b"0")
-        if version == (b"1", b"0"):
-            start, extents = stream.position, _read_pax_map(stream)
-            size_bytes -= stream.position - start
-        elif version[0] != b"0":
-            raise ArchiveRefused(f"its member {shown(name)} has an unsupported sparse format")
-        extents = extents or array("q")
-    if extents is not None and not _is_map(extents, size_bytes, member.size_bytes):
+        member.size_bytes = _size(header[_GNU_REAL_SIZE])
+        member.extents = _read_gnu_map(stream, header)
+    else:
+        size_bytes -= _apply_pax_sparse(stream, values, member)
+    if member.extents is not None and not _is_map(member.extents, size_bytes, member.size_bytes):
         raise corrupt(f"the sparse map of {shown(name)} does not match its size")
-    member.content, member.extents = _content(stream, size_bytes, name), extents
+
+    member.content = _content(stream, size_bytes, name)
     return member
+
+
+def _apply_pax_sparse(stream: Stream, values: dict[bytes, bytes], member: Member) -> int:
+    """Give a member its real size and extents, if its pax header says that it is sparse.
+
+    Returns how many bytes of its data the map has taken. Raises ValueError.
+    """
+    real_size = values.get(b"GNU.sparse.realsize") or values.get(b"GNU.sparse.size", b"")
+    is_sparse = real_size or member.extents is not None or b"GNU.sparse.major" in values
+    if not is_sparse:
+        return 0
+    member.size_bytes = _decimal(real_size)
+
+    major = values.get(b"GNU.sparse.major", b"0")
+    minor = values.get(b"GNU.sparse.minor", b"0")
+    if major == b"0":  # the map was in the pax header
+        member.extents = member.extents or array("q")
+        return 0
+    if (major, minor) != (b"1", b"0"):
+        raise ArchiveRefused(f"its member {shown(member.name)} has an unsupported sparse format")
+
+    map_start = stream.position
+    member.extents = _read_pax_map(stream)
+    return stream.position - map_start
 
 
 def _content(stream: Stream, size_bytes: int, name: bytes) -> Iterator[memoryview]:
@@ -187,37 +237,50 @@ def _read_whole(stream: Stream, size_bytes: int) -> bytes:
 
 
 def _read_extensions(stream: Stream, header: bytes, extensions: _Extensions) -> None:
-    size_bytes = _size(header[124:136])
+    """Add a GNU long name, or the records of a pax header, to ``extensions``."""
+    size_bytes = _size(header[_SIZE])
     if size_bytes > EXTENDED_MAX_BYTES:
         problem = f"it has a pax header or a name of more than {rounded_size(EXTENDED_MAX_BYTES)}"
         raise ArchiveRefused(problem)
     data = _read_whole(stream, size_bytes)
-    if key := _LONG_NAMES.get(header[156:157]):
-        extensions.values[key] = _text(data[:VALUE_MAX_BYTES])
-        return
+
+    name_key = _LONG_NAMES.get(header[_TYPE])
+    if name_key:
+        extensions.values[name_key] = _text(data[:VALUE_MAX_BYTES])
+    else:
+        _add_pax_records(data, extensions)
+
+
+def _add_pax_records(data: bytes, extensions: _Extensions) -> None:
+    """Parse lines of the form "LENGTH KEY=VALUE". Raises ValueError."""
     start = 0
     while start < len(data) and data[start]:
         record = _RECORD.match(data, start)
         if record is None:
             raise ValueError("no pax record")
-        key, start = record[2], start + int(record[1])
-        if start <= record.end() or data[start - 1 : start] != b"\n":
+
+        length, key = record.groups()
+        value_start = record.end()
+        end = start + int(length)
+        if end <= value_start or data[end - 1 : end] != b"\n":
             raise ValueError("a pax record has a wrong length")
+
         if key in _KEPT_KEYS:
-            extensions.values[key] = data[record.end() : start - 1][:VALUE_MAX_BYTES]
+            extensions.values[key] = data[value_start : end - 1][:VALUE_MAX_BYTES]
         elif key in _MAP_KEYS:  # the sparse formats 0.0 and 0.1
             extensions.extents = extensions.extents or array("q")
-            items = _LIST_ITEM.finditer(data, record.end(), start - 1)
-            _extend(extensions.extents, (_decimal(each[0]) for each in items))
+            items = _LIST_ITEM.finditer(data, value_start, end - 1)
+            _extend(extensions.extents, (_decimal(item[0]) for item in items))
+        start = end
 
 
 def _read_gnu_map(stream: Stream, header: bytes) -> array[int]:
-    """Four extents are in the header, and 21 in each further block."""
+    """Read GNU's sparse map: four extents in the header, and 21 in each further block."""
     extents = array("q")
     fields, has_more = header[386:482], header[482]
     while True:
         numbers = (fields[start : start + 12] for start in range(0, len(fields), 12))
-        _extend(extents, (_size(each) for each in numbers if each[0]))
+        _extend(extents, (_size(number) for number in numbers if number[0]))
         if not has_more:
             return extents
         block = _read_whole(stream, HEADER_BYTES)
@@ -225,8 +288,9 @@ def _read_gnu_map(stream: Stream, header: bytes) -> array[int]:
 
 
 def _read_pax_map(stream: Stream) -> array[int]:
-    """The sparse format 1.0: lines before the data, with the count and then the extents."""
-    numbers, rest = array("q"), b""
+    """Read a sparse map of format 1.0: lines before the data, with the count and the extents."""
+    numbers = array("q")
+    rest = b""
     while not numbers or len(numbers) <= 2 * numbers[0]:
         *lines, rest = (rest + _read_whole(stream, HEADER_BYTES)).split(b"\n")
         if not lines:
@@ -244,7 +308,9 @@ def _extend(extents: array[int], numbers: Iterable[int]) -> None:
 
 
 def _is_map(extents: array[int], data_bytes: int, size_bytes: int) -> bool:
-    end, numbers = 0, iter(extents)
+    """Whether the extents are in order, add up to the stored data, and fit into the file."""
+    end = 0
+    numbers = iter(extents)
     for offset, length in zip(numbers, numbers, strict=False):
         if offset < end:
             return False
