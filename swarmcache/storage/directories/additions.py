@@ -15,7 +15,7 @@ import stat
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
@@ -50,12 +50,13 @@ class _Counted:
 
 
 class Additions:
-    """For one cache directory. Thread-safe."""
+    """Keeps the charges for added files current, in one cache directory. Thread-safe."""
 
     def __init__(self, disk: Registry) -> None:
         self._disk = disk
         self._lock = threading.Lock()
-        self._tokens, self._filled_s = float(TOKENS_MAX), time.monotonic()
+        self._tokens = float(TOKENS_MAX)
+        self._filled_s = time.monotonic()
         self._counted: WeakKeyDictionary[CachedDirectory, _Counted] = WeakKeyDictionary()
         self._walk: _Walk | None = None
 
@@ -70,9 +71,11 @@ class Additions:
             now_s = time.monotonic()
             self._tokens = min(TOKENS_MAX, self._tokens + (now_s - self._filled_s) * TOKENS_PER_S)
             self._filled_s = now_s
-            due = deque(each for each in self._in_order() if even_quiet or self._is_due(each))
+
+            due = deque(cached for cached in self._in_order() if even_quiet or self._is_due(cached))
             while self._tokens > 0 and (self._walk or due):
-                walk, self._walk = self._walk or _Walk(self._disk, due.popleft()), None
+                walk = self._walk or _Walk(self._disk, due.popleft())
+                self._walk = None
                 self._advance(walk)
         except DiskFailed:
             raise
@@ -83,8 +86,8 @@ class Additions:
 
     def _in_order(self) -> list[CachedDirectory]:
         current = self._walk.cached if self._walk else None
-        others = (each for each in self._disk.all() if each is not current)
-        return sorted(others, key=lambda each: self._counted.get(each, _Counted()).at_s)
+        others = (cached for cached in self._disk.all() if cached is not current)
+        return sorted(others, key=lambda cached: self._counted.get(cached, _Counted()).at_s)
 
     def _is_due(self, cached: CachedDirectory) -> bool:
         counted = self._counted.get(cached, _Counted())
@@ -92,20 +95,27 @@ class Additions:
         return abs(time.time() - counted.at_s) >= min(PAUSE_MAX_S, quiet_s * QUIET_SHARE)
 
     def _advance(self, walk: _Walk) -> None:
-        disk, cached, record = self._disk, walk.cached, walk.record
+        """Continue a walk until the tokens run out, or record its result if it ends."""
+        disk = self._disk
+        cached = walk.cached
+        record = walk.record
         if not walk.is_current():
             return
+
         last = self._counted.get(cached, _Counted())
         self._counted[cached] = _Counted(time.time(), last.changed_s)
+
         with disk.gate.visit(), disk_errors(f"measure {os.fsdecode(record.root)}"), walk.files:
             for tokens in walk.steps:
                 self._tokens -= tokens
                 if self._tokens <= 0:
                     self._walk = walk
                     return
+
         with disk.lock:
             if walk.is_current() and walk.added != Size(record.added_bytes, record.added_inodes):
-                record.added_bytes, record.added_inodes = walk.added.size_bytes, walk.added.inodes
+                record.added_bytes = walk.added.size_bytes
+                record.added_inodes = walk.added.inodes
                 cached.saved = False
                 self._counted[cached] = _Counted(time.time(), time.time())
 
@@ -114,63 +124,87 @@ class _Walk:
     """One pass over a copy. ``steps`` yields the tokens of each step, and raises OSError."""
 
     def __init__(self, disk: Registry, cached: CachedDirectory) -> None:
-        self.cached, self.record = cached, cached.record
+        self.cached = cached
+        self.record = cached.record
         self.files = disk.files(self.record.user, chmod=False)
         self.added = NOTHING
         self.steps = self._steps()
         self._disk = disk
 
     def is_current(self) -> bool:
-        cached, record = self.cached, self.record
-        present = self._disk.get(record.directory_id) is cached
-        return present and cached.record is record and not cached.busy
+        """Whether the copy is still as it was when the walk began."""
+        is_present = self._disk.get(self.record.directory_id) is self.cached
+        return is_present and self.cached.record is self.record and not self.cached.busy
 
     def _steps(self) -> Iterator[int]:
-        record, listing = self.record, self.cached.listing
+        record = self.record
+        listing = self.cached.listing
         # What lies beside the files of a list is not removed with it, so it is the user's own.
         census = None if record.scope is Scope.SELECTION else Census(record, self.files)
+
         for index in range(len(listing.firsts)):
             entries = listing.segment(index).values()
             if census is not None:
                 census.count(entries)
-            writable = [e for e in entries if e.kind is Kind.FILE and record.is_writable(e.name)]
-            for entry in writable:
-                self._add_growth(entry)
-            directories = sum(entry.kind is Kind.DIRECTORY for entry in entries)
-            yield len(entries) + STATUS_TOKENS * (directories + len(writable))
-        for top in census.unlisted() if census and not listing.lost else ():
-            is_directory = self._add(top)
-            yield STATUS_TOKENS
-            for path, _ in self.files.walk(top, self._is_own) if is_directory else ():
-                self._add(path)
-                yield STATUS_TOKENS
+            yield self._add_segment(entries)
+
+        if census is not None and not listing.lost:
+            for top in census.unlisted():
+                yield from self._add_tree(top)
+
         if record.scope is Scope.EXTRACTION:  # it lists nothing, and has counted its top too
             self.added -= Size(record.stored_bytes, record.inodes - 1)
         yield STATUS_TOKENS
 
+    def _add_segment(self, entries: Collection[Entry]) -> int:
+        """Count the growth of a segment's writable files, and return the segment's tokens."""
+        tokens = len(entries)
+        for entry in entries:
+            if entry.kind is Kind.DIRECTORY:
+                tokens += STATUS_TOKENS
+            elif entry.kind is Kind.FILE and self.record.is_writable(entry.name):
+                self._add_growth(entry)
+                tokens += STATUS_TOKENS
+        return tokens
+
+    def _add_tree(self, top: bytes) -> Iterator[int]:
+        """Count all at and below an unlisted path, and yield the tokens for each entry."""
+        is_directory = self._add(top)
+        yield STATUS_TOKENS
+
+        if is_directory:
+            for path, _ in self.files.walk(top, self._is_own):
+                self._add(path)
+                yield STATUS_TOKENS
+
     def _add_growth(self, entry: Entry) -> None:
+        """Count how much a writable file has grown, unless an inner copy counts that."""
         path = self.record.path_of(entry.name)
         for other in self._disk.covering(self.record.user, path):
             if other is self.cached:
                 break
             if other.owns(path) and other.record.is_writable(other.record.name_of(path) or b""):
                 return
-        if (status := self.files.status(path)) is not None and is_writable(status):
+
+        status = self.files.status(path)
+        if status is not None and is_writable(status):
             listed = entry_bytes(entry, self.record, self._disk.charges.block_bytes, replica=False)
             self.added += Size(512 * status.st_blocks) - Size(listed)
 
     def _is_own(self, path: bytes) -> bool:
-        """Whether no directory within this one contains a path."""
-        return self._disk.directories_around(self.record.user, path)[:1] in ([], [self.cached])
+        """Whether a path is outside all cached directories that lie within this one."""
+        innermost_first = self._disk.directories_around(self.record.user, path)
+        return not innermost_first or innermost_first[0] is self.cached
 
     def _add(self, path: bytes) -> bool:
         """Count an unlisted path, unless something else does; whether to look into it."""
         status = self.files.status(path) if self._is_own(path) else None
         if status is None:
             return False
+
         is_directory = stat.S_ISDIR(status.st_mode)
         others = self._disk.covering(self.record.user, path)
-        listed = any(each is not self.cached and each.owns(path) for each in others)
+        listed = any(other is not self.cached and other.owns(path) for other in others)
         if not (listed or self._disk.remover.replica_at(path, status)):
             names = 1 if is_directory else status.st_nlink or 1
             self.added += Size(512 * status.st_blocks // names, 1)

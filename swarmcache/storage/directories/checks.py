@@ -11,7 +11,7 @@ from functools import cache
 
 from blake3 import blake3
 
-from swarmcache.base.paths import is_within
+from swarmcache.base.paths import is_within, parent_of
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.storage.directories.records.owners import ScanView
 from swarmcache.storage.directories.records.record import LargeFile, Listing, Record
@@ -37,7 +37,7 @@ Examined = tuple[Entry, os.stat_result | None]  # with the status of its path
 
 
 class CopyCheck:
-    """For one thread. Methods raise OSError and LocalError."""
+    """Checks one copy. For one thread. Methods raise OSError and LocalError."""
 
     def __init__(self, disk: Registry, record: Record, listing: Listing, files: UserFiles) -> None:
         self._disk = disk
@@ -56,9 +56,13 @@ class CopyCheck:
             return entry.target
         if entry.kind is Kind.ORIGINAL:
             return entry.real_path(self._record.root)
+
         name = entry.target if entry.kind is Kind.HARD_LINK else entry.name
         large = self._record.large_files.get(name)
-        if large is None or large.copy == (place := self._copy + b"/" + entry.name):
+        if large is None:
+            return None
+        place = self._copy + b"/" + entry.name
+        if large.copy == place:
             return None
         return os.path.relpath(large.copy, os.path.dirname(place))
 
@@ -68,13 +72,19 @@ class CopyCheck:
         The replicas of large files are checked by ``missing_large_files``. A small file that an
         earlier job has kept gets the mode for this one.
         """
-        record, files = self._record, self._files
+        record = self._record
+        files = self._files
         if status is None or entry.kind is Kind.DIRECTORY:
             return is_directory(status)
+
         path = record.path_of(entry.name)
-        if (text := self.link_text(entry)) is not None:
-            timed = entry.kind in TIMED_LINKS and entry.mtime_ns
-            return files.link_text(path) == text and not (timed and not has_mtime(status, entry))
+        text = self.link_text(entry)
+        if text is not None:
+            if files.link_text(path) != text:
+                return False
+            needs_mtime = entry.kind in TIMED_LINKS and entry.mtime_ns
+            return not needs_mtime or has_mtime(status, entry)
+
         if entry.kind is Kind.HARD_LINK:
             target = files.status(record.path_of(entry.target))
             return target is not None and target.st_ino == status.st_ino
@@ -84,6 +94,7 @@ class CopyCheck:
             return is_writable(status)
         if not files.is_copy(status, entry) or self._disk.remover.replica_at(path, status):
             return False
+
         files.correct_mode(path, status, entry)
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
         if status.st_ctime_ns <= written_ns or self._is_only_relinked(index, status, written_ns):
@@ -102,13 +113,15 @@ class CopyCheck:
         return cached is not None and cached.overwritten_ns < written_ns
 
     def sift(self, index: int, entries: Collection[Entry]) -> tuple[list[Entry], list[Examined]]:
-        """Examine entries: the small files that are as a segment's pack left them, and the rest.
+        """Split entries into the small files that are as their pack left them, and the rest.
 
         The rest may be intact too. This is the part of ``is_intact`` that nearly all entries take.
         """
-        record, uid = self._record, os.geteuid()
+        record = self._record
+        uid = os.geteuid()
         written_ns = record.written_ns.get(index, self._disk.owners.started_ns)
         mode_of = cache(self._files.modes.of)
+
         untouched: list[Entry] = []
         rest: list[Examined] = []
         for entry, status in zip(entries, self._files.statuses(record.root, entries), strict=True):
@@ -130,7 +143,7 @@ class CopyCheck:
         return untouched, rest
 
     def _is_unchanged(self, index: int) -> bool:
-        """Read a segment in which a file has a new ctime. No program can set that back."""
+        """Whether a segment still has its checksum, although a file in it has a new ctime."""
         now_ns = time.time_ns()
         if not self.has_checksum(index):
             return False
@@ -151,25 +164,29 @@ class CopyCheck:
         """
         record = self._record
         stamps = self.stamps(exact)
-        if record.stamps.keys() - stamps.keys():
+        if record.stamps.keys() - stamps.keys():  # a directory is missing
             return False
         changed = {
             name
             for name, stamp in stamps.items()
             if stamp == _UNKNOWN or stamp != record.stamps[name]
         }
-        everything = exact is not None or record.user.uid in (0, os.geteuid())
+
+        examines_all = exact is not None or record.user.uid in (0, os.geteuid())
         indexes: Iterable[int] = range(len(record.firsts))
-        if not everything:
+        if not examines_all:
             indexes = sorted({i for name in changed for i in self._listing.indexes_below(name)})
+
         for index in indexes:
             entries: Collection[Entry] = self._listing.segment(index).values()
-            if not everything:
-                entries = [each for each in entries if each.name.rpartition(b"/")[0] in changed]
+            if not examines_all:
+                entries = [entry for entry in entries if parent_of(entry.name) in changed]
             if census is not None:
                 census.count(entries)
-            if not all(self.is_intact(index, *each) for each in self.sift(index, entries)[1]):
+            _, doubtful = self.sift(index, entries)
+            if not all(self.is_intact(index, entry, status) for entry, status in doubtful):
                 return False
+
         if self._listing.lost:
             return False
         record.stamps.update(stamps)
@@ -187,12 +204,14 @@ class CopyCheck:
             status = self._files.status(path)
             if status is None or not stat.S_ISDIR(status.st_mode):
                 continue
+
             mtime_ns = 0 if exact is None else exact.mtime_ns(path)
             if mtime_ns and not is_stored_time(status.st_mtime_ns, mtime_ns):
                 with suppress(PermissionError):
                     fd = self._files.directory(path)
                     os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
                     status = os.fstat(fd)
+
             recent = abs(status.st_mtime_ns - time.time_ns()) < TIME_STEP_NS
             stamp = hash((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
             stamps[name] = _UNKNOWN if recent else stamp
@@ -204,6 +223,7 @@ class CopyCheck:
         expected = record.checksums.get(index)
         if not expected:  # it is not written, or none of its files comes from the pack
             return expected is not None
+
         hasher = blake3()
         for entry in filter(record.is_plain, self._listing.segment(index).values()):
             hasher.update(self._files.read_entry(record.root, entry, entry.size_bytes + 1) or b"")
@@ -217,15 +237,15 @@ def missing_large_files(
     missing = set(large_files)
     for disk in disks:
         replicas = disk.replicas
-        here = [each for each in large_files if is_within(each.copy, replicas.root.path)]
-        for start in range(0, len(here), QUERIED_MAX):
-            some = here[start : start + QUERIED_MAX]
+        on_disk = [large for large in large_files if is_within(large.copy, replicas.root.path)]
+        for start in range(0, len(on_disk), QUERIED_MAX):
+            batch = on_disk[start : start + QUERIED_MAX]
             with disk.gate.visit():
-                ready = replicas.index.find_ready([each.version_id for each in some], user)
+                ready = replicas.index.find_ready([large.version_id for large in batch], user)
                 missing -= {
-                    each
-                    for each in some
-                    if each.version_id in ready
-                    and replicas.root.leads_to(each.copy, ready[each.version_id])
+                    large
+                    for large in batch
+                    if large.version_id in ready
+                    and replicas.root.leads_to(large.copy, ready[large.version_id])
                 }
     return missing

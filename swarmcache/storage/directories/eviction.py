@@ -1,4 +1,4 @@
-"""Where a cached directory or an extraction is evicted: for space, for its age, or by ``forget``.
+"""Evicts a cached directory or an extraction: for space, for its age, or by ``forget``.
 
 ``protection.py`` says what keeps one. ``victims.py`` chooses among the rest and the replicas, and
 ``Evictor`` takes the large files that an evicted directory no longer holds. The rest of it is
@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.storage.directories.lifetime import trash
 from swarmcache.storage.directories.lifetime.protection import Look
-from swarmcache.storage.directories.records.record import CachedDirectory, Scope, copies_for
+from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope, copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import sees
 from swarmcache.storage.directories.user_files import UserFiles
@@ -46,7 +47,7 @@ class Summary:
 
 
 class DirectoryEviction:
-    """For one cache directory. Thread-safe. Methods that touch the disk raise LocalError."""
+    """Evicts the copies of one cache directory. Thread-safe. Methods may raise LocalError."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -58,13 +59,18 @@ class DirectoryEviction:
         Small files that several have count for the one that would be evicted last.
         """
         now_s = time.time()
-        summaries = []
-        pins, held = self._protection.pins(), self._protection.held()
+        pins = self._protection.pins()
+        held = self._protection.held()
         copies = {cached.record.directory_id: cached for cached in self._registry.all()}
         records = [cached.record for cached in copies.values()]
-        worth = {key: (key in pins, key in held, e.record.used_s) for key, e in copies.items()}
-        ranks = {key: rank for rank, key in enumerate(sorted(worth, key=worth.__getitem__))}
+
+        def worth(key: bytes) -> tuple[bool, bool, float]:
+            return key in pins, key in held, copies[key].record.used_s
+
+        ranks = {key: rank for rank, key in enumerate(sorted(copies, key=worth))}
         sizes = self._registry.charges.of(records, lambda key: ranks.get(key, math.inf))
+
+        summaries = []
         for key, record, size in zip(copies, records, sizes, strict=True):
             record.used_s = min(record.used_s, now_s)  # the clock may have been set back
             summaries.append(
@@ -89,7 +95,7 @@ class DirectoryEviction:
     def without_used(
         self, directory_ids: Collection[bytes], look: Look | None = None
     ) -> list[bytes]:
-        """Those that no process uses. The others count as used now, so searches skip them.
+        """The copies that no process uses. The others count as used now, so searches skip them.
 
         A site copy is in use while a copy with links to its files is.
         """
@@ -98,11 +104,12 @@ class DirectoryEviction:
         in_use = self._protection.in_use([*directory_ids, *borrowers], look=look)
         in_use |= {lender for borrower in in_use for lender in charges.lenders_of(borrower)}
         self._touch(in_use)
-        return [each for each in directory_ids if each not in in_use]
+        return [key for key in directory_ids if key not in in_use]
 
     def _touch(self, directory_ids: Iterable[bytes]) -> None:
         for cached in filter(None, map(self._registry.get, directory_ids)):
-            cached.record.used_s, cached.saved = time.time(), False
+            cached.record.used_s = time.time()
+            cached.saved = False
 
     def evict(
         self,
@@ -132,29 +139,37 @@ class DirectoryEviction:
             self._discard(cached, freed)
         finally:
             self._registry.release(cached)
+
         log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
         return freed
 
     def _discard(self, cached: CachedDirectory, freed: Size) -> None:
-        registry, record = self._registry, cached.record
-        disposable = record.disposable or record.scope is Scope.EXTRACTION
-        names = freed.inodes + registry.charges.on_loan(record).inodes
-        if not disposable or names < trash.INODES_MIN:
+        """Remove the files of a withdrawn copy, by way of the trash if they are many."""
+        registry = self._registry
+        record = cached.record
+        is_disposable = record.disposable or record.scope is Scope.EXTRACTION
+        name_count = freed.inodes + registry.charges.on_loan(record).inodes
+        if not is_disposable or name_count < trash.INODES_MIN:
             registry.remove_withdrawn(cached)
             return
-        new_bin, others = registry.trash.new_bin(record.user, freed), registry.overlapping(cached)
 
-        def discard(files: UserFiles, path: bytes) -> bool:
-            if _is_shared(path, others) or self._has_links(cached, path) or not new_bin.open():
+        new_bin = registry.trash.new_bin(record.user, freed)
+        others = registry.overlapping(cached)
+
+        def move_to_bin(files: UserFiles, path: bytes) -> bool:
+            if _is_shared(path, others) or self._has_links(cached, path):
                 return False
-            with registry.replicas.lock:  # which a request for a single file needs for its link
-                kept = self._has_links(cached, path) or _is_shared(
-                    path, registry.overlapping(cached)
-                )
-                return not kept and new_bin.take(files, path)
+            if not new_bin.open():
+                return False
+
+            # Check again under the lock, which a request for a single file needs for its link.
+            with registry.replicas.lock:
+                if self._has_links(cached, path) or _is_shared(path, registry.overlapping(cached)):
+                    return False
+                return new_bin.take(files, path)
 
         try:
-            registry.remove_withdrawn(cached, discard)
+            registry.remove_withdrawn(cached, move_to_bin)
         finally:
             registry.trash.add(new_bin)
 
@@ -167,24 +182,26 @@ class DirectoryEviction:
     def evict_parts(
         self, cached: CachedDirectory, paths: Sequence[bytes], newest_s: float, *, even_pinned: bool
     ) -> list[bytes] | None:
-        """``remove_parts``, unless a copy that has one of these paths is protected; then None."""
+        """Remove paths from all copies that have them; None if one of those is protected."""
         tops = set(paths)
         sharing = [
             other
             for other in self._registry.overlapping(cached)
             if tops.intersection(with_ancestors(other.record.root)) or any(map(other.owns, paths))
         ]
-        ids = [each.record.directory_id for each in (cached, *sharing)]
+
+        ids = [copy.record.directory_id for copy in (cached, *sharing)]
         if self.without_used(ids) != ids:
             return None
+
         with ExitStack() as stack:
             claimed = []
             for directory_id in ids:
-                each = self._protection.claim(directory_id, newest_s, even_pinned=even_pinned)
-                if each is None:
+                copy = self._protection.claim(directory_id, newest_s, even_pinned=even_pinned)
+                if copy is None:
                     return None
-                stack.callback(self._registry.release, each)
-                claimed.append(each)
+                stack.callback(self._registry.release, copy)
+                claimed.append(copy)
             return self.remove_parts(claimed, paths)
 
     def remove_parts(
@@ -195,30 +212,42 @@ class DirectoryEviction:
         Their large files there stay as replicas that they no longer hold. Returns the version ids
         of the packs that contain removed files.
         """
-        registry, user, tops = self._registry, copies[0].record.user, set(paths)
+        registry = self._registry
+        user = copies[0].record.user
+
         packs: list[bytes] = []
         for cached in copies:
             record = cached.record
-            names = [name for path in paths if (name := record.name_of(path)) is not None]
-            indexes = {i for name in names or [b""] for i in cached.listing.indexes_below(name)}
+            names = [name for name in map(record.name_of, paths) if name is not None]
+            if not names:  # the whole copy lies below a path
+                names = [b""]
+            indexes = {index for name in names for index in cached.listing.indexes_below(name)}
+
             registry.invalidate(cached, indexes)
-            packs += [each for index in sorted(indexes) for each in record.ids_of_pack(index)]
-            released = {
-                large.version_id
-                for name, large in record.large_files.items()
-                if tops.intersection(with_ancestors(record.path_of(name)))
-            }
-            for version_id in record.guests:
-                replica = registry.replicas.index.find(version_id)
-                if replica is not None and tops.intersection(with_ancestors(replica.path)):
-                    released.add(version_id)
+            for index in sorted(indexes):
+                packs += record.ids_of_pack(index)
+
+            released = self._replicas_within(record, set(paths))
             registry.holds.keep_only(cached, cached.kept - released)
+
         with registry.visiting(user, f"remove {os.fsdecode(paths[0])}") as files:
+            is_link = partial(registry.remover.is_link, files)
             for path in paths:
-                registry.remover.erase(
-                    files, user, path, lambda each: registry.remover.is_link(files, each)
-                )
+                registry.remover.erase(files, user, path, is_link)
         return packs
+
+    def _replicas_within(self, record: Record, tops: set[bytes]) -> set[bytes]:
+        """The version ids of a copy's replicas at or below these real paths."""
+        found = {
+            large.version_id
+            for name, large in record.large_files.items()
+            if tops.intersection(with_ancestors(record.path_of(name)))
+        }
+        for version_id in record.guests:
+            replica = self._registry.replicas.index.find(version_id)
+            if replica is not None and tops.intersection(with_ancestors(replica.path)):
+                found.add(version_id)
+        return found
 
     def remove_abandoned(self, newest_s: float) -> None:
         """Remove the idle extractions that were superseded or never committed.
@@ -227,16 +256,23 @@ class DirectoryEviction:
         its path, so it is left to eviction.
         """
         abandoned = [
-            record.directory_id
+            cached.record.directory_id
             for cached in self._registry.all()
-            if (record := cached.record).scope is Scope.EXTRACTION and not cached.busy
-            if (record.superseded or not record.used_s) and not record.complete
-            if record.used_s <= newest_s and not record.pinned_by
+            if _is_abandoned(cached, newest_s)
         ]
         for directory_id in set(abandoned) - self._protection.in_use(abandoned):
             self.evict(directory_id, newest_s)
 
 
+def _is_abandoned(cached: CachedDirectory, newest_s: float) -> bool:
+    record = cached.record
+    if record.scope is not Scope.EXTRACTION or cached.busy or record.complete:
+        return False
+    if record.pinned_by or record.used_s > newest_s:
+        return False
+    return record.superseded or not record.used_s
+
+
 def _is_shared(path: bytes, others: Iterable[CachedDirectory]) -> bool:
     """Whether one of these copies has anything at or below a directory."""
-    return any(is_within(each.record.root, path) or sees(each, path) for each in others)
+    return any(is_within(other.record.root, path) or sees(other, path) for other in others)
