@@ -22,7 +22,7 @@ from swarmcache.storage.directory_catalog import Selected, select
 
 
 class Selection:
-    """For one path of one request. Methods raise LocalError."""
+    """The stored items that one path of a request selects. Methods raise LocalError."""
 
     def __init__(
         self, context: Context, verifier: Verifier, user: User, request: AboutCache, path: bytes
@@ -43,61 +43,75 @@ class Selection:
         self._found_mounted: list[MountedCopy] | None = None
 
     async def pages(self) -> AsyncIterator[Page]:
-        """Each page must be handled before the next is taken. Some may be empty."""
+        """Yield the items in pages, which may be empty. Handle each before taking the next."""
         context = self._context
         await context.on_disk(self._select)
         mounted = await context.on_disk(self._mounted) if self._selected else []
-        for number, each in enumerate(self._selected):
-            key, earlier = each.record.directory_id, self._selected[:number]
+
+        for position, selected in enumerate(self._selected):
+            key = selected.record.directory_id
+            earlier = self._selected[:position]
             pins = sorted(self._pins.get(key, ()))
             yield StoredDirectory(
-                context, each, earlier, self._answered, pins, key in self._in_use, mounted
+                context, selected, earlier, self._answered, pins, key in self._in_use, mounted
             )
+
         files = self._files()
         while (page := await context.on_disk(next, files, None)) is not None:
             yield page
 
     def _select(self) -> None:
+        """Find the cached directories that the path selects, and their large files."""
         usable = self._cache.trees.disks()
-        disks = [each for each in self._cache.all_directories if each.registry in usable]
-        selected = select(disks, self._path, self._visible_to)
-        self._selected = [each for each in selected if self._covers(each.path)]
+        disks = [disk for disk in self._cache.all_directories if disk.registry in usable]
+        found = select(disks, self._path, self._visible_to)
+        self._selected = [selected for selected in found if self._covers(selected.path)]
+
         if isinstance(self._request, Ls | Rm):
-            ids = [each.record.directory_id for each in self._selected]
-            # A client that was given the path of a copy names it, which is no use of it.
-            as_eviction = isinstance(self._request, Ls) and not self._cache.contains(
-                self._path + b"/"
-            )
-            for directory in {each.directory for each in self._selected}:
-                with directory.gate.visit():
-                    self._in_use |= directory.registry.in_use(ids, to_evict=as_eviction)
-                    self._pins |= directory.registry.protection.pins()
-        for each in self._selected:
-            pins = self._pins.get(each.record.directory_id, set())
-            for path, large in each.large_files().items():
+            self._find_uses_and_pins()
+
+        for selected in self._selected:
+            pins = self._pins.get(selected.record.directory_id, set())
+            for path, large in selected.large_files().items():
                 self._pins.setdefault(large.version_id, set()).update(pins)
                 if not (is_within(path, self._path) or is_within(large.copy, self._path)):
                     self._outside[large.version_id] = large.copy
+
+    def _find_uses_and_pins(self) -> None:
+        # A client that was given the path of a copy names it, which is no use of it.
+        as_eviction = isinstance(self._request, Ls) and not self._cache.contains(self._path + b"/")
+
+        ids = [selected.record.directory_id for selected in self._selected]
+        for disk in {selected.directory for selected in self._selected}:
+            with disk.gate.visit():
+                self._in_use |= disk.registry.in_use(ids, to_evict=as_eviction)
+                self._pins |= disk.registry.protection.pins()
 
     def _covers(self, source: bytes) -> bool:
         """Whether the request is about something that its path selects; see ``Rm.denied``."""
         return self._denied != "entry" or source == self._path
 
     def _files(self) -> Iterator[FilePage]:
+        """The replicas at or below the path, and then the directories' large files elsewhere."""
         for entries in self._cache.entries(self._path, self._visible_to):
             yield self._page(self._path, entries)
+
         kept = self._cache.trees.holds.counts if isinstance(self._request, Rm) else ()
         for version_id, copy in self._outside.items():
-            for page in () if version_id in kept else self._cache.entries(copy, self._visible_to):
-                yield self._page(copy, [e for e in page if e.replica.version_id == version_id])
+            if version_id in kept:
+                continue
+            for entries in self._cache.entries(copy, self._visible_to):
+                of_version = [entry for entry in entries if entry.replica.version_id == version_id]
+                yield self._page(copy, of_version)
 
     def _page(self, named: bytes, entries: list[Entry]) -> FilePage:
-        """The path of a copy stands for the link of its user only."""
+        """Make a page of files. The path of a copy stands only for its user's link."""
         is_copy = self._cache.contains(named)
         selected = {directory.cached for directory in self._selected}
+
         files = []
         for entry in map(self._with_pins, filter(self._remains, entries)):
-            owners = (is_copy and entry.links) or [self._visible_to]
+            owners = entry.links if is_copy and entry.links else [self._visible_to]
             mounted = self._mounted_with(entry.replica.version_id)
             is_announced = any(copy.cached in selected for copy in mounted)
             files.append(
@@ -120,12 +134,15 @@ class Selection:
         return self._found_mounted
 
     def _remains(self, entry: Entry) -> bool:
+        """Whether a replica needs a reply of its own, after those for the directories."""
         replica = entry.replica
         if not self._covers(replica.path):
             return False
+
         if is_synthetic(replica.path) and not entry.links:
             kept = replica.version_id in self._cache.trees.holds.counts
             return isinstance(self._request, Rm) and not (kept or self._selected)
+
         # A user's version without a link is mostly outdated, and not worth a pin or a checksum.
         of_one_user = self._visible_to is not None or self._cache.contains(self._path)
         if of_one_user and not entry.links and not isinstance(self._request, Ls | Rm):
