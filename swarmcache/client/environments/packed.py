@@ -14,6 +14,7 @@ import re
 import stat
 import struct
 from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -61,9 +62,9 @@ class PackedEnvironment(Variant):
         problem = "expected the directory of an environment, or a tar or zip file of one"
         directory = os.path.dirname(absolute(asked))
         # Its parent too, for a program in ``bin``. The file itself may be a link out of it.
-        for each in (directory, os.path.dirname(directory)):
-            if is_environment(each):
-                return f"{problem}; name {os.fsdecode(each)!r} instead"
+        for candidate in (directory, os.path.dirname(directory)):
+            if is_environment(candidate):
+                return f"{problem}; name {os.fsdecode(candidate)!r} instead"
         return problem
 
     def finish(self, directory: bytes) -> None:
@@ -72,8 +73,9 @@ class PackedEnvironment(Variant):
             _relocate(layer_of(directory))
         except ValueError as error:
             raise ArchiveRefused(str(error)) from error
+
         # Python would replace these, which counts as a job's edit of the extraction.
-        for path in [each.path for each in regular_files(directory) if _is_outdated(each.path)]:
+        for path in [file.path for file in regular_files(directory) if _is_outdated(file.path)]:
             os.unlink(path)
 
 
@@ -85,8 +87,10 @@ def plan_archive(layer: Layer, get: Getters) -> list[str]:
         for name, content in sorted(plan.path_files(layer).items())
         for entry in leading_out(content, os.path.dirname(name))
     ]
+
     if is_venv(layer.copy, real_path_of(os.path.dirname(layer.path))):
         return [*warnings, plan_venv(layer, layer.copy, Relocation((), layer.path), get)]
+
     layer.override(b"bin", None)  # ``activate`` finds the environment from there
     for name in plan.files(layer, interpreters(layer)):
         layer.override(name, Derived(os.path.join(layer.copy, name)))
@@ -94,33 +98,49 @@ def plan_archive(layer: Layer, get: Getters) -> list[str]:
 
 
 def _relocate(layer: Layer) -> None:
-    """Raises OSError, ValueError."""
-    scripts, placeholders = plan.read_scripts(layer), _placeholders(layer)
-    recorded = [os.fsencode(each.path) for each in plan.conda_paths(layer) if each.has_prefix]
-    former = {*plan.activated(scripts), *_former_prefixes(layer, scripts)}
-    old = {*placeholders.values(), *former}
-    if recorded and not old and UNPACK_SCRIPT not in scripts:
+    """Replace the old prefixes in the files by the layer's path. Raises OSError, ValueError."""
+    converted_inodes: set[int] = set()  # a file may have several names
+    for name, convert in _conversions(layer).items():
+        check_cancelled()
+        path = os.path.join(layer.copy, name)
+        status = os.lstat(path)
+        if status.st_ino in converted_inodes:
+            continue
+        converted_inodes.add(status.st_ino)
+
+        content = read(path)
+        converted = convert(content)
+        if converted != content:
+            os.chmod(path, stat.S_IRUSR | stat.S_IWUSR)
+            with open(path, "wb") as file:
+                file.write(converted)
+            os.chmod(path, stat.S_IMODE(status.st_mode))
+
+
+def _conversions(layer: Layer) -> Mapping[bytes, Callable[[bytes], bytes]]:
+    """For each file that may name an old prefix, the function that converts its content."""
+    scripts = plan.read_scripts(layer)
+    placeholders = _placeholders(layer)
+    recorded = [os.fsencode(file.path) for file in plan.conda_paths(layer) if file.has_prefix]
+
+    former_paths = {*plan.activated(scripts), *_former_prefixes(layer, scripts)}
+    old_prefixes = {*placeholders.values(), *former_paths}
+    if recorded and not old_prefixes and UNPACK_SCRIPT not in scripts:
         raise ValueError("nothing in it tells its former path; pack it with conda-pack")
+
     # The packers replace the environment's interpreters in shebangs by ``/usr/bin/env NAME``.
-    relocation = Relocation(old, layer.path, layer.programs())
-    named = min(former, default=layer.copy)
+    relocation = Relocation(old_prefixes, layer.path, layer.programs())
+    named = min(former_paths, default=layer.copy)
     conversions = plan.conversions(layer, relocation, scripts, [*recorded, *placeholders], named)
     if UNPACK_SCRIPT in scripts:  # job scripts may still call it
         conversions[UNPACK_SCRIPT] = partial(_constant, _FINISHED)
+
+    locate = partial(_locate, layer, former_paths)
     for name, content in plan.path_files(layer).items():
-        absolute = anchored(content, os.path.dirname(name), partial(_locate, layer, former))
-        if absolute != content:
-            conversions[name] = partial(_constant, relocation.text(absolute))
-    done: set[int] = set()  # inodes, because of hard links
-    for name, convert in conversions.items():
-        check_cancelled()
-        status = os.lstat(path := os.path.join(layer.copy, name))
-        if status.st_ino not in done and (new := convert(content := read(path))) != content:
-            os.chmod(path, stat.S_IRUSR | stat.S_IWUSR)
-            with open(path, "wb") as file:
-                file.write(new)
-            os.chmod(path, stat.S_IMODE(status.st_mode))
-        done.add(status.st_ino)
+        with_absolute_paths = anchored(content, os.path.dirname(name), locate)
+        if with_absolute_paths != content:
+            conversions[name] = partial(_constant, relocation.text(with_absolute_paths))
+    return conversions
 
 
 def _constant(content: bytes, _: bytes) -> bytes:
@@ -149,17 +169,24 @@ def _is_outdated(path: bytes) -> bool:
 
 
 def layer_of(extraction: bytes) -> Layer:
-    """The environment is at the top, or below a chain of single directories. Raises ValueError."""
+    """The layer for the environment in an extraction. Raises ValueError.
+
+    The environment is at the top, or below a chain of single directories.
+    """
     within = b""
-    while not is_environment(directory := os.path.join(extraction, within)):
+    while True:
+        directory = os.path.join(extraction, within)
+        if is_environment(directory):
+            return Layer(extraction, within)
+
         with os.scandir(directory) as entries:
-            below = [e.name for e in entries if e.is_dir(follow_symlinks=False)]
-        if len(below := [each for each in below if each != LAYER_NAME]) != 1:
+            names = {entry.name for entry in entries if entry.is_dir(follow_symlinks=False)}
+        names.discard(LAYER_NAME)
+        if len(names) != 1:
             raise ValueError(
                 "it has neither pyvenv.cfg nor conda-meta; for other archives use get --extract"
             )
-        within = os.path.join(within, below[0])
-    return Layer(extraction, within)
+        within = os.path.join(within, names.pop())
 
 
 def is_added(copy: bytes, name: bytes) -> bool:
@@ -168,7 +195,7 @@ def is_added(copy: bytes, name: bytes) -> bool:
     try:
         mode = os.lstat(path).st_mode
         if stat.S_ISDIR(mode):
-            return all(each.stat().st_mode & stat.S_IWUSR for each in regular_files(path))
+            return all(file.stat().st_mode & stat.S_IWUSR for file in regular_files(path))
     except (FileNotFoundError, NotADirectoryError):
         return True
     return stat.S_ISREG(mode) and bool(mode & stat.S_IWUSR)
@@ -180,12 +207,14 @@ def _placeholders(layer: Layer) -> dict[bytes, bytes]:
         script = read(os.path.join(layer.copy, UNPACK_SCRIPT))
     except FileNotFoundError:
         return {}
+
     found = _RECORDS.search(script)
     try:
         listed = ast.literal_eval(found[1].decode()) if found else None
         records = msgspec.convert(listed, list[tuple[str, str, str]])
     except (ValueError, SyntaxError, TypeError, RecursionError, msgspec.ValidationError) as error:
         raise ValueError("its bin/conda-unpack has an unknown format") from error
+
     for name, placeholder, mode in records:
         if mode == "binary" and (room := len(os.fsencode(placeholder))) < len(layer.path):
             raise ValueError(
@@ -196,15 +225,16 @@ def _placeholders(layer: Layer) -> dict[bytes, bytes]:
 
 
 def _former_prefixes(layer: Layer, scripts: dict[bytes, bytes]) -> set[bytes]:
-    """Where the environment was, by its settings and by most of its shebangs."""
+    """Where the environment was, by its settings or else by most of its shebangs."""
     programs = layer.programs()
-    named = Counter(
-        found[1]
-        for head in scripts.values()
-        if (found := _SHEBANG.match(head)) and found[2] in programs
-        if found[1] not in (b"/usr", b"/usr/local")
-    )
+    shebang_counts: Counter[bytes] = Counter()
+    for shebang in filter(None, map(_SHEBANG.match, scripts.values())):
+        prefix, program = shebang.groups()
+        if program in programs and prefix not in (b"/usr", b"/usr/local"):
+            shebang_counts[prefix] += 1
+
     with suppress(FileNotFoundError):
-        if created_at := _CREATED_AT.findall(read(os.path.join(layer.copy, CONFIG))):
+        created_at = _CREATED_AT.findall(read(os.path.join(layer.copy, CONFIG)))
+        if created_at:
             return set(created_at)
-    return {prefix for prefix, _ in named.most_common(1)}
+    return {prefix for prefix, _ in shebang_counts.most_common(1)}
