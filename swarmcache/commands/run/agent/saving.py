@@ -44,14 +44,16 @@ def save_added_files(
     on_saved: OnSaved,
     meanwhile: Callable[[], None],
 ) -> None:
-    """Return when they are saved, or have made no progress for long. Reports either outcome.
+    """Save files and report the outcome. Gives up after a long time without progress.
 
     ``environ``: that of a client of the node's daemon. ``on_saved`` is called in the child.
     """
     if not files:
         return
+
     progress, progress_end = os.pipe()
-    agent, child = os.getpid(), os.fork()
+    agent = os.getpid()
+    child = os.fork()
     if child == 0:
         status = 1
         try:
@@ -62,8 +64,9 @@ def save_added_files(
             status = 0
         finally:
             os._exit(status)
+
     os.close(progress_end)
-    if not _ends(progress, meanwhile):
+    if not _wait_for_exit(progress, meanwhile):
         os.kill(child, signal.SIGKILL)
         _report_loss(files, "the file server does not respond")
     elif os.waitpid(child, 0)[1]:
@@ -71,55 +74,72 @@ def save_added_files(
     os.close(progress)
 
 
-def _ends(progress: int, meanwhile: Callable[[], None]) -> bool:
-    """Relay the child's progress until it exits. Counts waits, since the job may be suspended."""
-    pulse, counts, silent_s = Pulse(), (0, 0), 0.0
+def _wait_for_exit(progress: int, meanwhile: Callable[[], None]) -> bool:
+    """Relay the child's progress until it exits; False if it falls silent.
+
+    It counts waits instead of reading a clock, since the job may be suspended.
+    """
+    pulse = Pulse()
+    counts = (0, 0)
+    silent_s = 0.0
     while silent_s < FILE_SERVER_WAIT_S:
         meanwhile()
         pulse.send(messages.Leaving(*counts))
         if not select.select([progress], [], [], ALIVE_S)[0]:
             silent_s += ALIVE_S
         elif data := os.read(progress, 256 * _PROGRESS.size):
-            counts, silent_s = _PROGRESS.unpack(data[-_PROGRESS.size :]), 0.0
+            counts = _PROGRESS.unpack(data[-_PROGRESS.size :])
+            silent_s = 0.0
         else:
             return True
     return False
 
 
 class _Saver:
-    """Tries one place after the other, each for the files that are left."""
+    """Saves files in the first place that works, and what is left in the next."""
 
     def __init__(self, plan: Plan, on_progress: Callable[[int, int], object]) -> None:
-        self._plan, self._on_progress = plan, on_progress
+        self._plan = plan
+        self._on_progress = on_progress
         self._sizes: dict[bytes, int] = {}
         self._saved_bytes = self._total_bytes = 0
         self._error = ""
 
     def run(self, files: Sequence[AddedFile], on_saved: OnSaved) -> None:
-        left = []
-        for each in sorted(files, key=lambda each: os.path.split(each.path)):
-            with suppress(FileNotFoundError):
-                if _is_result(each):
-                    self._sizes[each.path] = os.lstat(each.path).st_size
-                    left.append(each)
-            self._on_progress(0, 0)
-        self._total_bytes = sum(self._sizes.values())
-        run = self._plan.name.removeprefix(swarm_prefix(os.geteuid()))
+        unsaved = self._measure_results(files)
+        run_name = self._plan.name.removeprefix(swarm_prefix(os.geteuid()))
+
         for place in self._places():
-            if not left:
+            if not unsaved:
                 return
-            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run}"))
-            saved: set[bytes] = set()
+
+            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run_name}"))
             former_error = self._error
+            saved_paths: set[bytes] = set()
             try:
-                saved.update(self._copy(left, top))
+                saved_paths.update(self._copy(unsaved, top))
             except (OSError, SwarmcacheError) as error:
                 self._error = f"{os.fsdecode(place)}: {getattr(error, 'strerror', None) or error}"
-            done = [each for each in left if each.path in saved]
-            _report_saved(done, top, former_error)
-            on_saved([each.path for each in done])
-            left = [each for each in left if each.path not in saved]
-        _report_loss(left, self._error)
+
+            saved = [file for file in unsaved if file.path in saved_paths]
+            _report_saved(saved, top, former_error)
+            on_saved([file.path for file in saved])
+            unsaved = [file for file in unsaved if file.path not in saved_paths]
+
+        _report_loss(unsaved, self._error)
+
+    def _measure_results(self, files: Sequence[AddedFile]) -> list[AddedFile]:
+        """Return the files that are worth saving, sorted by directory, and note their sizes."""
+        results = []
+        for file in sorted(files, key=lambda file: os.path.split(file.path)):
+            with suppress(FileNotFoundError):
+                if _is_result(file):
+                    self._sizes[file.path] = os.lstat(file.path).st_size
+                    results.append(file)
+            self._on_progress(0, 0)
+
+        self._total_bytes = sum(self._sizes.values())
+        return results
 
     def _places(self) -> Iterator[bytes]:
         """The job's working directory and the home, if they outlast it. Then this node's disk."""
@@ -138,14 +158,15 @@ class _Saver:
             is_public = os.stat(os.path.dirname(top)).st_mode & stat.S_ISVTX
             if is_public and os.lstat(top).st_uid != os.geteuid():
                 raise
+
         node = os.path.join(top, os.fsencode(socket.gethostname()))
-        for parent, group in groupby(files, lambda each: os.path.dirname(each.saved_as)):
+        for parent, group in groupby(files, lambda file: os.path.dirname(file.saved_as)):
             target = os.path.join(node, parent)
             os.makedirs(target, exist_ok=True)
-            yield from self._copy_into([each.path for each in group], target)
+            yield from self._copy_into([file.path for file in group], target)
 
     def _copy_into(self, paths: Sequence[bytes], target: bytes) -> Iterator[bytes]:
-        """As ``cp`` does, and so within the file server's slot limit."""
+        """Copy files as ``cp`` does, and so within the file server's slot limit."""
         from swarmcache.api import Client
         from swarmcache.client.cp.copy import copy_files
 
@@ -156,6 +177,7 @@ class _Saver:
                 yield self._count(path)
             else:
                 regular.append(path)
+
         with closing(Client()) as client:
             for outcome in copy_files(
                 client,
@@ -180,12 +202,15 @@ class _Saver:
 
 
 def _is_result(file: AddedFile) -> bool:
-    """Not if it is like its original. Away from the inputs, only if it is a changed copy."""
+    """Whether a file is worth saving, which it is not if it is like its original.
+
+    Away from the inputs, only a changed copy is.
+    """
     if not file.original:
         return True
     try:
-        theirs = os.stat(file.original)
-        return not is_alike(os.stat(file.path), theirs)
+        original_status = os.stat(file.original)
+        return not is_alike(os.stat(file.path), original_status)
     except OSError:
         return file.zone is not Zone.ELSEWHERE
 
@@ -204,8 +229,8 @@ def _report_loss(files: Sequence[AddedFile], reason: str) -> None:
 
 def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
     """For each input and zone, a key and the files in words."""
-    for option, zone in dict.fromkeys((each.option, each.zone) for each in files):
-        names = (each.name for each in files if (each.option, each.zone) == (option, zone))
+    for option, zone in dict.fromkeys((file.option, file.zone) for file in files):
+        names = (file.name for file in files if (file.option, file.zone) == (option, zone))
         first, *others = sorted(names, key=lambda name: (name.count(b"/"), name))
         more = f" and {len(others):,} more file{'s' if others[1:] else ''}" if others else ""
         what = f"the job wrote {os.fsdecode(first)!r}{more} {zone.value}"

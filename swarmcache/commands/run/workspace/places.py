@@ -32,19 +32,24 @@ _SCRATCH = {
     "/raid": False,
     "/opt/dlami/nvme": False,
 }
-SCRATCH_VARIABLES = tuple(each[1:] for each in _SCRATCH if each.startswith("$"))
+SCRATCH_VARIABLES = tuple(entry[1:] for entry in _SCRATCH if entry.startswith("$"))
 # Meant for any temporary file. The others are guesses, and need a file system of a known type.
 _STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
+# An environment that runs from /tmp must not move to where it cannot. So the others are avoided if
+# they are mounted noexec.
+_MAY_BE_NOEXEC = ("$SLURM_TMPDIR", "$TMPDIR", "/tmp")  # noqa: S108
 _LINKS_MAX = 40  # as in the kernel
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 # With less, a daemon can hardly start.
-_FREE_MIN_BYTES, _FREE_INODES_MIN = 16 << 20, 1000
+_FREE_MIN_BYTES = 16 << 20
+_FREE_INODES_MIN = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A directory. ``problem``: why it cannot be used, or empty.
+    """A directory that could hold a socket or a cache.
 
+    ``problem``: why it cannot be used, or empty.
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
     ``full``: it has hardly any space or inodes left. ``avoided``: its room does not count.
     """
@@ -74,28 +79,38 @@ def cache_candidates(job: str, environ: Mapping[str, str]) -> list[Place]:
     """The scratch directories of this node, also unusable ones. It asks no file server."""
     with closing(MountTable()) as table:
         mounts = table.current()
+
     found: dict[str, Place] = {}
-    free_bytes: dict[int, int] = {}  # one figure for each disk, although others write to it
+    free_by_device: dict[int, int] = {}  # one figure for each disk, although others write to it
     for entry in _SCRATCH:
-        if not (path := _expanded(entry, environ)) or path in found:
+        path = _expanded(entry, environ)
+        if not path or path in found:
             continue
+
         with suppress(OSError, SourceUnreadable):
-            if fs_type := _foreign_type(path, mounts, strict=entry not in _STANDARD):
+            fs_type = _foreign_type(path, mounts, strict=entry not in _STANDARD)
+            if fs_type:
                 found[path] = Place(Path(path), f"it is not on a local disk ({fs_type})")
-            elif (place := examine(path, job, environ)).problem:
+                continue
+
+            place = examine(path, job, environ)
+            if place.problem:
                 found[path] = place
-            else:
-                free = free_bytes.setdefault(os.stat(path).st_dev, place.free_bytes)
-                # An environment that runs from /tmp must not move to where it cannot.
-                noexec = entry not in _STANDARD[:-1] and os.statvfs(path).f_flag & os.ST_NOEXEC
-                avoided = bool(noexec) or (entry in _DEFAULTS and _has_tmpdir(found, environ))
-                found[path] = replace(place, free_bytes=free, avoided=avoided)
+                continue
+
+            free_bytes = free_by_device.setdefault(os.stat(path).st_dev, place.free_bytes)
+            lacks_exec = entry not in _MAY_BE_NOEXEC and bool(
+                os.statvfs(path).f_flag & os.ST_NOEXEC
+            )
+            is_replaced = entry in _DEFAULTS and _has_tmpdir(found, environ)
+            found[path] = replace(place, free_bytes=free_bytes, avoided=lacks_exec or is_replaced)
     return list(found.values())
 
 
 def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
-    """Full places come last, and disks before memory; with ``keep``, then lasting places.
+    """Sort places by their fitness for a cache.
 
+    Full places come last, and disks before memory; with ``keep``, then lasting places.
     Then the job's own directory wins, unless it is a mere part of /tmp or /var/tmp. Then room does.
     """
 
@@ -122,8 +137,10 @@ def _is_in_defaults(path: Path) -> bool:
 
 def _has_tmpdir(found: Mapping[str, Place], environ: Mapping[str, str]) -> bool:
     """Whether TMPDIR names a usable disk in place of /tmp and /var/tmp."""
-    it = found.get(environ.get("TMPDIR", ""))
-    return not (it is None or it.problem or it.full or it.in_memory or _is_in_defaults(it.path))
+    tmpdir = found.get(environ.get("TMPDIR", ""))
+    if tmpdir is None or _is_in_defaults(tmpdir.path):
+        return False
+    return not (tmpdir.problem or tmpdir.full or tmpdir.in_memory)
 
 
 def _foreign_type(path: str, mounts: dict[bytes, Mount], *, strict: bool) -> str:
@@ -133,21 +150,30 @@ def _foreign_type(path: str, mounts: dict[bytes, Mount], *, strict: bool) -> str
     nothing runs. ``strict``: any unknown type counts too. Raises OSError, SourceUnreadable.
     """
     for _ in range(_LINKS_MAX):
-        whole = Path(os.path.normpath("/" + path.lstrip("/")))
-        mount = find_mount(mounts, bytes(whole))
-        unknown = strict and mount.fs_type not in LOCAL_FILE_SYSTEMS
-        foreign = mount.fs_type if mount.remote or mount.fs_type == "autofs" or unknown else ""
-        if foreign and mount.point != b"/":
-            return foreign
-        steps = (each for each in [*reversed(whole.parents), whole] if bytes(each) > mount.point)
-        if not (link := next((it for it in steps if stat.S_ISLNK(it.lstat().st_mode)), None)):
-            return foreign
-        path = str(link.parent / link.readlink() / whole.relative_to(link))
+        normalised = Path(os.path.normpath("/" + path.lstrip("/")))
+        mount = find_mount(mounts, bytes(normalised))
+        is_unknown = strict and mount.fs_type not in LOCAL_FILE_SYSTEMS
+        is_foreign = mount.remote or mount.fs_type == "autofs" or is_unknown
+        if is_foreign and mount.point != b"/":
+            return mount.fs_type
+
+        link = _first_link(normalised, mount)
+        if link is None:
+            return mount.fs_type if is_foreign else ""
+        path = str(link.parent / link.readlink() / normalised.relative_to(link))
     raise OSError(errno.ELOOP, path)
 
 
+def _first_link(path: Path, mount: Mount) -> Path | None:
+    """The first symbolic link on the way from a mount point to a path. Raises OSError."""
+    for step in [*reversed(path.parents), path]:
+        if bytes(step) > mount.point and stat.S_ISLNK(step.lstat().st_mode):
+            return step
+    return None
+
+
 def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = False) -> Place:
-    """``make``: create the directory if it is missing and on a local file system."""
+    """Describe a directory as a place. ``make``: create it if it is missing and local."""
     real = os.path.realpath(path)
     try:
         with closing(MountTable()) as table:
@@ -164,26 +190,33 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
         return Place(Path(path), error.problem)
     if not (os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)):
         return Place(Path(path), "it is not a writable directory")
+
     # Slurm's job_container/tmpfs mounts a directory that is named after the job on /tmp.
-    named = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
-    own = (_expanded(entry, environ) for entry, ends in _SCRATCH.items() if ends)
-    per_job = named or any(map(Path(path).is_relative_to, filter(None, own)))
+    is_named_after_job = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
+    job_scratch = (
+        _expanded(entry, environ) for entry, ends_with_job in _SCRATCH.items() if ends_with_job
+    )
+    per_job = is_named_after_job or any(map(Path(path).is_relative_to, filter(None, job_scratch)))
+
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
     free_bytes = disk.f_bavail * disk.f_frsize
     return Place(Path(path), "", in_memory, per_job, has_kept, _is_full(disk), free_bytes)
 
 
 def _is_in_memory(mount: Mount, mounts: dict[bytes, Mount], disk: os.statvfs_result) -> bool:
-    """An overlay stores its files in its upper layer, whose size it reports. Raises OSError."""
+    """Whether the files of a mount take up memory. Raises OSError."""
     if mount.fs_type != "overlay":
         return mount.fs_type in _IN_MEMORY
-    options = b"".join(it.options for it in read_mountinfo() if it.mount_id == mount.mount_id)
+
+    # An overlay stores its files in its upper layer, whose size it reports.
+    options = b"".join(info.options for info in read_mountinfo() if info.mount_id == mount.mount_id)
     if found := re.search(rb",upperdir=(/[^,]*)", options):
         with suppress(OSError, SourceUnreadable):
             upper = find_mount(mounts, unescaped(found[1]))
             is_local = upper.fs_type in LOCAL_FILE_SYSTEMS - {"overlay"}
             if is_local and os.statvfs(upper.point).f_blocks == disk.f_blocks:
                 return upper.fs_type in _IN_MEMORY
+
     # The layer is hidden, as in a container. A tmpfs reserves no blocks for root.
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return disk.f_blocks * disk.f_frsize <= memory_bytes and disk.f_bfree == disk.f_bavail
