@@ -26,7 +26,7 @@ from swarmcache.errors import (
     TurnedAway,
 )
 from swarmcache.protocol.auth import ClusterKey
-from swarmcache.protocol.status import Cluster, Document
+from swarmcache.protocol.status import Cluster, Document, Member
 
 CONNECT_MAX_S = 2.0
 PORTS_TRIED_MAX = 32  # two per node, probed concurrently
@@ -39,6 +39,7 @@ def check_secret(config: Config, status: Document | None, cluster: Cluster | Non
         text = "without a secret, the servers listen only on loopback and serve any local user"
         yield Note(text, "cluster.secret_file")
         return
+
     try:
         owner_uid = os.stat(file).st_uid
     except OSError as error:
@@ -51,12 +52,17 @@ def check_secret(config: Config, status: Document | None, cluster: Cluster | Non
     if os.geteuid() not in (0, owner_uid):
         yield Note("only its owner can read the secret; run this as root", str(file))
         return
+
     try:
         secrets = load_secrets(file, owner_uid)
     except ConfigError as error:
         yield error_finding(error, str(file), "write the file again")
         return
-    keys = [ClusterKey.from_secret(it, config.cluster.label, other_spellings(it)) for it in secrets]
+
+    keys = [
+        ClusterKey.from_secret(secret, config.cluster.label, other_spellings(secret))
+        for secret in secrets
+    ]
     tags = [key.tag for key in keys]
     if status is not None:
         yield from _secrets_loaded("daemon", status["node"]["key_tags"], tags, str(file))
@@ -76,17 +82,27 @@ def _secrets_loaded(server: str, used: list[str], tags: list[str], file: str) ->
 
 
 def _secrets_accepted(cluster: Cluster, keys: list[ClusterKey], file: str) -> Found:
+    """Compare the secrets of all hosts with this node's. Each signs with its first."""
     tags = [key.tag for key in keys]
     reported = {"the tracker": cluster["key_tags"]}
     reported |= {node["node"]: node["key_tags"] for node in cluster["nodes"]}
-    same = {each.tag: key.tag for key in keys for each in key.equivalents if each.tag not in tags}
-    accepted = {who: [same.get(tag, tag) for tag in known] for who, known in reported.items()}
-    if encoded := [who for who in reported if reported[who] != accepted[who]]:
+
+    # The same secret has another tag in another encoding.
+    own_tag_of = {
+        equivalent.tag: key.tag
+        for key in keys
+        for equivalent in key.equivalents
+        if equivalent.tag not in tags
+    }
+    accepted = {
+        host: [own_tag_of.get(tag, tag) for tag in known] for host, known in reported.items()
+    }
+    if differently_encoded := [host for host in reported if reported[host] != accepted[host]]:
         text = "these nodes have this node's secret in another encoding, which 0.2.0 cannot match"
-        yield Note(text, name_list(encoded))
+        yield Note(text, name_list(differently_encoded))
 
     def without(tag: str) -> list[str]:
-        return [who for who, known in accepted.items() if tag not in known]
+        return [host for host, known in accepted.items() if tag not in known]
 
     if lacking := without(tags[0]):
         yield Finding(
@@ -94,14 +110,16 @@ def _secrets_accepted(cluster: Cluster, keys: list[ClusterKey], file: str) -> Fo
             name_list(lacking),
             "copy the file there and send SIGHUP to daemon and tracker (restart any that had none)",
         )
+
     for tag in tags[1:]:
         if lacking := without(tag):
             yield Note(f"these nodes do not accept the secret {tag} yet", name_list(lacking))
-        elif signing := [who for who, known in accepted.items() if known[0] == tag]:
+        elif signing := [host for host, known in accepted.items() if known[0] == tag]:
             yield Note(f"these nodes use the secret {tag}, not {tags[0]}", name_list(signing))
         else:
             yield Note(f"all nodes use the secret {tags[0]} and also accept {tag}", file)
-    if others := [who for who, known in accepted.items() if set(known) - set(tags)]:
+
+    if others := [host for host, known in accepted.items() if set(known) - set(tags)]:
         yield Note("these nodes accept a secret that is not in this node's file", name_list(others))
 
 
@@ -127,14 +145,17 @@ def check_daemon(config: Config, status: Document) -> Found:
         if node.get("stand_in") is not None:
             why = f"the tracker is unreachable; {node['stand_in']} is the acting tracker"
         yield Finding(why, str(node.get("tracker") or config.cluster.tracker), remedy)
+
     if node.get("other_settings"):
         yield Finding(
             "the tracker and this node have different settings for these file servers",
             name_list(node["other_settings"]),
             "use the same [file_servers] everywhere; the tracker's slots_max applies",
         )
+
     if cluster := status.get("cluster"):
         yield from check_rejected(cluster)
+
     for directory in node.get("directories", []):
         if directory["lost"]:
             yield Finding(
@@ -143,6 +164,7 @@ def check_daemon(config: Config, status: Document) -> Found:
                 "repair or mount the disk, then restart the daemon; a hung disk that recovers"
                 " needs no restart",
             )
+
     distrusted = [peer["node"] for peer in node.get("peers", []) if peer["distrusted"]]
     if distrusted:
         yield Finding(
@@ -153,72 +175,87 @@ def check_daemon(config: Config, status: Document) -> Found:
 
 
 def check_rejected(cluster: Cluster) -> Found:
-    for each in cluster.get("turned_away", []):
-        rejection = TurnedAway.from_wire(each["reason"], each.get("remedy", ""))
+    for rejected in cluster.get("turned_away", []):
+        rejection = TurnedAway.from_wire(rejected["reason"], rejected.get("remedy", ""))
         what = f"the tracker rejects a daemon: {rejection.problem}"
-        yield Finding(what, each["node"], rejection.remedy)
+        yield Finding(what, rejected["node"], rejection.remedy)
 
 
 def check_members(status: Document) -> Found:
     """Check the gossip records of the other nodes: disks, versions and liveness."""
     members = status.get("members") or []
-    alive = [each for each in members if each["state"] in ("alive", "suspect")]
-    sick = [each["node"] for each in alive if each["disk"] == "sick"]
+    alive = [member for member in members if member["state"] in ("alive", "suspect")]
+    sick = [member["node"] for member in alive if member["disk"] == "sick"]
     if sick:
         yield Finding(
             "these nodes have failing disks and cache nothing",
             name_list(sick),
             "run doctor there, repair or mount the disk, then restart the daemon",
         )
-    versions = Counter(each["version"] for each in alive)
+
+    versions = Counter(member["version"] for member in alive)
     if len(versions) > 1:
-        (usual, count), *_ = sorted(versions.items(), key=lambda item: (-item[1], item[0]))
-        others = [f"{each['node']} ({each['version']})" for each in alive
-                  if each["version"] != usual]  # fmt: skip
+        usual, count = min(versions.items(), key=lambda item: (-item[1], item[0]))
+        others = [
+            f"{member['node']} ({member['version']})"
+            for member in alive
+            if member["version"] != usual
+        ]
         yield Finding(
             f"these nodes do not run version {usual}, which {count} nodes run",
             name_list(others),
             "install the same version everywhere; adjacent versions interoperate until then",
         )
-    silent = [each["node"] for each in members if each["state"] == "suspect"]
+
+    silent = [member["node"] for member in members if member["state"] == "suspect"]
     if silent:
         yield Note("these nodes are not responding", name_list(silent))
-    dead = [each["node"] for each in members if each["state"] == "dead"]
+    dead = [member["node"] for member in members if member["state"] == "dead"]
     if dead:
         yield Note("these nodes are dead", name_list(dead))
-    full = [each["node"] for each in alive if each["disk"] == "full"]
+    full = [member["node"] for member in alive if member["disk"] == "full"]
     if full:
         yield Note("the caches of these nodes are full", name_list(full))
 
 
 def check_ports(status: Document) -> Found:
     """Detect firewalls, by comparing gossip with the tracker's view and probing some TCP ports."""
-    own = status["node"].get("address")
-    others = [each for each in status.get("members") or [] if each["node"] != own]
+    own_address = status["node"].get("address")
+    others = [member for member in status.get("members") or [] if member["node"] != own_address]
+    yield from _check_gossip_ports(status, others)
+    yield from _check_tcp_ports(others)
+
+
+def _check_gossip_ports(status: Document, members: list[Member]) -> Found:
     cluster = status.get("cluster")
-    connected = {each["node"] for each in cluster.get("nodes", [])} if cluster else set()
-    if cluster:  # ``check_connections`` reports these
-        connected.difference_update(refusing_nodes(status["node"], cluster))
-    unreachable = [each["node"] for each in others if each["state"] in ("suspect", "dead")]
-    if cut_off := connected.intersection(unreachable):
+    if not cluster:
+        return
+
+    connected = {node["node"] for node in cluster.get("nodes", [])}
+    # ``check_connections`` reports these.
+    connected.difference_update(refusing_nodes(status["node"], cluster))
+
+    silent = [member["node"] for member in members if member["state"] in ("suspect", "dead")]
+    cut_off = connected.intersection(silent)
+    if cut_off:
         yield Finding(
             "these nodes are connected to the tracker, but their gossip does not reach this node",
             name_list(cut_off),
             "open that port for UDP, there and on this node",
         )
-    alive = [each for each in others if each["state"] == "alive" and "data_port" in each]
-    addresses = [
-        HostPort(host.host, port)
-        for each in random.sample(alive, min(len(alive), PORTS_TRIED_MAX // 2))
-        for host in [HostPort.parse(each["node"])]
-        for port in (host.port, each["data_port"])
-    ]
+
+
+def _check_tcp_ports(members: list[Member]) -> Found:
+    alive = [member for member in members if member["state"] == "alive" and "data_port" in member]
+    addresses = []
+    for member in random.sample(alive, min(len(alive), PORTS_TRIED_MAX // 2)):
+        advertised = HostPort.parse(member["node"])
+        addresses += [advertised, HostPort(advertised.host, member["data_port"])]
+
     with ThreadPoolExecutor(PORTS_TRIED_MAX) as threads:
-        refused = [
-            f"{address} ({why})"
-            for address, why in zip(addresses, threads.map(connect_error, addresses), strict=True)
-            if why
-        ]
+        errors = list(threads.map(connect_error, addresses))
+
+    refused = [f"{address} ({why})" for address, why in zip(addresses, errors, strict=True) if why]
     if refused:
         yield Finding(
             "these ports of live nodes are unreachable from this node",
