@@ -13,14 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from swarmcache.client.archives import compression
-from swarmcache.client.archives.members import (
-    SECOND_NS,
-    Kind,
-    Member,
-    corrupt,
-    disk_bytes,
-    shown,
-)
+from swarmcache.client.archives.members import SECOND_NS, Kind, Member, corrupt, disk_bytes, shown
 from swarmcache.client.archives.streams import ArchiveFile, Stream
 from swarmcache.errors import ArchiveRefused
 

@@ -20,10 +20,7 @@ from swarmcache.client.cp.target import TAKEN, real_place
 from swarmcache.client.cp.tree.copy import TreeCopy
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import is_directory
-from swarmcache.errors import (
-    SourceUnreadable,
-    UsageError,
-)
+from swarmcache.errors import SourceUnreadable, UsageError
 
 __all__ = ["CLEANUP_S", "CopyOutcome", "CopyProgress", "copy_files"]
 

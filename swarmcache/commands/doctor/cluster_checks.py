@@ -11,20 +11,11 @@ from contextlib import closing
 
 from swarmcache.base.units import HostPort
 from swarmcache.commands.doctor.encryption_checks import refusing_nodes
-from swarmcache.commands.doctor.findings import (
-    Finding,
-    Found,
-    Note,
-    error_finding,
-    name_list,
-)
+from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.config import START_TRACKER, Config, load_secrets
 from swarmcache.config.secret_file import other_spellings
 from swarmcache.daemon.sources.mounts import MountTable, unmatched_file_servers
-from swarmcache.errors import (
-    ConfigError,
-    TurnedAway,
-)
+from swarmcache.errors import ConfigError, TurnedAway
 from swarmcache.protocol.auth import ClusterKey
 from swarmcache.protocol.status import Cluster, Document, Member
 

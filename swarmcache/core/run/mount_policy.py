@@ -12,9 +12,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from swarmcache.core.directories.layout import Layout, is_in_any
-from swarmcache.core.directories.lock_files import (
-    may_be_lock,
-)
+from swarmcache.core.directories.lock_files import may_be_lock
 
 RECENT_DAYS = 30
 GIT = b".git"

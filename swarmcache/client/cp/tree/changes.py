@@ -19,13 +19,7 @@ from swarmcache.client.cp.source_changes import (
     wait_for_writers,
 )
 from swarmcache.client.cp.temp_files import remove_staging
-from swarmcache.client.cp.tree.ledger import (
-    GROWING,
-    Directory,
-    Leaf,
-    Ledger,
-    withheld_outcome,
-)
+from swarmcache.client.cp.tree.ledger import GROWING, Directory, Leaf, Ledger, withheld_outcome
 from swarmcache.client.files.source import lexists
 from swarmcache.core import finished_results
 

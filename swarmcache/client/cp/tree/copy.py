@@ -13,9 +13,7 @@ from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.tree.changes import check_sources, withhold_unfinished
-from swarmcache.client.cp.tree.ledger import (
-    Ledger,
-)
+from swarmcache.client.cp.tree.ledger import Ledger
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
 

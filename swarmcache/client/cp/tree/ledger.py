@@ -7,15 +7,10 @@ import os
 import stat
 from dataclasses import dataclass, field
 
-from swarmcache.client.cp.publication import (
-    publication_key,
-)
+from swarmcache.client.cp.publication import publication_key
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome
-from swarmcache.client.cp.source_changes import (
-    MARKER_MAX_BYTES,
-    names_checkpoint,
-)
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, names_checkpoint
 from swarmcache.client.files.source import real_path_of
 
 GROWING = "it is still being written, and is not a log"

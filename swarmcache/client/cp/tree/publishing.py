@@ -9,17 +9,10 @@ from contextlib import suppress
 
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.cp.publication import (
-    Publication,
-    newest_file,
-    sync,
-)
+from swarmcache.client.cp.publication import Publication, newest_file, sync
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.target import LATER_MTIME
-from swarmcache.client.cp.tree.ledger import (
-    Ledger,
-    withheld_outcome,
-)
+from swarmcache.client.cp.tree.ledger import Ledger, withheld_outcome
 
 
 def seal(ledger: Ledger) -> list[CopyOutcome]:

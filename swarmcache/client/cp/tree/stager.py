@@ -11,24 +11,13 @@ from typing import NamedTuple
 from swarmcache.client.calls.threads import check_cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.publication import (
-    is_real_directory,
-)
+from swarmcache.client.cp.publication import is_real_directory
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome, Run
-from swarmcache.client.cp.source_changes import (
-    MARKER_MAX_BYTES,
-    is_log,
-    is_rewritten,
-)
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, is_log, is_rewritten
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import TAKEN, real_place
-from swarmcache.client.cp.tree.ledger import (
-    Directory,
-    Leaf,
-    Ledger,
-    Unit,
-)
+from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
 from swarmcache.client.files.source import is_directory, lexists, real_path_of
 from swarmcache.client.files.transient import is_transient
 

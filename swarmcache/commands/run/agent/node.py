@@ -19,10 +19,7 @@ from swarmcache.commands.run.agent.server_process import ServerProcess
 from swarmcache.commands.run.agent.shared_changes import report_shared_changes
 from swarmcache.commands.run.agent.watcher_process import WatcherProcess
 from swarmcache.commands.run.reports import clean_up_pulse, send, send_problem
-from swarmcache.commands.run.running_daemon import (
-    UNCOVERED,
-    has_permanent_daemon,
-)
+from swarmcache.commands.run.running_daemon import UNCOVERED, has_permanent_daemon
 from swarmcache.commands.run.workspace import leftovers, links
 from swarmcache.commands.run.workspace.added_files import Copy, Search
 from swarmcache.commands.run.workspace.command_notice import send_notice

@@ -14,9 +14,7 @@ from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
 from swarmcache.commands.run.workspace.added_files import CACHE_TAG, AddedFile, Copy, is_disposable
-from swarmcache.core.directories.lock_files import (
-    LOCK_SUFFIX,
-)
+from swarmcache.core.directories.lock_files import LOCK_SUFFIX
 
 
 def report_shared_changes(copies: Sequence[Copy], added: Sequence[AddedFile]) -> None:

@@ -20,10 +20,7 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
-from swarmcache.core.directories.lock_files import (
-    LMDB_LOCK,
-    is_library_lock,
-)
+from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 from swarmcache.protocol.run import Input, Kind
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.

@@ -18,10 +18,7 @@ from msgspec import field as stored_as
 from swarmcache.base.globs import Globs
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.loans import Loan, Lot
-from swarmcache.core.directories.lock_files import (
-    LMDB_LOCK,
-    is_library_lock,
-)
+from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
 from swarmcache.errors import BadMessage

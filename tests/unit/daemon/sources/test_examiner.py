@@ -18,11 +18,7 @@ import pytest
 from swarmcache.base import procfs
 from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
-from swarmcache.daemon.sources.examiner import (
-    SourceExaminer,
-    SourceFile,
-    same_version,
-)
+from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile, same_version
 from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
 from tests.support.disk_helpers import as_stranger, needs_root
