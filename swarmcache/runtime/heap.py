@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 
+from swarmcache.base.libc import libc
+
 _M_ARENA_MAX = -8  # from malloc.h
 
 
@@ -13,13 +15,13 @@ def use_one_arena() -> None:
     glibc spreads them over eight heaps per core. Each grows to its own peak, and ``trim_heap``
     cannot shorten them. The GIL serializes most allocations anyway.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(libc, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
 
 
 def trim_heap() -> None:
-    """glibc keeps what threads have freed, unless it is at the end of a heap. musl does not."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    """Return freed memory, which glibc keeps unless it is at the end of a heap."""
+    trim = getattr(libc, "malloc_trim", None)
     if trim is not None:
         trim(ctypes.c_size_t(0))
