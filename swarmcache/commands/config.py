@@ -18,9 +18,10 @@ app = typer.Typer()
 def config(as_json: JsonOption = False, config_file: ConfigOption = None) -> None:
     """Print the settings in force and where each came from.
 
-    They are the settings that a server would get if you started it now: the defaults, overridden by
-    the settings file and then by the environment. The output is a valid settings file, and never
-    contains the secret. Ambiguous values and ignored SWARMCACHE_ variables are named on stderr.
+    They are the settings that a daemon or tracker would get if you started it now: the defaults,
+    overridden by the settings file and then by the environment. The output is a valid settings
+    file, and never contains the cluster's secret. Ambiguous values and ignored SWARMCACHE_
+    variables are named on stderr.
 
     Exit code 0: the settings are valid. 2: they are not, or usage error.
     """

@@ -31,7 +31,8 @@ BundleOption = Annotated[
     typer.Option(
         "--bundle/--no-bundle",
         show_default=False,
-        help="Treat FILE as a bundle (a list of files). By default only *.bundle files are.",
+        help="Whether FILE is a bundle: a text file that lists the files to act on, one path"
+        " per line. By default, only files named *.bundle are.",
     ),
 ]
 MaxStaleOption = Annotated[
@@ -39,16 +40,16 @@ MaxStaleOption = Annotated[
     typer.Option(
         "--max-stale",
         metavar="DURATION",
-        help="Accept the state that a directory had up to this long ago, such as 10m, instead of"
-        " scanning it again.",
+        help="Reuse a scan of a directory that is up to this old, such as 10m, instead of"
+        " scanning it again. Changes since that scan may be missed.",
     ),
 ]
 ExtractLimitOption = Annotated[
     str | None,
     typer.Option(
         metavar="SIZE",
-        help="Refuse an archive that unpacks to more, such as 500GiB. Default: 200 times its"
-        " size, and at least 1GiB.",
+        help="Refuse an archive that unpacks to more than this size, such as 500GiB. Default:"
+        " 200 times the archive's size, and at least 1GiB.",
     ),
 ]
 WritableOption = Annotated[
@@ -57,8 +58,8 @@ WritableOption = Annotated[
         "--writable",
         metavar="GLOB",
         show_default=False,
-        help="In a directory, make the matching files private copies that you may write."
-        " Can be repeated.",
+        help="In the copy of a directory, make the matching files writable for you. Writes do"
+        " not reach the originals. May be repeated.",
     ),
 ]
 

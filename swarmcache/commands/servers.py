@@ -96,7 +96,12 @@ def daemon(
 def tracker(
     listen: ListenOption = None,
     state_dir: Annotated[
-        Path | None, typer.Option("--state-dir", help="The directory for the lease journal.")
+        Path | None,
+        typer.Option(
+            "--state-dir",
+            help="The directory in which the tracker records the slots that it has granted, so"
+            " that it knows them after a restart.",
+        ),
     ] = None,
     secret_file: SecretOption = None,
     config_file: ConfigOption = None,

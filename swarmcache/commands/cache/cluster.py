@@ -66,12 +66,14 @@ def replicas(
     """List the files in the caches of all nodes.
 
     Lists all files, or only those at or below PATH. Each line shows a file's size, the number of
-    nodes that hold it, the time since its last use on any node, and its path. A file that is not
-    cached on this node is shown by its version id. --json also names the nodes. Only for root and
-    the daemon's user.
+    nodes that hold it, the time since its last use on any node, and its path. --json also names the
+    nodes. Only root and the user who runs the daemon may call it.
 
-    On a head node without a daemon, the tracker and the nodes are asked directly. You must be able
-    to read the secret there. All files are then shown by version id, because nodes send no paths.
+    Other nodes do not report paths, only a hash that identifies each version of a file, its version
+    id. So a file that is not cached on this node too is shown by that hash.
+
+    The command also works on a head node that runs the tracker but no daemon, if you can read the
+    cluster's secret file. That node caches nothing, so all files are shown by their hashes.
 
     Exit code 1: a node could not be queried; it is named on stderr.
     """
@@ -99,8 +101,8 @@ def forget(
             "--unused-for",
             metavar="TIME",
             show_default=False,
-            help="Only remove files unused for this long, such as 30d. 0 selects all. By default,"
-            " files used within cache.min_age are kept.",
+            help="Only remove files unused for this long, such as 30d. With 0, even files that"
+            " were just used are removed. Default: the setting cache.min_age, normally 1h.",
         ),
     ] = None,
     force: Annotated[
@@ -112,10 +114,13 @@ def forget(
 ) -> None:
     """Remove files from the caches of all nodes.
 
-    Selects files at or below PATH, or by --unused-for. Sources are not touched. A file that is in
-    use, or pinned without --force, is kept and named on stderr; "rm" on its node can remove it. A
-    copy also counts as in use while its daemon uploads it, or syncs it to disk after a download.
-    Downloads in progress are not affected. Only for root and the daemon's user.
+    Removes the copies of the files at or below PATH, or those that --unused-for selects. The
+    originals and downloads in progress are not affected. Only root and the user who runs the daemon
+    may call it.
+
+    A copy that is in use is kept and named on stderr; "swarmcache rm" on its node can remove it. A
+    copy also counts as in use while its daemon sends it to a peer, or syncs it to disk after a
+    download. A copy that "swarmcache pin" protects is kept and named too, unless you give --force.
 
     Exit code 0: all selected files were removed. 1: a file was kept, or a node could not be
     queried.

@@ -81,8 +81,9 @@ def ls(
     sort: Annotated[
         SortBy,
         typer.Option(
-            help="used: most recently used first; age: newest first; size: largest first; path;"
-            " none: unsorted, printed as they arrive."
+            help='The order of the lines: "used" (most recently used first), "age" (newest'
+            ' first), "size" (largest first), "path", or "none" (unsorted, printed as they'
+            " arrive)."
         ),
     ] = SortBy.used,
     reverse: Annotated[bool, typer.Option("--reverse", "-r", help="Reverse the order.")] = False,
@@ -95,14 +96,17 @@ def ls(
 ) -> None:
     """List this node's cached files, or those at or below PATH.
 
-    "age" is the time since the file was cached and "used" the time since its last use. "replicas"
-    counts the other nodes that hold it ("-" if the tracker is unreachable). "state" shows whether a
-    process has it open; an "unverified" copy is hashed again before its next use. Root sees all
-    files and, under "cached by", the users who asked for them. Other users see only their own.
-    A version that the source has replaced or lost stays listed until it is evicted or removed.
+    The column "age" is the time since the file was cached, and "used" the time since its last use.
+    "replicas" counts the other nodes that hold it ("-" if the tracker is unreachable). "state"
+    shows whether a process has it open; an "unverified" copy is hashed again before its next use.
 
-    On a terminal, columns are hidden and long paths shortened to fit its width, and "state" says
-    "pinned" if "pinned by" is hidden. A pipe gets everything, as in: swarmcache ls | less -S
+    Root sees all files and, under "cached by", the users who asked for them. Other users see only
+    their own. A copy whose original has changed or was deleted stays listed until it is evicted or
+    removed.
+
+    On a narrow terminal, some columns are hidden and long paths are shortened. The column "pinned
+    by" names the users who protect a file from eviction; if it is hidden, "state" says "pinned"
+    instead. To see everything, use a pipe: swarmcache ls | less -S
 
     Exit code 1: nothing is cached at a PATH.
     """
@@ -124,10 +128,12 @@ def rm(
 ) -> None:
     """Remove files from this node's cache, but not their sources.
 
-    Removes your copy; the data is deleted with the last user's copy. Root removes a file for all
-    users, or for one user by naming that user's copy. Processes that have the file open can keep
-    reading it. Pinned files are kept unless --force is given. Files being downloaded are always
-    kept. Without --force, a directory that a job has mounted is removed when that job ends.
+    Removes your copy. If other users have cached the same file, its space is freed only when the
+    last copy is removed. Root can name the original's path to remove all users' copies, or the path
+    of one user's copy to remove only that. Processes that have the file open can keep reading it.
+
+    Files that "swarmcache pin" protects are kept, and a directory that a job has mounted is removed
+    only when that job ends. --force overrides both. Files being downloaded are always kept.
 
     Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
     named on stderr, and the others were removed.
@@ -144,10 +150,15 @@ def pin(
 ) -> None:
     """Protect cached files from eviction until they are unpinned.
 
-    Pins are per user. When the source changes, the pin moves to the new copy. A directory that was
-    cached as a whole is pinned as a whole; other files cached later below it are not pinned.
-    Pins may take at most half of the cache, except those of root and of the daemon's user. Only
-    root can pin a file without being able to read its source.
+    Each user has their own pins. When the original changes and is cached again, the pin moves to
+    the new copy.
+
+    If you have cached a directory with "get DIR", a pin covers that whole copy. If you have cached
+    its files one by one, "pin DIR" covers those that are cached now, but not later ones.
+
+    Pinned files may take at most half of the cache. This limit does not apply to root or to the
+    user who runs the daemon. You must be able to read a file's original to pin it, unless you are
+    root.
 
     Exit code 1: a file was not cached or could not be pinned; it is named on stderr, and the others
     were pinned.

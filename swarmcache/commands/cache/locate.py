@@ -52,10 +52,12 @@ def locate_command(
 ) -> None:
     """Print NODE:PATH:SIZE for every replica of FILE.
 
-    Each replica is checked first, and is omitted if it is missing, modified or of an older version
-    of FILE. NODE is the host name and SIZE is in bytes. PATH is the location of your copy on that
-    node; if you have not requested FILE there yet, "get" creates it without a download. --limit
-    applies to each FILE.
+    A replica is a complete copy on one node. Each is checked first, and is omitted if it is
+    missing, modified or of an older version of FILE. --limit applies to each FILE.
+
+    NODE is the host name and SIZE is in bytes. PATH is the location of your copy on that node. If
+    you have not requested FILE there yet, PATH does not exist; "swarmcache get FILE" on that node
+    creates it without a download.
 
     Exit code 1: a FILE, or a file below it, is missing or unreadable, or the tracker is
     unreachable. The known replicas are still printed.
@@ -80,8 +82,8 @@ def hosts(
 ) -> None:
     """Print NODE BYTES: how much of the FILEs each node holds.
 
-    Sorted by bytes, descending, so that a scheduler can place a job near its files. Replicas are
-    checked as for "locate".
+    The node with the most bytes comes first, so that a scheduler can place a job near its files.
+    Each copy is checked first, and does not count if it is missing, modified or outdated.
 
     Exit code 1: a FILE, or a file below it, is missing or unreadable, or the tracker is
     unreachable. The known nodes are still printed.
@@ -105,8 +107,8 @@ def path_command(
 ) -> None:
     """Print the path that the copy of FILE has or would have.
 
-    Copies nothing. Prints one path for a directory, and one per member for a bundle. Without a
-    daemon, the path is derived from the settings.
+    Copies nothing. For a directory it prints one path. For a *.bundle file, which lists paths, it
+    prints one for each listed file. Without a daemon, the path is derived from the settings.
 
     Exit code 1: a FILE is missing or unreadable; the other paths are still printed.
     """

@@ -91,15 +91,19 @@ def prefetch(
 ) -> None:
     """Copy FILEs to nodes before a job starts there.
 
-    Prints what each node holds afterwards. A directory is cached on this node first and then
-    sent as a whole. A bundle selects the files that it lists, and hf://ORG/NAME a Hugging
-    Face model. If no node has a FILE yet, this node reads it for the others and keeps a
-    copy. Nodes with full or failing disks are skipped. Started downloads continue if this command
-    is interrupted.
+    Needs a daemon on the node where you call it. Prints what each node holds afterwards. Nodes with
+    full or failing disks are skipped. Started downloads continue if this command is interrupted.
 
-    A prefetched file is a cache hit for any user who can read it. The small files of a directory,
-    those of up to 1 MiB, are hits only for you. If you are root, they are also hits for any user
-    who can read them and requests their directory, a parent, or a list of 1,000 or more.
+    FILE may be a directory, a Hugging Face model as hf://ORG/NAME, or a *.bundle file with one path
+    per line. If no node has a FILE yet, this node reads it for the others and keeps a copy. A
+    directory is always cached on this node first, and then sent as a whole.
+
+    A prefetched file is a cache hit for any user who can read it. The exception is the small files
+    of a directory, those of up to 1 MiB: they are hits only for the user who has prefetched it.
+
+    If root prefetches a directory, its small files also serve every user who can read them. That
+    user must request them in bulk: as the directory, as a parent of it, or in a list of at least
+    1,000 files.
 
     Exit code 0: the nodes have all FILEs. 1: a FILE, or a file below it, is missing or unreadable.
     2: usage error. 3: a node lacks some FILEs; stderr names it and the reason. With 1 and 3, the

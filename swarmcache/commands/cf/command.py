@@ -31,9 +31,10 @@ def install_cf(
 ) -> None:
     """Install cf for existing CacheManager callers.
 
-    Writes PREFIX/bin/cf and PREFIX/cache-manager, which is also the Python package cache-manager.
-    Files that swarmcache did not write are never replaced. Run it again after moving swarmcache to
-    another Python.
+    cf is the client command of RWTH Aachen's CacheManager. This installs a replacement that uses
+    swarmcache: the command PREFIX/bin/cf, and the directory PREFIX/cache-manager for programs that
+    import the client as a Python package. Files that swarmcache did not write are never replaced.
+    Run it again after moving swarmcache to another Python.
     """
     from swarmcache.commands.cf.install import install
     from swarmcache.commands.terminal.output import printing

@@ -40,18 +40,21 @@ def cp(
 ) -> None:
     """Copy files to a file server, within its slot limit.
 
-    DST is a file, or a directory that receives each SRC under its own name. For a bundle, the files
-    that it lists are copied. With -r, SRC may be a directory; symbolic links in it stay links.
+    DST is a file, or a directory that receives each SRC under its own name. If SRC is a bundle, a
+    *.bundle file with one path per line, the files that it lists are copied. With -r, SRC may be a
+    directory; symbolic links in it stay links.
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
     and renamed into place, with the mode and modification time of SRC. It is also cached on this
     node without a second transfer. If the daemon or tracker is unavailable, the file is still
     copied, with a notice.
 
-    With -r, nothing appears until all data is on the server. A new directory then appears whole,
-    and the files in existing directories follow, oldest first.
+    With -r, nothing appears at DST until all data is on the server. Each new directory then appears
+    at once with all its content. Files that go into existing directories follow, oldest first, so
+    that a file such as "latest" arrives after the checkpoint that it names.
 
     Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
-    stderr and its DST is unchanged. The others were copied, unless -r withheld them.
+    stderr and its destination is unchanged. Without -r, the other files are still copied. With -r,
+    files that may belong to the same checkpoint are held back too, and named on stderr.
     """
     execute(prepare_cp, locals())

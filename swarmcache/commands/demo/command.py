@@ -20,8 +20,8 @@ def demo(
 ) -> None:
     """Run a swarm of four nodes on this host, then clean up.
 
-    Starts a tracker and four daemons, and fetches one file on all four nodes. Prints the address
-    of the tracker's web dashboard; --stay leaves the time to watch it.
+    Starts a tracker and four daemons, and fetches one file on all four nodes. Prints the address of
+    the tracker's web dashboard. Give --stay to keep the demo running while you watch it.
     """
     from swarmcache.base.quantities import parse_size
     from swarmcache.commands.demo.run import run_demo

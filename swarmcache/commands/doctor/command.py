@@ -29,7 +29,8 @@ def doctor(
         bool,
         typer.Option(
             "--clean",
-            help="Only remove the temporary files of killed cp commands below DIR (default: .).",
+            help='Instead of the checks, remove the temporary files that killed "swarmcache cp"'
+            " commands have left below DIR (default: the current directory).",
         ),
     ] = False,
     as_json: JsonOption = False,

@@ -36,12 +36,13 @@ def env(
 ) -> None:
     """Cache a Python environment and print a path from which it runs.
 
-    It may be a venv, uv or conda environment. Use the path in place of DIR, for example in source
-    "$(swarmcache env DIR)/bin/activate" or conda activate "$(swarmcache env DIR)". If DIR cannot be
-    cached or relocated, its real path is printed instead and the reason goes to stderr.
+    DIR may be a venv, uv or conda environment. The paths inside it are rewritten to lead to the
+    copy. Use the printed path in place of DIR, for example in source "$(swarmcache env
+    DIR)/bin/activate" or conda activate "$(swarmcache env DIR)". If caching or rewriting fails, the
+    original's real path is printed instead and the reason goes to stderr.
 
-    DIR may also be an archive from conda-pack, venv-pack or tar. It is unpacked and relocated, so
-    it needs no conda-unpack. If that fails, nothing is printed.
+    DIR may also be an archive from conda-pack, venv-pack or tar. It is unpacked and its paths are
+    rewritten, so it needs no conda-unpack. If that fails, no path is printed.
 
     Exit code 0: the printed path is usable. 1: DIR is missing or unreadable, or is an archive that
     failed. 2: usage error. 3: with --strict, DIR was not cached.

@@ -26,9 +26,10 @@ ExtractOption = Annotated[
     bool,
     typer.Option(
         "--extract",
-        help="Each FILE is a tar or zip archive: unpack it in the cache and print the directory."
-        " If that fails, print nothing for it and exit with 1. With --writable, each call gets a"
-        " new directory. For a packed environment, see env.",
+        help="Each FILE is a tar or zip archive: unpack it in the cache and print the"
+        " directory. If that fails, print nothing for it and exit with 1. With"
+        " --writable, the archive is unpacked into a new directory each time. For an"
+        ' archive of a Python environment, use "swarmcache env" instead.',
     ),
 ]
 
@@ -42,8 +43,8 @@ def get(
     timeout: Annotated[
         float | None,
         timeout_option(
-            "Time limit for all FILEs together. Then the original paths are printed, and the"
-            " downloads continue in the background.",
+            "Time limit for all FILEs together. When it expires, the original paths of the"
+            " unfinished FILEs are printed. Downloads of files continue in the background.",
         ),
     ] = None,
     progress: ProgressOption = True,
@@ -53,7 +54,8 @@ def get(
         bool,
         typer.Option(
             "--all-or-nothing",
-            help="Cache all files of a bundle, or cache none and print the bundle's own path.",
+            help="If any file that a bundle lists cannot be cached, cache none of them and print"
+            " the path of the original bundle.",
         ),
     ] = False,
     max_stale: MaxStaleOption = None,
@@ -66,9 +68,12 @@ def get(
     """Cache each FILE and print one usable path per FILE, in order.
 
     The path is that of a verified copy on this node's disk. If FILE cannot be cached, its original
-    path is printed instead and the reason goes to stderr. A directory is cached with all files
-    below it, and its copy is a directory. A bundle is a file with one path per line; its result is
-    a file with the paths to use, in the same order. hf://ORG/NAME names a Hugging Face model.
+    path is printed instead and the reason goes to stderr.
+
+    FILE may be a directory, which is cached with all files below it, or a Hugging Face model as
+    hf://ORG/NAME. It may also be a bundle: a *.bundle file with one path per line. The listed files
+    are then cached, and the printed path is that of a new list with the paths to use, in the same
+    order.
 
     Exit code 0: every printed path is usable. 1: a FILE is missing or unreadable; the other paths
     are still printed. 2: usage error. 3: with --strict, a FILE was not cached.

@@ -32,9 +32,14 @@ def monitoring(
 ) -> None:
     """Print a configuration file for Prometheus or Grafana.
 
-    prometheus: the scrape configuration, in which you replace the host names. alerts: the alert
-    rules, which that configuration loads from swarmcache-alerts.yml. grafana: a dashboard to
-    import.
+    FILE is not a path, but one of three words that selects what to print:
+
+    "prometheus" prints the scrape configuration for Prometheus. Replace the host names in it.
+
+    "alerts" prints the alert rules for Prometheus. Save them as swarmcache-alerts.yml, in the
+    directory of the scrape configuration.
+
+    "grafana" prints a dashboard that you can import into Grafana.
     """
     text = (files(__package__) / FILE_NAMES[part]).read_text(encoding="utf-8")
     with printing():

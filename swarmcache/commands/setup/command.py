@@ -94,8 +94,10 @@ def setup(
 ) -> None:
     """Set up this machine as a cluster's head or node.
 
-    Writes the settings, the systemd units and, on the head, a new secret: for the whole machine as
-    root, and otherwise for you alone. Then prints the remaining steps. It starts nothing.
+    Writes the settings file and the systemd units. On the head node it also creates the secret with
+    which the nodes authenticate each other. Called by root, it sets up system services; called by
+    another user, it sets up services for that user alone. It starts nothing, and prints the
+    remaining steps.
 
     Existing settings are kept if they agree with the options. If any file conflicts, nothing is
     written and the exit code is 1.

@@ -64,17 +64,20 @@ def status(
     slots come from the tracker. Only root sees the names of files that this node fetches for other
     users.
 
-    With --tracker: requests and hits, fallbacks, bytes from file servers and from peers, waits for
-    slots, expired and failed leases, and replica counts. Nodes report these with their heartbeat,
-    at least every ten seconds.
+    --tracker shows statistics for the whole cluster: requests, cache hits, fallbacks to the
+    original path, bytes from file servers and from peers, and the number of copies. It also shows
+    the waits for slots, and how many leases (grants of a slot) have expired or failed. Nodes report
+    their figures at least every ten seconds.
 
-    On a head node without a daemon, the tracker is asked directly. You must be able to read the
-    secret there, and "node" and "members" are null in the JSON.
+    The command also works on a head node that runs the tracker but no daemon, if you can read the
+    cluster's secret file. With --json, the keys "node" and "members" are then null, since they come
+    from a daemon.
 
     --watch redraws a terminal and appends to a pipe or file. With --json it prints one object per
     line, with the Unix time as "time_s". It continues while the daemon or the tracker is down.
 
-    Exit code 1: no daemon answers or, on a head node or with --tracker, the tracker does not.
+    Exit code 1: this node's daemon does not answer. With --tracker, or on a head node without a
+    daemon, the exit code is also 1 if the tracker does not answer.
     """
     view = View(socket, config_file, tracker, everything)
     if watch or interval is not None:

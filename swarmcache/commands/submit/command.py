@@ -18,12 +18,18 @@ def submit(
     command: Annotated[list[str], typer.Argument(metavar="COMMAND...", show_default=False)],
     wait_for_best: Annotated[
         bool,
-        typer.Option("--wait-for-best", help="Wait for the best node even if it is busy."),
+        typer.Option(
+            "--wait-for-best",
+            help="Queue the job for the node that has the most of its data, even if that node is"
+            " busy.",
+        ),
     ] = False,
     prefetch: Annotated[
         bool,
         typer.Option(
-            "--prefetch", help="List the files in the job's comment, for the Slurm prolog."
+            "--prefetch",
+            help="List the job's files in its Slurm comment. If the site has installed"
+            " swarmcache's prolog, that copies them to the job's nodes.",
         ),
     ] = False,
     dry_run: Annotated[
@@ -34,11 +40,16 @@ def submit(
 ) -> None:
     """Submit a job, preferring the node that has its files.
 
-    Runs COMMAND, which is an sbatch or qsub command line. A dry run of the job script, which skips
-    the job's real commands (see docs/administration/schedulers.md), finds its calls of
-    `swarmcache get` and `cf`. The node that holds the most bytes of those files and could start the
-    job now is preferred. If there is none, the job is submitted unchanged and the reason goes to
-    stderr. stdout and the exit code are those of COMMAND.
+    Runs COMMAND, which is an sbatch or qsub command line. stdout and the exit code are those of
+    COMMAND.
+
+    To learn which files the job needs, it first makes a dry run of the job script. This skips the
+    job's real commands, and records the paths that the script passes to `swarmcache get` or to
+    CacheManager's `cf` (see docs/administration/schedulers.md).
+
+    Of the nodes that could start the job now, it prefers the one that has cached the most bytes of
+    those files. If there is no such node, the job is submitted unchanged and the reason goes to
+    stderr.
     """
     from swarmcache.commands.submit.submit import run_submit
     from swarmcache.errors import UsageError

@@ -31,8 +31,9 @@ CacheDirOption = Annotated[
     str | None,
     typer.Option(
         metavar="DIR",
-        help="Put the cache below DIR. Default: run.cache_dir, the job's scratch directory, or the"
-        " usual local one with the most room.",
+        help="Put the cache below DIR. Default: the setting run.cache_dir, or else the job's"
+        " scratch directory, or else the local temporary directory with the most free"
+        " space.",
     ),
 ]
 PrefetchOption = Annotated[
@@ -40,7 +41,9 @@ PrefetchOption = Annotated[
     typer.Option(
         metavar="PATH",
         show_default=False,
-        help="First copy this file or directory to all nodes, if it exists. May be repeated.",
+        help="Copy this file or directory to all nodes in advance, if it exists. To use the"
+        ' copy, the job must call "swarmcache get PATH" and open the printed path. May be'
+        " repeated.",
     ),
 ]
 ShareOption = Annotated[
@@ -55,33 +58,43 @@ EncryptOption = Annotated[
     bool,
     typer.Option(
         "--encrypt",
-        help="Encrypt the traffic between the nodes. A daemon that is running already must require"
-        " that.",
+        help="Encrypt the traffic between the nodes. If the job uses daemons that are already"
+        " running, fail unless their settings require encryption.",
     ),
 ]
 KeepCacheOption = Annotated[
-    bool, typer.Option("--keep-cache", help="Keep the cache for your next job with this option.")
+    bool,
+    typer.Option(
+        "--keep-cache",
+        help="Leave the copies on the nodes after the job. Your next job reuses them if it"
+        " also has this option.",
+    ),
 ]
 InterfaceOption = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
-        help="The network interface between the nodes, such as ib0. Default: the fastest that"
-        " connects them; with --share, run.interface or that of the host name.",
+        help="The network interface between the nodes, such as ib0. Default: the setting"
+        " run.interface, or else the fastest interface that connects them. With --share,"
+        " the interface with the host name's address is used instead of the fastest.",
     ),
 ]
 StartTimeoutOption = Annotated[
-    float, timeout_option("Stop waiting for a node that is silent so long.", min_s=1)
+    float,
+    timeout_option(
+        "Stop waiting for a node that sends no message for this long. Once another node"
+        " has all its copies, also stop waiting for one that makes no progress for this"
+        " long.",
+        min_s=1,
+    ),
 ]
 MountOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="PATH",
         show_default=False,
-        help="Cache this file, directory, Python environment, prefix, pattern, bundle or hf://"
-        " name, and mount the copy read-only at the original path. In a directory that contains the"
-        " current one, your recent work stays the original unless you give --exclude or --writable."
-        " May be repeated.",
+        help="Cache this file, directory or Python environment, or the matches of this"
+        " pattern, and mount the copy read-only at the original path. May be repeated.",
     ),
 ]
 ExcludeOption = Annotated[
@@ -89,8 +102,9 @@ ExcludeOption = Annotated[
     typer.Option(
         metavar="GLOB",
         show_default=False,
-        help="Leave this path, or the matching files and directories, out of --mount. They are not"
-        " copied, and the job reads and writes the originals. May be repeated.",
+        help="Do not mount this path, or the matching files and directories: the job reads"
+        " and writes their originals. They are normally not copied either, but may be,"
+        " for example inside a Python package. May be repeated.",
     ),
 ]
 WritableOption = Annotated[
@@ -98,17 +112,18 @@ WritableOption = Annotated[
     typer.Option(
         metavar="GLOB",
         show_default=False,
-        help="Let the job write this path or the matching files. With --mount this is --exclude:"
-        " writes change the originals. With --data and --extract they change private copies. May be"
-        " repeated.",
+        help="Let the job write this path or the matching files. With --mount it acts like"
+        " --exclude, so writes change the originals. With --data and --extract, writes"
+        " change only your copy on the node. May be repeated.",
     ),
 ]
 NoWaitOption = Annotated[
     bool,
     typer.Option(
         "--no-wait",
-        help="Start COMMAND on the originals, and switch to each copy when it is complete. Only"
-        " --extract and --env are waited for.",
+        help="Start COMMAND without waiting for the copies, except those of --extract and"
+        " --env. It reads each original until the copy is complete. These early reads"
+        " bypass the slots that limit the file server's load, and can slow the job.",
     ),
 ]
 VerboseOption = Annotated[
@@ -122,7 +137,8 @@ EnvOption = Annotated[
     typer.Option(
         metavar="DIR",
         show_default=False,
-        help="Cache this venv or conda environment, which may be packed, and activate the copy.",
+        help="Cache this venv or conda environment, and activate the copy. It may be an"
+        " archive, as from conda-pack.",
     ),
 ]
 DataOption = Annotated[
@@ -130,8 +146,8 @@ DataOption = Annotated[
     typer.Option(
         metavar="NAME=PATH",
         show_default=False,
-        help="Cache this file, directory, prefix of files or hf:// name. The path of the copy"
-        " replaces {NAME} in COMMAND, and is in the variable NAME. May be repeated.",
+        help="Cache this file or directory. The path of the copy replaces {NAME} in COMMAND,"
+        " and is in the environment variable NAME. May be repeated.",
     ),
 ]
 ExtractOption = Annotated[
@@ -139,7 +155,8 @@ ExtractOption = Annotated[
     typer.Option(
         metavar="NAME=ARCHIVE",
         show_default=False,
-        help="As --data, but unpack this tar or zip file and pass on the directory.",
+        help="As --data, but unpack this tar or zip file. NAME gets the path of the unpacked"
+        " directory.",
     ),
 ]
 
@@ -173,13 +190,26 @@ def run(
     and no root. If this node has a daemon already, that one is used.
 
     With --mount, COMMAND and the tasks of srun use their usual paths, and new files go to the file
-    server. With --data, --extract and --env they get other paths, which are valid on every node;
-    files that they write there are saved in a new directory below the current one. A node that
-    cannot cache a path reads the original. Problems are reported on stderr.
+    server. With --data, --extract and --env, the copies have other paths, which are valid on every
+    node. Files that the job writes into a copy from --data or --extract are saved at the end, in a
+    new directory below the current one. A node that cannot cache a path reads the original.
+    Problems are reported on stderr.
 
-    The exit code is COMMAND's, or 1: --data, --extract or --env is unusable or --encrypt cannot
-    be met, so COMMAND was not started, or files that it wrote could not be saved,
-    2: usage error, 126: COMMAND cannot be executed, 127: it was not found.
+    Besides a file or directory, --mount and --data accept a Hugging Face model as hf://ORG/NAME, a
+    *.bundle file with one path per line, or the common start of several file names, such as
+    /nfs/hg38 for hg38.fa and hg38.dict.
+
+    A job usually writes in its working directory. So if a --mount directory contains the working
+    directory, its top-level entries in which you have changed something in the last 30 days are not
+    mounted. Giving --exclude or --writable turns this rule off.
+
+    The exit code is normally COMMAND's. It is 2 for a usage error, 126 if COMMAND cannot be
+    executed, and 127 if it was not found.
+
+    Exit code 1 from run itself has three causes. A path of --data, --extract or --env is unusable,
+    so COMMAND was not started. Or you gave --encrypt, but a daemon that is already running does not
+    require encryption, so COMMAND was not started. Or COMMAND wrote files into a copy, and they
+    could not be saved.
     """
     execute(prepare_run, locals())
 
@@ -188,8 +218,9 @@ def run(
 def exec_(command: CommandArgument) -> None:
     """Run a task that sees the copies of "run --mount".
 
-    For tasks that ssh or another launcher starts; those of srun see them anyway. Outside such a
-    job it just runs COMMAND.
+    Put it in front of a task that ssh or another launcher starts, which would otherwise read the
+    originals. Tasks of srun see the mounted copies without it. Outside a job with "run --mount", it
+    just runs COMMAND.
 
     The exit code is COMMAND's, or 2: usage error, 126: COMMAND cannot be executed, 127: it was not
     found.
@@ -210,11 +241,12 @@ def start(
 ) -> None:
     """Start a private swarm on the job's nodes.
 
-    It serves the following commands, until "stop" or the end of the job. If a daemon is running
-    already, only --prefetch has an effect.
+    The daemons keep running in the background, so that later lines of the job script can use
+    "swarmcache get" and "swarmcache cp". They end with "swarmcache stop" or with the job. If this
+    node has a daemon already, none is started, but the paths of --prefetch are still copied.
 
-    Exit code 0: at least one node is ready. 1: none is, or --encrypt cannot be met.
-    2: usage error.
+    Exit code 0: at least one node is ready. 1: no node is ready, or you gave --encrypt but a daemon
+    that is already running does not require encryption. 2: usage error.
     """
     execute(prepare_start, locals())
 
@@ -223,9 +255,9 @@ def start(
 def stop() -> None:
     """Stop the swarm that "start" has started.
 
-    That is the swarm of this job on this host. Outside a job, it is the swarm of this session, or
-    of one that has ended.
+    In a job, it stops the swarm that this job has started from this host. Outside a job, it stops
+    the swarm that you have started in this login session, or in a session that has since ended.
 
-    Exit code 0, also if there is none.
+    Exit code 0, even if there is no swarm to stop.
     """
     raise typer.Exit(prepare_stop()())
