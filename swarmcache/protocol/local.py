@@ -167,8 +167,9 @@ class Rm(Request, tag="rm"):
     # replicas stay, so that their successors can reuse chunks. Small files of a cached directory
     # are always removed.
     inodes: list[int] | msgspec.UnsetType = msgspec.UNSET
-    # If set, the caller may not read these sources, and only the caller's own copies go, even for
-    # root. "entry": the paths are searchable directories, so files below them may be readable.
+    # Set if the caller has been denied access to these sources. Only the caller's own copies are
+    # then removed, even for root. "tree" includes everything below the paths. "entry" does not:
+    # the paths are searchable directories, so files below them may be readable.
     denied: Literal["entry", "tree"] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -370,8 +371,8 @@ class OpenExtraction(Request, tag="open_private"):
     client fills it, and it is removed if the connection closes before ``CommitExtraction``.
     ``source``: the real path of the file that it is made from.
 
-    While it waits or fills, the client sends ``SlotHeard`` as a pulse. One that waits gets a
-    directory of its own if the pulse of the one that fills has stopped for ``get.stall``.
+    While a client waits or fills, it sends ``SlotHeard`` as a heartbeat. If the filling client is
+    silent for ``get.stall``, a waiting client gets a directory of its own.
     """
 
     name: Path
@@ -380,14 +381,17 @@ class OpenExtraction(Request, tag="open_private"):
 
 
 class GrowExtraction(Request, tag="grow_private"):
-    """Raise the reservation to these totals. After ``Failed`` the former one still holds."""
+    """Raise an extraction's reservation to these totals. After ``Failed`` it is unchanged."""
 
     size_bytes: Count
     inodes: Count
 
 
 class CommitExtraction(Request, tag="commit_private"):
-    """Complete the directory or, with ``abort``, remove it. ``take_pins``: those offered."""
+    """Complete the extraction or, with ``abort``, remove it.
+
+    ``take_pins``: move the pins of older extractions to this one; see ``ExtractionAt.offers_pins``.
+    """
 
     abort: bool = False
     take_pins: bool | msgspec.UnsetType = msgspec.UNSET
@@ -396,8 +400,9 @@ class CommitExtraction(Request, tag="commit_private"):
 class ExtractionAt(Struct, tag_field="answer", tag="private_directory"):
     """Final: the reply to each request about an extraction.
 
-    ``offers_pins``: an extraction that 0.3.0 made of the same source is pinned. Only the client
-    knows whether the new one succeeds it, or is for one job alone.
+    ``offers_pins``: version 0.3.0 has made an extraction of the same source, which is pinned. The
+    client decides with ``CommitExtraction.take_pins`` whether the pins move, because only it knows
+    whether the new extraction replaces the old one or is private to one job.
     """
 
     path: bytes
@@ -422,10 +427,14 @@ class Cached(Struct, tag_field="answer", tag="cached"):
 class Found(Struct, tag_field="answer", tag="found", omit_defaults=True):
     """Final: the verified copy for each descriptor, in order.
 
-    None means no copy; a ``get`` gives the cause. ``fetched``: the indexes of the copies that this
-    request fetched. The other fields are only for a request with ``group``. ``read``: those of
-    ``fetched`` that came from the file server, and ``read_bytes`` how much of each, unless all came
-    whole. ``timed_out``: the files for which to use the original path, for ``reason``.
+    * ``paths``: None means no copy; a ``get`` gives the cause.
+    * ``fetched``: the indexes of the copies that this request fetched.
+
+    Only for a request with ``group``:
+
+    * ``read``: the indexes in ``fetched`` of the files that came from the file server.
+    * ``read_bytes``: how much of each came from there; empty if all came whole.
+    * ``timed_out``: the files for which to use the original path. ``reason`` says why.
     """
 
     paths: list[bytes | None]
@@ -633,7 +642,11 @@ class Room(Struct, tag_field="answer", tag="room"):
 
 
 class Space(Struct, tag_field="answer", tag="space"):
-    """The most that eviction could make available, and what the paths' copies hold besides."""
+    """Not final: the cache space for the paths of a ``SpaceAt``.
+
+    ``free_bytes``: the most that eviction could make available. ``held_bytes``: the space that
+    copies of these paths occupy in addition to that.
+    """
 
     free_bytes: int
     held_bytes: int
@@ -675,6 +688,7 @@ class Failed(Struct, tag_field="answer", tag="failed", omit_defaults=True):
     busy: bool = False
 
 
+# ``About...`` groups the requests by subject, and ``Of...`` the replies. ``AboutFile`` is a reply.
 AboutViews = ResetView | LinkIntoView
 AboutCache = Ls | Rm | Pin | Unpin | Verify | AboutViews
 AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | CheckMounts | StatusOf

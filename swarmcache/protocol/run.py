@@ -31,9 +31,9 @@ class Kind(StrEnum):
 class Input(msgspec.Struct, frozen=True):
     """A path that each node caches before the command starts.
 
-    ``name``: under which the job gets it; empty for ``--prefetch`` and ``--mount``. ``path`` is
-    absolute, or an ``hf://`` name until that is resolved. ``pinned``: the result of that, which
-    ``hub`` encodes.
+    * ``path``: an absolute path, or an ``hf://`` name that is not yet resolved.
+    * ``name``: the ``D`` of ``--data D=PATH``; empty for ``--prefetch`` and ``--mount``.
+    * ``pinned``: for a resolved ``hf://`` name, the encoded ``Pinned`` of ``client/hub/jobs.py``.
     """
 
     kind: Kind
@@ -58,7 +58,7 @@ class Input(msgspec.Struct, frozen=True):
 
     @property
     def option(self) -> str:
-        """How a message names it."""
+        """The command-line option by which a message names this input."""
         if self.is_environment:
             return "--env"
         if not self.name:
@@ -108,26 +108,29 @@ class Options(msgspec.Struct):
     no_wait: bool = False
     exclude: list[bytes] = []
     working_directory: bytes = b""  # to which the globs may be relative
-    recent_work: list[bytes] = []  # the entries of projects that the coordinator has found to be so
+    recent_work: list[bytes] = []  # entries of projects in which the coordinator has found changes
 
     def is_project(self, directory: bytes) -> bool:
-        """Whether recent work stays the original in the mounted directory with this real path."""
+        """Whether the mounted directory with this real path is treated as a project.
+
+        A project contains the working directory. Its recently changed entries are not cached.
+        """
         if self.exclude or self.writable:  # the user has said what the job writes
             return False
         return (self.working_directory + b"/").startswith(directory + b"/")
 
-    def awaits(self, each: Input) -> bool:
+    def awaits(self, job_input: Input) -> bool:
         """Whether the command starts only once this input is cached."""
-        return not (self.no_wait and each.kind in (Kind.DATA, Kind.MOUNT))
+        return not (self.no_wait and job_input.kind in (Kind.DATA, Kind.MOUNT))
 
     @property
     def hands_over(self) -> bool:
         """Whether the job gets paths, for which the nodes need links."""
-        return any(each.is_linked for each in self.inputs)
+        return any(job_input.is_linked for job_input in self.inputs)
 
     @property
     def mounts(self) -> bool:
-        return any(each.kind is Kind.MOUNT for each in self.inputs)
+        return any(job_input.kind is Kind.MOUNT for job_input in self.inputs)
 
 
 class Plan(Message):
@@ -160,20 +163,32 @@ class Plan(Message):
 
     @property
     def shares_cache(self) -> bool:
-        """Whether the jobs on a node may use one cache. Not if they declare that they edit it."""
-        edits = self.options.writable and any(each.name for each in self.options.inputs)
-        return self.meeting_root is not None and not edits
+        """Whether the jobs on a node may use one cache.
+
+        That takes ``--share``, and a job that has not declared writes to a named input's copy.
+        """
+        may_edit_copies = bool(self.options.writable) and self._has_named_input
+        return self.meeting_root is not None and not may_edit_copies
 
     @property
     def editable(self) -> bool:
-        """Whether the copies have a writable mode, which the job's own copies of them inherit.
+        """Whether the cached files get write permission, so that a job's ``cp`` of one has it too.
 
-        Not where a job could change the files of another one. Mounts are read-only anyway.
+        A job must not be able to change another job's files. So a shared cache is editable only if
+        the job reaches it through mounts alone, which are read-only.
         """
-        has_data = any(each.name and not each.is_environment for each in self.options.inputs)
         if self.shares_cache:
-            return self.options.mounts and not any(each.name for each in self.options.inputs)
-        return self.daemons and (has_data or self.options.mounts or self.options.keep_cache)
+            return self.options.mounts and not self._has_named_input
+        if not self.daemons:  # the cache is not this job's own
+            return False
+
+        inputs = self.options.inputs
+        has_data = any(job_input.name and not job_input.is_environment for job_input in inputs)
+        return has_data or self.options.mounts or self.options.keep_cache
+
+    @property
+    def _has_named_input(self) -> bool:
+        return any(job_input.name for job_input in self.options.inputs)
 
 
 class CacheUsers(StrEnum):
@@ -247,8 +262,9 @@ class Stop(Message):
 
 
 class Hello(Message):
-    """From the agent, without an address. Then from its server, which offers to run the tracker.
+    """A node's greeting, sent first by its agent and then by its server.
 
+    The agent leaves ``tracker`` empty. The server offers to run the tracker at that address.
     ``offers``: ``tracker`` and the server's addresses on its other networks, best first.
     """
 
@@ -286,7 +302,10 @@ class Storing(Message):
 
 
 class Serving(Message):
-    """The daemon accepts clients. Repeated, not ``advanced``, while the fetcher says nothing."""
+    """The daemon accepts clients.
+
+    While the fetcher is silent, the message is repeated with ``advanced`` false.
+    """
 
     advanced: bool = True
 
@@ -305,7 +324,10 @@ class Fetching(Message):
 
 
 class Cached(Message):
-    """From a fetcher to its agent: a copy of the input with this index, and its time."""
+    """From a fetcher to its agent: the input with this index has a copy at ``path``.
+
+    ``since_ns``: the wall-clock time of this report. Later changes to the copy count as the job's.
+    """
 
     index: int
     path: bytes
@@ -372,7 +394,7 @@ class Observed(Message):
 
 
 class Alive(Message):
-    """The agent is alive. srun says in no usable form that one of its tasks was killed."""
+    """An agent's heartbeat, needed because srun has no usable report of a killed task."""
 
 
 class Leaving(Message):

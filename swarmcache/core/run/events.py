@@ -26,7 +26,7 @@ class Launched:
 
 @dataclass(slots=True)
 class Heard:
-    """A line from one of a launcher's nodes: a report, or other output."""
+    """A line from the launcher's node with this ``index``: a report, or other output."""
 
     launcher: int
     index: int
@@ -35,7 +35,7 @@ class Heard:
 
 @dataclass(slots=True)
 class LauncherEnded:
-    """``output``: its own last line, or why it could not be run."""
+    """A launcher has ended. ``output``: its own last line, or why it could not be run."""
 
     launcher: int
     output: str
@@ -58,8 +58,9 @@ class CommandDue:
 
 @dataclass(slots=True)
 class StopWanted:
-    """Unless ``at_once``, each agent first waits for the job's processes on its node.
+    """The agents are to stop.
 
+    Unless ``at_once``, each agent first waits for the job's processes on its node.
     Without ``wait``, the agents are left to finish alone.
     """
 
