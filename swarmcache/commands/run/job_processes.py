@@ -20,18 +20,19 @@ _JOB_CGROUP = re.compile(rb"/job_\d+/|/s[0-9A-Z]{13}/(?=step_)")
 
 
 class JobProcesses:
-    """The user's processes that ``belongs`` selects, except those of swarms."""
+    """The user's processes that ``belongs`` selects, except swarmcache's own helpers."""
 
     def __init__(self, belongs: Callable[[Process], bool]) -> None:
         self._belongs = belongs
         self._witness: Process | None = None
 
     def exist(self) -> bool:
-        """Cheap while the process that was found last is alive."""
+        """Whether any such process runs. No scan is needed while the last one found is alive."""
         if self._witness is not None:
             now = read_process(self._witness.pid)
             if now is not None and now.start_ticks == self._witness.start_ticks:
                 return True
+
         # A process that forks and exits during a scan can hide its child from that scan.
         self._witness = self._scan() or self._scan()
         return self._witness is not None
@@ -49,7 +50,8 @@ def users_of_swarm(name: str, job: str) -> JobProcesses:
 
     The older ones, such as the batch script, may be waiting for the agent.
     """
-    own, is_in_job = read_process(os.getpid()), _in_job(job)
+    own = read_process(os.getpid())
+    is_in_job = _in_job(job)
     since_ticks = own.start_ticks if own else 0
 
     def belongs(process: Process) -> bool:
@@ -77,9 +79,13 @@ def processes_of_job(job: str) -> JobProcesses:
 def _in_job(job: str) -> Callable[[Process], bool]:
     """Selects the processes with the job's id in their environment, or in the job's cgroup."""
     cgroup = _JOB_CGROUP.search(_cgroups("self")) if "SLURM_JOB_ID" in os.environ else None
-    return lambda process: (
-        job in jobs_of(process.environ) or bool(cgroup and cgroup[0] in _cgroups(process.pid))
-    )
+
+    def is_in_job(process: Process) -> bool:
+        if job in jobs_of(process.environ):
+            return True
+        return cgroup is not None and cgroup[0] in _cgroups(process.pid)
+
+    return is_in_job
 
 
 def _cgroups(process: int | str) -> bytes:

@@ -24,22 +24,28 @@ class ServerProcess:
     """The child process with the daemon. It stops when its stdin ends."""
 
     def __init__(self, plan: Plan, directories: Directories) -> None:
-        stdin, self._orders = os.pipe()
-        self._alive, alive_end = os.pipe()  # ends when this node runs no tracker
-        self.ready_fd, ready_end = os.pipe()  # it stays open here, so it never ends
+        server_stdin_fd, self._orders_fd = os.pipe()
+        # The agent reads end-of-file here once no tracker runs on this node.
+        self._tracker_alive_fd, alive_write_fd = os.pipe()
+        # The server writes a byte here when it is ready. The agent keeps the write end open too,
+        # so that the server's exit does not make the pipe readable.
+        self.ready_fd, ready_write_fd = os.pipe()
         self._exited = False
-        agent, self._pid = os.getpid(), os.fork()
+
+        agent_pid = os.getpid()
+        self._pid = os.fork()
         if self._pid == 0:
-            die_with(agent)
-            os.dup2(stdin, 0)
-            os.close(self._orders)
-            _become_server(plan, directories, alive_end, ready_end)
-        os.close(stdin)
-        os.close(alive_end)
+            die_with(agent_pid)
+            os.dup2(server_stdin_fd, 0)
+            os.close(self._orders_fd)
+            _become_server(plan, directories, alive_write_fd, ready_write_fd)
+
+        os.close(server_stdin_fd)
+        os.close(alive_write_fd)
 
     def tell(self, order: messages.Join) -> None:
         with suppress(BrokenPipeError):
-            os.write(self._orders, messages.encode(order))
+            os.write(self._orders_fd, messages.encode(order))
 
     def is_ready(self) -> bool:
         return bool(select.select([self.ready_fd], [], [], 0)[0])
@@ -54,26 +60,35 @@ class ServerProcess:
         return self._exited
 
     def stop(self, wait_max_s: float) -> None:
-        os.close(self._orders)
+        """Close the server's stdin, and kill the server if it has not exited in time."""
+        os.close(self._orders_fd)
         if not _wait_until(self.check, wait_max_s):
             os.kill(self._pid, signal.SIGKILL)
             # A thread that waits for a hung FUSE mount delays the exit, but not the clean-up.
             _wait_until(lambda: os.waitpid(self._pid, os.WNOHANG)[0] != 0, 1.0)
 
     def wait_for_tracker(self) -> None:
-        """Slurm kills what is left of a task, and other nodes may still need the tracker."""
-        os.read(self._alive, 1)
+        """Block until this node's tracker, if any, has exited.
+
+        Slurm would kill it when the agent exits, and other nodes may still need it.
+        """
+        os.read(self._tracker_alive_fd, 1)
 
 
 def _wait_until(condition: Callable[[], bool], wait_max_s: float) -> bool:
     end_s = time.monotonic() + wait_max_s
-    while not (met := condition()) and time.monotonic() < end_s:
+    while not condition():
+        if time.monotonic() >= end_s:
+            return False
         time.sleep(0.01)
-    return met
+    return True
 
 
 def _become_server(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> NoReturn:
-    """Never returns, because the caller's cleanup is the agent's job. SIGTERM stays blocked."""
+    """Run the server in the forked child, then exit. SIGTERM stays blocked.
+
+    A return or an exception would run the agent's clean-up in the child.
+    """
     try:
         with lasting_imports():
             from swarmcache.commands.run.server.main import serve
