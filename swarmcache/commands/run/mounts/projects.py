@@ -1,4 +1,9 @@
-"""Applies the rule for projects on a node: what is left out of the copy, and of the mounts."""
+"""Leaves the user's recent work in a project out of a node's copy and mounts.
+
+A *project* is a mounted directory that contains the job's working directory. Its *recent work* is
+the top-level entries in which the user has recently changed something. The job is likely to write
+there, so they stay on the file server, except for *named* paths, which have their own ``--mount``.
+"""
 
 from __future__ import annotations
 
@@ -26,30 +31,34 @@ class Projects:
         self._options = options
         self._all_sources = cache(all_sources)
         self._recent_work: set[bytes] = set()
-        # With a glob for the logs of an array, its tasks leave out the same, and can share a scan.
-        self._logs = Globs(map(_with_any_number, filter(os.path.isabs, options.logs)))
+
+        # The logs of an array's tasks differ in their numbers. With one glob for them, all tasks
+        # leave out the same paths, and can share a scan.
+        self._logs = Globs(_with_any_number(log) for log in options.logs if os.path.isabs(log))
 
     @cached_property
     def _named(self) -> set[bytes]:
+        """The real paths of everything that the job mounts."""
         return self._all_sources().real_paths()
 
     def unneeded(self, root: bytes) -> list[bytes]:
-        """Globs of what need not be copied of a directory."""
+        """Globs for the paths in a project that need no copy: logs, recent work and aliases."""
         if not self._options.is_project(root):
             return []
 
         named = self._named_in(root)
-        above_named = {parent for path in named for parent in with_ancestors(path)}
-        paths = [
-            path
-            for top in self._found_by_coordinator(root)
-            if not self._logs.match_path(top)
-            for path in _around(top, named, above_named)
-        ]
-        paths += sorted(self._all_sources().aliases)  # their targets are inputs of their own
+        leading_to_named = {parent for path in named for parent in with_ancestors(path)}
+        paths: list[bytes] = []
+        for recent_entry in self._found_by_coordinator(root):
+            if not self._logs.match_path(recent_entry):
+                paths += _unnamed_parts(recent_entry, named, leading_to_named)
+
+        # An alias is a link by which a directory was named. Its target is an input of its own.
+        paths += sorted(self._all_sources().aliases)
         return [*self._logs.globs, *map(glob.escape, paths)]
 
     def project_of(self, tree: Tree) -> Project:
+        """Find the recent work in a directory's snapshot, and remember it for ``left_out``."""
         if not self._options.is_project(tree.root):
             return Project()
 
@@ -80,17 +89,18 @@ class Projects:
         return {path for path in inside if not self._options.is_project(path)}
 
     def _found_by_coordinator(self, root: bytes) -> list[bytes]:
+        """The project's recent work that the coordinator has found before the copy."""
         return [path for path in self._options.recent_work if os.path.dirname(path) == root]
 
 
-def _around(path: bytes, named: set[bytes], above_named: set[bytes]) -> Iterator[bytes]:
+def _unnamed_parts(path: bytes, named: set[bytes], leading_to_named: set[bytes]) -> Iterator[bytes]:
     """The largest parts of an entry that contain none of the named paths."""
-    if path not in above_named:
+    if path not in leading_to_named:
         yield path
     elif path not in named:
         with suppress(OSError):
             for name in sorted(os.listdir(path)):
-                yield from _around(path + b"/" + name, named, above_named)
+                yield from _unnamed_parts(path + b"/" + name, named, leading_to_named)
 
 
 def _with_any_number(path: bytes) -> bytes:
