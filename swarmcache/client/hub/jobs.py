@@ -45,8 +45,8 @@ _LIBRARY_CACHES = ".libraries"
 class Pinned(msgspec.Struct, frozen=True):
     """A name that is resolved for a whole job.
 
-    ``original``: its path on the shared file system, which nodes pass to ``get``.
-    ``warning``: for the user, if not empty. ``layout``: a compressed ``_Layout``.
+    ``original``: its path on the shared file system, which nodes pass to ``get``. ``asked``: the
+    name as given. ``warning``: for the user, if not empty. ``layout``: a compressed ``_Layout``.
     """
 
     original: bytes
@@ -77,9 +77,11 @@ def pin(name: bytes, environ: Mapping[str, str], on_download: OnDownload | None 
     """
     variables = Variables(environ)
 
+    # ``call`` runs this in another thread, and passes single values from ``report`` to ``relay``.
+    # So the two byte counts of the progress travel as a tuple.
     def resolve(report: Callable[[tuple[int, int]], None] | None) -> Pinned:
-        show = None if report is None else lambda *counts: report(counts)
-        resolver = Resolver([parse(name)], variables, None, show)
+        on_progress = None if report is None else lambda done, total: report((done, total))
+        resolver = Resolver([parse(name)], variables, None, on_progress)
         (result,) = resolver.resolve()
         if isinstance(result, SourceUnreadable):
             raise result
@@ -125,11 +127,14 @@ def job_variables(
     *,
     by_name: bool = True,
 ) -> dict[str, str]:
-    """The variables to add to the job's. ``directory``: that of ``make_hub_cache`` on all nodes.
+    """The environment variables that give the job its pinned commits and its Hub cache.
 
-    Without it, scripts load by name from the user's Hub cache. It is worth a call without pins too:
-    that undoes what a job has inherited from the ``run`` inside which it was submitted.
-    Unless the job loads ``by_name``, Hugging Face's variables stay the user's.
+    ``directory``: that of ``make_hub_cache`` on all nodes. With None, scripts load from the user's
+    Hub cache. ``by_name``: the job loads repositories by name; otherwise Hugging Face's variables
+    keep the user's values.
+
+    Call this even without pins. If the job was submitted inside another ``run``, the result undoes
+    the changes that it has inherited from there.
     """
     variables = Variables(environ)
     if not pins and variables.commits:  # a ``run`` inside another one
@@ -154,10 +159,11 @@ def _restored_variables(environ: Mapping[str, str], variables: Variables) -> dic
     """The user's own values of the variables that an earlier ``run`` has changed."""
     # A variable cannot be removed here, so it gets a value that means the same.
     defaults = {CACHE_VARIABLES[0]: variables.cache, OFFLINE_VARIABLES[0]: ""}
+    user_environ = variables.environ  # ``environ`` without those changes
     return {
-        variable: variables.environ.get(variable, defaults.get(variable, ""))
+        variable: user_environ.get(variable, defaults.get(variable, ""))
         for variable, value in environ.items()
-        if value != variables.environ.get(variable)
+        if value != user_environ.get(variable)
     }
 
 
@@ -174,9 +180,11 @@ def _loading_variables(
         for variable in libraries:
             wanted[variable] = f"{top}/{_LIBRARY_CACHES}/{variable}"
 
-    # Offline, ``load_dataset`` does not look into the Hub cache. So only a model is a reason.
-    is_in_every_cache = directory is not None or not libraries
-    if has_model and is_in_every_cache and not variables.first(*OFFLINE_VARIABLES):
+    # Offline mode is set only for a model: in it, ``load_dataset`` ignores the Hub cache.
+    # A library with a cache of its own finds the model only through the links in ``directory``.
+    all_libraries_find_model = directory is not None or not libraries
+    user_has_chosen_mode = bool(variables.first(*OFFLINE_VARIABLES))
+    if has_model and all_libraries_find_model and not user_has_chosen_mode:
         wanted[OFFLINE_VARIABLES[0]] = "1"
     return wanted
 
@@ -192,19 +200,19 @@ def _layout(resolved: Resolved, variables: Variables) -> _Layout:
     snapshot = f"{folder}/snapshots/{resolved.commit}"
 
     # With HF_HUB_OFFLINE=0 a script may add to a snapshot, which links to its blob by "../..".
-    shared = [*files.names_in(repository.cache), f"{folder}/blobs"]
+    linked = [*files.names_in(repository.cache), f"{folder}/blobs"]
     for part in ("snapshots", "trees", ".no_exist"):
         names = files.names_in(f"{repository.path}/{part}")
-        shared += [f"{folder}/{part}/{name}" for name in names]
-    shared += [f"{snapshot}/{file}" for file in repository.present(resolved.commit)]
+        linked += [f"{folder}/{part}/{name}" for name in names]
+    linked += [f"{snapshot}/{file}" for file in repository.present(resolved.commit)]
 
     # Every load reads these, so they are copied.
     copied = [f"{folder}/refs/{ref}" for ref in files.names_below(f"{repository.path}/refs")]
     tree = f"{folder}/trees/{resolved.commit}.json"
-    if tree in shared:
+    if tree in linked:
         copied.append(tree)
 
-    links = {name: f"{repository.cache}/{name}" for name in set(shared).difference(copied)}
+    links = {name: f"{repository.cache}/{name}" for name in set(linked).difference(copied)}
     for variable in LIBRARY_VARIABLES:
         library_cache = variables.directory(variable)
         if library_cache:

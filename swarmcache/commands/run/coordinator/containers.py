@@ -4,8 +4,9 @@ Apptainer ignores a ``SINGULARITY_*`` variable if its ``APPTAINER_*`` twin is se
 set ``*_BIND`` and ``*_BINDPATH`` under either name. So it gets the binds in ``APPTAINER_MOUNT``,
 which adds to those. Singularity gets them in ``SINGULARITY_BIND``, which all its versions read.
 
-Scripts for 0.5.0 extend or forward ``*_BIND`` in a job with links. Such a job has the binds there
-too if Apptainer has a wrapper, which takes them out again.
+Scripts written for swarmcache 0.5.0 extend or forward ``*_BIND``, and expect the binds there. So a
+job with links (``--data``, ``--extract``, ``--env``) also gets them there if Apptainer is in
+``PATH``. The wrapper that ``run`` puts around ``apptainer`` removes these duplicates again.
 """
 
 from __future__ import annotations
@@ -39,10 +40,16 @@ def bind_variables(
         BINDS_VARIABLE: _extended(environ.get(BINDS_VARIABLE), pairs, ","),
         "APPTAINER_MOUNT": _extended(former_mounts, mounts, "\n"),
     }
-    if not _has_only_apptainer(environ):  # it would warn of the duplicates
+
+    # Singularity needs this variable, but Apptainer would warn of the duplicate binds.
+    if not _has_only_apptainer(environ):
         former_binds = environ.get("SINGULARITY_BIND", environ.get("APPTAINER_BIND"))
         variables["SINGULARITY_BIND"] = _extended(former_binds, pairs, ",")
-    elif has_links and ("APPTAINER_BIND" in environ or "SINGULARITY_BIND" not in environ):
+        return variables
+
+    # For the scripts of 0.5.0, unless a new APPTAINER_BIND would hide the user's SINGULARITY_BIND.
+    would_hide_user_binds = "SINGULARITY_BIND" in environ and "APPTAINER_BIND" not in environ
+    if has_links and not would_hide_user_binds:
         for name in ("APPTAINER_BIND", "SINGULARITY_BIND"):
             variables[name] = _extended(environ.get(name), pairs, ",")
     return variables
