@@ -39,7 +39,11 @@ def writeback_for(device: int) -> Writeback:
 
 
 class Writeback:
-    """Flushes the files that are written to one file system, one file at a time."""
+    """Flushes the files that are written to one file system, one file at a time.
+
+    If the smallest window is slow to flush, a *probe* commits a single byte, to tell a slow commit
+    from a slow link. There is at most one probe per file.
+    """
 
     def __init__(self) -> None:
         self._slow_commit = False
@@ -51,7 +55,7 @@ class Writeback:
 
     def begin_file(self) -> None:
         """Start again with the smallest window: the server's load may have changed."""
-        self._probed = self._slow_commit
+        self._probed = self._slow_commit  # a commit that is known to be slow needs no new probe
         self._window_bytes = WINDOW_MIN_BYTES
         self._dirty_bytes = 0
 
@@ -61,7 +65,7 @@ class Writeback:
             self._began_s = time.monotonic()
 
     def write(self, fd: int, piece: memoryview, offset: int) -> None:
-        """Raises OSError."""
+        """Write a piece of the current window. Raises OSError."""
         write_all(fd, piece, offset)
 
     def after_write(self, fd: int, size_bytes: int) -> bool:
@@ -69,10 +73,13 @@ class Writeback:
         self._dirty_bytes += size_bytes
         if self._dirty_bytes < self._window_bytes:
             return False
+
         sent_bytes = self._dirty_bytes
         self.flush(fd)
-        fitting = sent_bytes * self._window_s / max(time.monotonic() - self._began_s, 1e-9)
-        self._window_bytes = int(min(max(fitting, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES))
+
+        elapsed_s = max(time.monotonic() - self._began_s, 1e-9)
+        fitting_bytes = sent_bytes * self._window_s / elapsed_s
+        self._window_bytes = int(min(max(fitting_bytes, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES))
         return True
 
     def flush(self, fd: int) -> None:
@@ -80,10 +87,12 @@ class Writeback:
         dirty_bytes, self._dirty_bytes = self._dirty_bytes, 0
         if self._slow_commit and _send_page_cache(fd):
             return
+
         began_s = time.monotonic()
         os.fdatasync(fd)
-        slow = dirty_bytes <= WINDOW_MIN_BYTES and time.monotonic() - began_s > COMMIT_MAX_S
-        if slow and not self._probed:
+        was_slow = time.monotonic() - began_s > COMMIT_MAX_S
+
+        if was_slow and dirty_bytes <= WINDOW_MIN_BYTES and not self._probed:
             self._probed = True
             self._slow_commit = _commit_s(fd) > COMMIT_MAX_S
 
@@ -102,30 +111,44 @@ class DirectWriteback(Writeback):
         self._buffer, self._extents, self._filled_bytes = bytearray(), [], 0
 
     def write(self, fd: int, piece: memoryview, offset: int) -> None:
+        """Append a piece to the buffer, and note where it belongs in the file."""
         if not self._extents or self._extents[-1][1] != offset:
             self._extents.append([offset, offset])
         self._extents[-1][1] += len(piece)
+
         self._buffer[self._filled_bytes : self._filled_bytes + len(piece)] = piece
         self._filled_bytes += len(piece)
 
     def flush(self, fd: int) -> None:
+        """Write and commit the buffered extents. Raises OSError."""
         extents, self._extents = self._extents, []
-        full = self._filled_bytes == WINDOW_MIN_BYTES
+        is_smallest_window = self._filled_bytes == WINDOW_MIN_BYTES
         self._dirty_bytes = self._filled_bytes = 0
+
         with memoryview(self._buffer) as buffer:
-            began_s, at = time.monotonic(), 0
+            began_s = time.monotonic()
+            sent_bytes = 0
             for start, end in extents:
-                _write_directly(fd, buffer[at : at + end - start], start)
-                at += end - start
-            if full and not self._probed and time.monotonic() - began_s > COMMIT_MAX_S:
-                self._probed, began_s = True, time.monotonic()
-                _write_directly(fd, buffer[:1], extents[0][0])  # times the commit alone
-                commit_s = time.monotonic() - began_s
-                self._window_s = min(max(WINDOW_S, 5 * commit_s), DIRECT_WINDOW_MAX_S)
+                size_bytes = end - start
+                _write_directly(fd, buffer[sent_bytes : sent_bytes + size_bytes], start)
+                sent_bytes += size_bytes
+            was_slow = time.monotonic() - began_s > COMMIT_MAX_S
+
+            if was_slow and is_smallest_window and not self._probed:
+                self._probe(fd, first_byte=buffer[:1], offset=extents[0][0])
+
+    def _probe(self, fd: int, first_byte: memoryview, offset: int) -> None:
+        """Time the commit of one rewritten byte, and aim at a window five times as long."""
+        self._probed = True
+        began_s = time.monotonic()
+        _write_directly(fd, first_byte, offset)
+        commit_s = time.monotonic() - began_s
+
+        self._window_s = min(max(WINDOW_S, 5 * commit_s), DIRECT_WINDOW_MAX_S)
 
 
 def _write_directly(fd: int, data: memoryview, offset: int) -> None:
-    """Write and commit. The flag does not stay, because the daemon gets this descriptor."""
+    """Write with O_DIRECT and commit. The flags are restored, because the daemon gets ``fd``."""
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     with suppress(OSError):  # the write then goes through the page cache
         fcntl.fcntl(fd, fcntl.F_SETFL, flags | os.O_DIRECT)
