@@ -22,25 +22,29 @@ class Stored(Protocol):
     def sources(self) -> Sequence[bytes]:
         """The real paths that a user must be able to read to get it."""
 
-    def is_fetched(self) -> bool: ...
+    def is_fetched(self) -> bool:
+        """Whether it is being fetched right now."""
 
-    def is_held(self) -> bool: ...
+    def is_held(self) -> bool:
+        """Whether a hold protects it from eviction."""
 
     def unpinned_bytes(self) -> int:
         """What a pin would add to the size of all that is pinned. Blocks."""
 
     def pin(self, uid: int) -> bool:
-        """False if it is gone. Blocks."""
+        """Pin it for a user. Returns False if it is no longer cached. Blocks."""
 
     def unpin(self, uid: int | None) -> None:
         """Remove one user's pin, or (None) all pins. Blocks."""
 
     def outcomes(self, refusal: str = "") -> Outcomes:
-        """The reply that a request was carried out, or else why not."""
+        """Yield a reply for each file: success, or failure with ``refusal`` as the reason."""
 
-    def remove(self, *, even_pinned: bool) -> Outcomes: ...
+    def remove(self, *, even_pinned: bool) -> Outcomes:
+        """Remove it from the cache, and yield the result for each file."""
 
-    def verify(self) -> Outcomes: ...
+    def verify(self) -> Outcomes:
+        """Verify its checksums, and yield the result for each file."""
 
 
 class Page(Protocol):
@@ -54,10 +58,10 @@ class Page(Protocol):
 
 
 def pinned_by(names: Iterable[str]) -> str:
-    """Why something is not removed."""
+    """The message that refuses to remove what these users have pinned."""
     return f"pinned by {', '.join(names)}: unpin it first, or use --force"
 
 
 def user_names(uids: Iterable[int]) -> list[str]:
-    """Blocks."""
+    """Look up the names of these users. Blocks."""
     return list(map(user_name, uids))

@@ -125,7 +125,7 @@ class PathUses:
         False if a different version was seen later, or the path is being relinked.
         """
         with self._lock:
-            return self._is_latest(path, version_id, seen_s) and path not in self._changing
+            return self._record_if_latest(path, version_id, seen_s) and path not in self._changing
 
     @contextmanager
     def changing(self, path: bytes, version_id: bytes, seen_s: float) -> Iterator[None]:
@@ -134,7 +134,7 @@ class PathUses:
         Raises SourceChanged if another request has seen a different version later.
         """
         with self._lock:
-            if not self._is_latest(path, version_id, seen_s):
+            if not self._record_if_latest(path, version_id, seen_s):
                 raise SourceChanged("the source changed meanwhile")
             self._changing.add(path)
         try:
@@ -143,10 +143,13 @@ class PathUses:
             with self._lock:
                 self._changing.remove(path)
 
-    def _is_latest(self, path: bytes, version_id: bytes, seen_s: float) -> bool:
-        latest = self._latest.get(path)
-        if latest is not None and latest[0] > seen_s:
-            return latest[1] == version_id
+    def _record_if_latest(self, path: bytes, version_id: bytes, seen_s: float) -> bool:
+        """Record the version unless a request saw the source later. Return whether it is newest."""
+        if path in self._latest:
+            latest_seen_s, latest_version_id = self._latest[path]
+            if latest_seen_s > seen_s:
+                return latest_version_id == version_id
+
         self._latest[path] = (seen_s, version_id)
         self._latest.move_to_end(path)
         if len(self._latest) > PATHS_MAX:
