@@ -79,15 +79,20 @@ def read_submission(
     from_environment = [
         f"{option}={os.environ[name]}" for name, option in variables.items() if os.environ.get(name)
     ]
+
     for index, word in enumerate(words[1:], 1):
         text = _script_text(word)
         if text is not None:
             script = JobScript(text, word, words[index + 1 :])
             options = _directives(text, directive, slurm) + from_environment + words[1:index]
             return Submission(words, script, options, slurm)
-    wrapped = Submission(words, JobScript(b"", "sh"), from_environment + words[1:], slurm)
-    if slurm and (command := wrapped.option("--wrap")) is not None:
-        return replace(wrapped, script=JobScript(b"#!/bin/sh\n" + os.fsencode(command), "sh"))
+
+    without_script = Submission(words, JobScript(b"", "sh"), from_environment + words[1:], slurm)
+    if slurm and (command := without_script.option("--wrap")) is not None:
+        return replace(
+            without_script, script=JobScript(b"#!/bin/sh\n" + os.fsencode(command), "sh")
+        )
+
     if sys.stdin is None or sys.stdin.isatty() or not _is_script_on_stdin(words[1:]):
         raise NoPreference("the command line names no file that begins with #!")
     text = sys.stdin.buffer.read()
@@ -146,8 +151,12 @@ def array_tasks(text: str) -> list[int]:
         match = re.fullmatch(r"(\d+)(?:-(\d+)(?::(\d+))?)?", part.strip())
         if match is None or match[3] == "0":
             raise NoPreference(f"cannot parse the array specification {text!r}")
-        first, last, step = int(match[1]), int(match[2] or match[1]), int(match[3] or 1)
-        tasks.update(dict.fromkeys(islice(range(first, last + 1, step), TASKS_MAX + 1)))
+
+        first = int(match[1])
+        last = int(match[2] or first)
+        step = int(match[3] or 1)
+        task_ids = islice(range(first, last + 1, step), TASKS_MAX + 1)  # the range may be huge
+        tasks.update(dict.fromkeys(task_ids))
         if len(tasks) > TASKS_MAX:
             raise NoPreference(f"an array of more than {TASKS_MAX} tasks is not analysed")
     return list(tasks)
@@ -163,13 +172,14 @@ def names_at_scheduler(nodes: Iterable[str], known: Iterable[str]) -> dict[str, 
     by_label: defaultdict[str, list[str]] = defaultdict(list)
     for name in exact:
         by_label[_first_label(name)].append(name)
-    shared = Counter(map(_first_label, nodes))
+    nodes_per_label = Counter(map(_first_label, nodes))
+
     found: dict[str, str] = {}
     for node in nodes:
         label = _first_label(node)
         if node in exact:
             found[node] = node
-        elif shared[label] == 1 and len(by_label[label]) == 1:
+        elif nodes_per_label[label] == 1 and len(by_label[label]) == 1:
             found[node] = by_label[label][0]
     return found
 

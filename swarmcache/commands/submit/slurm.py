@@ -124,14 +124,20 @@ class Slurm(Scheduler):
 
         Ties go to the node that has ``taken`` the fewest other tasks. Raises NoPreference.
         """
-        ordered = sorted(ranked, key=lambda each: (-each.size_bytes, taken[each.node], each.node))
+        ordered = sorted(
+            ranked, key=lambda holder: (-holder.size_bytes, taken[holder.node], holder.node)
+        )
         states = AVAILABLE | BUSY if wait else AVAILABLE
-        nodes = [each.node for each in ordered if self._states[each.node] in states]
+        nodes = [holder.node for holder in ordered if self._states[holder.node] in states]
+
         for node in nodes[:NODES_TRIED_MAX]:
             start_s = self._start_s(node)
             if start_s is None:
                 continue
-            anywhere_s = start_s if wait else self._start_s(None)
+            if wait:
+                return node
+
+            anywhere_s = self._start_s(None)
             if anywhere_s is not None and start_s <= anywhere_s + DELAY_MAX_S:
                 return node
         return None
@@ -157,12 +163,16 @@ class Slurm(Scheduler):
         match = JOB_ID.fullmatch(first_line)
         if match is None:
             raise NoPreference(f"sbatch printed {first_line!r} instead of a job id")
+
         job = match[1]
-        ids = {f"{job}_{task}" for task in placement.task_nodes} or {job}
         if placement.task_nodes:
+            pinned_ids = {f"{job}_{task}" for task in placement.task_nodes}
             _pin_and_release(job, placement.task_nodes)
+        else:
+            pinned_ids = {job}
+
         if not wait:
-            _unpin_if_pending(job, ids)
+            _unpin_if_pending(job, pinned_ids)
 
 
 def _refuse(submission: Submission, reasons: Mapping[tuple[str, ...], str]) -> None:
@@ -204,8 +214,9 @@ def _pending(job: str, ids: Collection[str]) -> list[str]:
         return sorted(ids)
     if result.returncode != 0 and b"Invalid job id" not in result.stderr:
         return sorted(ids)
+
     waiting = set(_text(result.stdout).split())
-    return sorted(each for each in waiting if each in ids or each.partition("_")[0] in ids)
+    return sorted(job_id for job_id in waiting if job_id in ids or job_id.partition("_")[0] in ids)
 
 
 def _update(changes: Mapping[str, str]) -> str:
@@ -216,11 +227,14 @@ def _update(changes: Mapping[str, str]) -> str:
     lines = [f"update JobId={job} {change}\n" for job, change in changes.items()]
     if not lines:
         return ""
+
     try:
         result = query(["scontrol", "--oneliner"], stdin="".join(lines).encode(), check=False)
     except NoPreference as error:
         return str(error)
-    return "".join(_text(result.stderr).strip().splitlines()[-1:])
+
+    error_lines = _text(result.stderr).strip().splitlines()
+    return error_lines[-1] if error_lines else ""
 
 
 def _text(output: bytes) -> str:
