@@ -117,7 +117,7 @@ class ClusterKey:
             derived("datagrams"),
             derived("noise"),
             derived("encrypted datagrams"),
-            tuple(cls.from_secret(each, label) for each in spellings),
+            tuple(cls.from_secret(spelling, label) for spelling in spellings),
         )
 
     @property
@@ -149,7 +149,7 @@ class Keyring:
     def replace(self, keys: Sequence[ClusterKey]) -> None:
         assert keys, "a keyring needs a key"
         self._listed = tuple(keys)
-        self.accepted = (*keys, *(each for key in keys for each in key.equivalents))
+        self.accepted = (*keys, *(equivalent for key in keys for equivalent in key.equivalents))
 
     def tags(self) -> list[str]:
         """The fingerprints of the keys, in order."""
@@ -280,7 +280,7 @@ class _Side:
     def _session_key(self, label: bytes) -> bytes:
         return blake3(label + self._transcript, key=self._key.session_key).digest()
 
-    def _handled_as(self, state: Literal["new", "waiting", "encrypting"]) -> None:
+    def _begin_frame(self, state: Literal["new", "waiting", "encrypting"]) -> None:
         """Check that a frame is expected, and mark the handshake failed until it is accepted."""
         if self._state != state:
             raise BadMessage(f"no handshake frame was expected (handshake is {self._state})")
@@ -320,23 +320,27 @@ class Initiator(_Side):
         an unexpected frame.
         """
         if self._state == "encrypting":
-            self._handled_as("encrypting")
+            self._begin_frame("encrypting")
             _read_noise(self._noise, frame, _KIND_NOISE_2, "accepting")
             self._records = Records(*self._noise.split())
             self._state = "done"
             return None
-        self._handled_as("waiting")
+
+        self._begin_frame("waiting")
         _check_frame(frame, _KIND_CHALLENGE, CHALLENGE_BYTES, "accepting")
-        _, _, identity_bytes, identity, nonce, proof = _CHALLENGE.unpack(frame)
-        self._peer_identity = _unpadded(identity, identity_bytes, "accepting")
+        _, _, identity_size_bytes, identity, nonce, proof = _CHALLENGE.unpack(frame)
+        self._peer_identity = _unpadded(identity, identity_size_bytes, "accepting")
+
         self._transcript += frame[:-_PROOF_SIZE_BYTES]
         if not hmac.compare_digest(self._proof(_LABEL_ACCEPTOR), proof):
             raise _not_proven("accepting")
+
         self._peer_mode = _MODES.get(nonce[-_MODE_BYTES:], "off")
         if self._encrypts:
             self._noise = self._begin_noise(initiator=True)
             self._state = "encrypting"
             return _NOISE.pack(_MAGIC, _KIND_NOISE_1, self._noise.write())
+
         self._state = "done"
         return _PROOF.pack(_MAGIC, _KIND_PROOF, self._proof(_LABEL_INITIATOR))
 
@@ -381,16 +385,19 @@ class Acceptor(_Side):
         )
 
     def _handle_hello(self, frame: bytes) -> bytes:
-        self._handled_as("new")
+        self._begin_frame("new")
         _check_frame(frame, _KIND_HELLO, HELLO_BYTES, "connecting")
-        _, _, purpose, identity_bytes, identity, _, key_id, mark = _HELLO.unpack(frame)
+        _, _, purpose, identity_size_bytes, identity, _, key_id, mark = _HELLO.unpack(frame)
         if purpose.rstrip(b"\0") != self._purpose.encode():
             raise AuthenticationFailed(
                 f"the connecting side wants {purpose!r}, but {self._purpose!r} is served here"
             )
+
+        # An unknown key id leaves the primary key, whose proof the initiator then rejects.
         self._key = next((key for key in self._accepted if key.key_id == key_id), self._key)
-        self._peer_identity = _unpadded(identity, identity_bytes, "connecting")
+        self._peer_identity = _unpadded(identity, identity_size_bytes, "connecting")
         self._peer_mode = _MODES.get(mark, "off")
+
         own_mark = _MARKS[self._mode]
         body = _CHALLENGE.pack(
             _MAGIC,
@@ -400,12 +407,13 @@ class Acceptor(_Side):
             self._nonce[: NONCE_BYTES - len(own_mark)] + own_mark,
             bytes(_PROOF_SIZE_BYTES),
         )[:-_PROOF_SIZE_BYTES]
+
         self._transcript = frame + body
         self._state = "encrypting" if self._encrypts else "waiting"
         return body + self._proof(_LABEL_ACCEPTOR)
 
     def _handle_noise(self, frame: bytes) -> bytes:
-        self._handled_as("encrypting")
+        self._begin_frame("encrypting")
         noise = self._begin_noise(initiator=False)
         _read_noise(noise, frame, _KIND_NOISE_1, "connecting")
         reply = _NOISE.pack(_MAGIC, _KIND_NOISE_2, noise.write())
@@ -414,7 +422,7 @@ class Acceptor(_Side):
         return reply
 
     def _handle_proof(self, frame: bytes) -> None:
-        self._handled_as("waiting")
+        self._begin_frame("waiting")
         _check_frame(frame, _KIND_PROOF, PROOF_BYTES, "connecting")
         _, _, proof = _PROOF.unpack(frame)
         if not hmac.compare_digest(self._proof(_LABEL_INITIATOR), proof):
