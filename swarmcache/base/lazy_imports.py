@@ -18,6 +18,8 @@ IMPORT_MAX_S = 10.0
 
 
 class _Importing:
+    """A lock that a fork waits for, and that an import takes only if it is free."""
+
     def __init__(self) -> None:
         self.reset()
 
@@ -25,6 +27,7 @@ class _Importing:
         self._lock = RLock()  # held by the first importing thread, or by a forking one
 
     def begin_fork(self) -> None:
+        """Wait for the running import. Replace the lock if that takes over ``IMPORT_MAX_S``."""
         if not self._lock.acquire(timeout=IMPORT_MAX_S):
             self.reset()
             self._lock.acquire(timeout=IMPORT_MAX_S)

@@ -12,12 +12,16 @@ from swarmcache.errors import ArchiveRefused
 PIECE_BYTES = 256 << 10
 # A decoder keeps its latest output in memory: its window. ``zstd`` allows this much by default.
 WINDOW_MIN_BYTES = 128 << 20
-WINDOW_SHARE = 8  # or this fraction of the limit, so that a small archive gets no more
+# A larger window may take 1/WINDOW_SHARE of the size limit, so only a large archive gets one.
+WINDOW_SHARE = 8
 _RAISE_LIMIT = "raise the limit with --extract-limit"
 
 
 class Limits:
-    """``on_step`` is called after each small amount of work, written or not, and may raise."""
+    """The limits of one extraction: its unpacked size, and the memory of its decoder.
+
+    ``on_step`` is called after each small amount of work, written or not, and may raise.
+    """
 
     def __init__(self, size_bytes: int, on_step: Callable[[], None]) -> None:
         self.size_bytes = size_bytes
@@ -25,14 +29,17 @@ class Limits:
         self.on_step = on_step
 
     def check_size(self, size_bytes: int) -> None:
-        """A step, after which this much is decompressed or written. Raises ArchiveRefused."""
+        """Call ``on_step``, and check the size unpacked so far. Raises ArchiveRefused."""
         self.on_step()
         if size_bytes > self.size_bytes:
             problem = f"it unpacks to more than {rounded_size(self.size_bytes)}"
             raise ArchiveRefused(problem, remedy=_RAISE_LIMIT)
 
     def check_window(self, window_bytes: int, output_bytes: int) -> None:
-        """A window takes memory only as the output fills it. Raises ArchiveRefused."""
+        """Check the memory that a decoder's window takes. Raises ArchiveRefused.
+
+        Only the part that the output has filled counts.
+        """
         if min(window_bytes, output_bytes) > self.window_bytes:
             raise ArchiveRefused(
                 f"its compression window takes {rounded_size(window_bytes)} of memory",
@@ -41,7 +48,7 @@ class Limits:
 
 
 class ArchiveFile:
-    """Reads by offset, so the descriptor may be replaced by another of the same content."""
+    """An open archive, read by offset so that a copy may replace the file behind the descriptor."""
 
     def __init__(self, fd: int, limits: Limits) -> None:
         self.limits = limits
@@ -50,7 +57,7 @@ class ArchiveFile:
         self._fd = fd
 
     def read(self, offset: int, size_bytes: int) -> bytes:
-        """Returns less only at the end of the file."""
+        """Read ``size_bytes`` at ``offset``, or fewer at the end of the file."""
         self.limits.on_step()
         size_bytes = min(size_bytes, self.size_bytes - offset)
         data = os.pread(self._fd, size_bytes, offset) if size_bytes > 0 else b""
@@ -67,7 +74,7 @@ class ArchiveFile:
 
 
 class Stream:
-    """A sequence of pieces, read at other boundaries."""
+    """A buffered reader over an iterator of byte strings."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self.position = 0
@@ -76,17 +83,23 @@ class Stream:
 
     def take(self, size_max_bytes: int = PIECE_BYTES) -> memoryview:
         """The next bytes, without a copy. Empty only at the end."""
-        rest = self._rest or memoryview(next(filter(None, self._pieces), b""))
+        rest = self._rest
+        if not rest:
+            nonempty_pieces = filter(None, self._pieces)
+            rest = memoryview(next(nonempty_pieces, b""))
+
         piece, self._rest = rest[:size_max_bytes], rest[size_max_bytes:]
         self.position += len(piece)
         return piece
 
     def read(self, size_bytes: int) -> bytes:
-        """Returns less only at the end."""
-        if size_bytes <= len(rest := self._rest):
+        """Read ``size_bytes``, or fewer at the end of the stream."""
+        rest = self._rest
+        if size_bytes <= len(rest):
             self._rest = rest[size_bytes:]
             self.position += size_bytes
             return rest[:size_bytes].tobytes()
+
         data = bytearray()
         while len(data) < size_bytes and (piece := self.take(size_bytes - len(data))):
             data += piece
@@ -103,7 +116,7 @@ class Stream:
             self.position -= len(data)
 
     def skip_zeros(self) -> int:
-        """Return how many there were."""
+        """Skip the zero bytes at the current position, and return their number."""
         start = self.position
         while self.peek(1) == b"\0":
             piece = bytes(self.take())

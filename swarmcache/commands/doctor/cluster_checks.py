@@ -64,6 +64,7 @@ def check_secret(config: Config, status: Document | None, cluster: Cluster | Non
 
 
 def _secrets_loaded(server: str, used: list[str], tags: list[str], file: str) -> Found:
+    """Report a server whose loaded secrets differ from those in the file."""
     if used != tags:
         yield Finding(
             f"the {server} uses the secrets {' '.join(used)}, the file has {' '.join(tags)}",
@@ -186,6 +187,7 @@ def check_members(status: Document) -> Found:
 
     versions = Counter(member["version"] for member in alive)
     if len(versions) > 1:
+        # The most common version; of several, the one that sorts first.
         usual, count = min(versions.items(), key=lambda item: (-item[1], item[0]))
         others = [
             f"{member['node']} ({member['version']})"

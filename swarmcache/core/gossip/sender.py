@@ -30,7 +30,7 @@ class Budget:
         self._at_s = 0.0
 
     def saved(self, now_s: float) -> float:
-        """The fill level: at most 1, and negative when overdrawn."""
+        """Refill the bucket, and return its level: at most 1, and negative when overdrawn."""
         self._saved = min(self._saved + (now_s - self._at_s) * self.rate, self.saved_max)
         self._at_s = now_s
         return self._saved / self.saved_max
@@ -67,7 +67,7 @@ class Outbox:
         return [each for each in self._hints.values() if not self._members.is_live(each)]
 
     def reaches(self, subject: int) -> bool:
-        """Whether the node's address is known."""
+        """Whether the address of the node with the ring id ``subject`` is known."""
         return self._address_of(subject) is not None
 
     def _address_of(self, subject: int) -> str | None:
