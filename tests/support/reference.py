@@ -12,10 +12,10 @@ HEAD = """# Commands
 
 <!-- Generated from the help texts: python -m tests.support.reference -->
 
-Results go to stdout and messages to stderr. For the cache commands, a PATH names a source or its
-copy, and a directory selects all cached files below it. With `--json`, `status` and `doctor` print
-one object, and the other commands one array with an element per line. Common options are
-described after the last command.
+Results go to stdout and messages to stderr. For `ls`, `rm`, `pin`, `unpin` and `verify`, a PATH
+names an original or its copy, and a directory selects all cached files below it. With `--json`,
+`status` and `doctor` print one object, and the other commands one array with an element per line.
+Common options are described after the last command.
 """
 # Described once, at the end of the page.
 COMMON = ("--bundle", "--progress", "--json", "--socket", "--config")

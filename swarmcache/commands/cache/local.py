@@ -192,9 +192,10 @@ def verify(
 ) -> None:
     """Re-hash all cached files, or only those at or below PATH.
 
-    Prints one line per file, ending in "ok", or in "rotten" if it is corrupt. A corrupt copy is
-    removed from the cache and its bad chunks are fetched again from other nodes; a job that has it
-    open keeps reading the old data. Files are hashed one at a time, with low I/O priority.
+    Prints one line per file, ending in "ok", or in "rotten" if it is corrupt. A corrupt copy is no
+    longer handed out. The daemon repairs it in the background, with chunks from other nodes, and
+    this command does not wait for that. A job that has the copy open keeps reading the corrupt
+    data. Files are hashed one at a time, with low I/O priority.
 
     Exit code 1: a file was corrupt, or nothing is cached at a PATH.
     """

@@ -186,8 +186,9 @@ def run(
     """Run a job with its data on the nodes' own disks.
 
     Starts a daemon on each node of the Slurm, PBS, Grid Engine or LSF job, or else on this machine,
-    copies the given paths to all nodes, runs COMMAND and removes everything. It needs no settings
-    and no root. If this node has a daemon already, that one is used.
+    copies the given paths to all nodes, and runs COMMAND. Then it stops those daemons and removes
+    their copies. It needs no settings and no root. If the host where you call it has a permanent
+    daemon, the job uses each node's permanent daemon instead, and the copies stay in their caches.
 
     With --mount, COMMAND and the tasks of srun use their usual paths, and new files go to the file
     server. With --data, --extract and --env, the copies have other paths, which are valid on every
