@@ -11,7 +11,7 @@ from itertools import chain, zip_longest
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import find, settings, strategies
 
 from swarmcache.client.connection import local_socket
 from swarmcache.commands.start_up import lasting_imports
@@ -54,6 +54,10 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from scanning the modules and collected tests again and again."""
+    # On first use, hypothesis asks the collector what refers to its generator, and warns if nothing
+    # does. The collector does not search frozen objects, so that use comes before the freeze.
+    find(strategies.none(), lambda _: True)
+
     with lasting_imports():
         return (yield)
 
