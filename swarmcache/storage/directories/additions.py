@@ -63,7 +63,7 @@ class Additions:
     def count(self, *, even_quiet: bool) -> None:
         """Update the charges of some copies, least recently counted first. Raises DiskFailed.
 
-        ``even_quiet``: also of those that are not due.
+        ``even_quiet``: include the copies that are not yet due for another count.
         """
         if not self._lock.acquire(blocking=False):
             return
@@ -85,11 +85,13 @@ class Additions:
             self._lock.release()
 
     def _in_order(self) -> list[CachedDirectory]:
+        """All copies except the one being walked, least recently counted first."""
         current = self._walk.cached if self._walk else None
         others = (cached for cached in self._disk.all() if cached is not current)
         return sorted(others, key=lambda cached: self._counted.get(cached, _Counted()).at_s)
 
     def _is_due(self, cached: CachedDirectory) -> bool:
+        """Whether to count a copy again. The longer it has been quiet, the longer the pause."""
         counted = self._counted.get(cached, _Counted())
         quiet_s = counted.at_s - max(counted.changed_s, cached.record.used_s)
         return abs(time.time() - counted.at_s) >= min(PAUSE_MAX_S, quiet_s * QUIET_SHARE)
@@ -137,6 +139,7 @@ class _Walk:
         return is_present and self.cached.record is self.record and not self.cached.busy
 
     def _steps(self) -> Iterator[int]:
+        """Add up in ``added`` the growth of listed files, and then all unlisted paths."""
         record = self.record
         listing = self.cached.listing
         # What lies beside the files of a list is not removed with it, so it is the user's own.
@@ -197,7 +200,10 @@ class _Walk:
         return not innermost_first or innermost_first[0] is self.cached
 
     def _add(self, path: bytes) -> bool:
-        """Count an unlisted path, unless something else does; whether to look into it."""
+        """Count an unlisted path, unless it is charged as a replica or to another copy.
+
+        Returns whether it is a directory that the walk should enter.
+        """
         status = self.files.status(path) if self._is_own(path) else None
         if status is None:
             return False
@@ -206,6 +212,6 @@ class _Walk:
         others = self._disk.covering(self.record.user, path)
         listed = any(other is not self.cached and other.owns(path) for other in others)
         if not (listed or self._disk.remover.replica_at(path, status)):
-            names = 1 if is_directory else status.st_nlink or 1
-            self.added += Size(512 * status.st_blocks // names, 1)
+            link_count = 1 if is_directory else status.st_nlink or 1
+            self.added += Size(512 * status.st_blocks // link_count, 1)
         return is_directory

@@ -1,4 +1,8 @@
-"""Compares a copy with its snapshot, to notice what cleaners, jobs and other requests changed."""
+"""Compares a copy with its snapshot, to notice what cleaners, jobs and other requests changed.
+
+A *stamp* summarises a directory's status, so that an unchanged directory can be skipped. An *exact*
+check follows a new scan, whose ``ScanView`` it gets, and examines every entry.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +32,10 @@ from swarmcache.storage.fs.user_tree import User
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9
-# The entries whose symbolic link has their mtime. That of a file leads to its replica.
+# The entries whose symbolic link has their mtime. A file's link leads to its replica.
 TIMED_LINKS = (Kind.SYMLINK, Kind.FILE)
-QUERIED_MAX = 500
-_UNKNOWN = 0  # as a stamp
+QUERIED_MAX = 500  # version ids per query of the index
+_UNKNOWN = 0  # the stamp of a directory that has to be examined in any case
 
 Examined = tuple[Entry, os.stat_result | None]  # with the status of its path
 

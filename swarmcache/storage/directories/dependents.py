@@ -18,13 +18,16 @@ from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.user_tree import User
 
+# The cached results of ``_links_of``.
 _links: WeakKeyDictionary[Listing, dict[bytes, list[bytes]]] = WeakKeyDictionary()
 
 
 def redirect_links(
     disk: Registry, files: UserFiles, user: User, going: Collection[bytes], done: bytes = b""
 ) -> None:
-    """Call it before these paths go. Links at or below ``done`` are current, and stay.
+    """Point the links that lead to the paths in ``going`` at their own originals instead.
+
+    Call it before those paths are removed. Links at or below ``done`` are current, and stay.
 
     Raises OSError, LocalError.
     """
@@ -32,6 +35,7 @@ def redirect_links(
         if done and is_within(link, done):
             continue
         with disk.replicas.lock:
+            # Paths here are source paths, so a link whose text is its path leads to the original.
             if files.link_text(link) not in (None, link):
                 disk.owners.mark(user, link)
                 with files.new_symlink(link, LINK_MTIME_NS) as scratch:
@@ -41,11 +45,14 @@ def redirect_links(
 def _dependents(
     disk: Registry, files: UserFiles, user: User, going: Collection[bytes]
 ) -> Iterator[bytes]:
+    """Yield the paths in the user's copies that may be symbolic links to a path in ``going``."""
     replicas = set()
     for path in going:
         for cached in disk.covering(user, path):
             yield from _links_of(cached).get(path, ())
         replicas.add(disk.remover.replica_at(path, files.status(path)))
+
+    # A large file may be a link to a replica at another path.
     for cached in disk.all() if replicas & disk.holds.counts.keys() else ():
         record = cached.record
         if record.user == user and not replicas.isdisjoint(cached.kept):
@@ -55,7 +62,7 @@ def _dependents(
 
 
 def _links_of(cached: CachedDirectory) -> dict[bytes, list[bytes]]:
-    """The paths of its symbolic links, by the path that their text names."""
+    """The paths of a copy's symbolic links, by the path that each leads to."""
     record, listing = cached.record, cached.listing
     if (links := _links.get(listing)) is None:
         links = {}

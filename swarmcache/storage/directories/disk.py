@@ -17,17 +17,24 @@ from swarmcache.storage.space import Demand, Reservation, SpaceAccount
 
 
 class Reserver(Protocol):
+    """The part of ``PartialStore`` that a build calls."""
+
     def reserve(self, demand: Demand, sizes: dict[bytes, int], *, may_evict: bool) -> Reservation:
         """Reserve room, evicting if that is allowed and needed. Raises NoSpace, LocalError."""
 
 
 class Evicting(Forecaster, Protocol):
+    """The part of ``Evictor`` that a build calls."""
+
     def take_all_or_none(self, directory_ids: Collection[bytes]) -> bool:
         """Evict these cached directories for space, unless one of them has to stay."""
 
 
 class Disk(Protocol):
-    """Implemented by ``CacheDir``, which contains the registry and so cannot be imported here."""
+    """One cache directory.
+
+    Implemented by ``CacheDir``, which contains the registry and so cannot be imported here.
+    """
 
     gate: DiskGate
     root: CacheRoot

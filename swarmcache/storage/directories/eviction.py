@@ -42,7 +42,10 @@ class Summary:
     own_bytes: int = 0  # without the replicas that it holds
 
     def may_go(self, newest_s: float) -> bool:
-        """Whether it is a candidate; ``Protection.claim`` decides."""
+        """Whether the copy is unpinned, not held, and unused since ``newest_s``.
+
+        That makes it a candidate; ``Protection.claim`` decides.
+        """
         return not (self.pinned or self.held or self.used_s > newest_s)
 
 
@@ -54,9 +57,9 @@ class DirectoryEviction:
         self._protection = registry.protection
 
     def summaries(self) -> list[Summary]:
-        """All copies, with their large files.
+        """Describe all copies for the evictor. The sizes include their large files.
 
-        Small files that several have count for the one that would be evicted last.
+        Small files that several copies share count for the copy that would be evicted last.
         """
         now_s = time.time()
         pins = self._protection.pins()
@@ -157,6 +160,7 @@ class DirectoryEviction:
         others = registry.overlapping(cached)
 
         def move_to_bin(files: UserFiles, path: bytes) -> bool:
+            """Move a directory into the bin unless something in it must stay; True if moved."""
             if _is_shared(path, others) or self._has_links(cached, path):
                 return False
             if not new_bin.open():
@@ -182,7 +186,10 @@ class DirectoryEviction:
     def evict_parts(
         self, cached: CachedDirectory, paths: Sequence[bytes], newest_s: float, *, even_pinned: bool
     ) -> list[bytes] | None:
-        """Remove paths from all copies that have them; None if one of those is protected."""
+        """Remove paths from all copies that have them; None if one of the copies is protected.
+
+        Returns the version ids of the packs that contain removed files.
+        """
         tops = set(paths)
         sharing = [
             other
@@ -265,6 +272,7 @@ class DirectoryEviction:
 
 
 def _is_abandoned(cached: CachedDirectory, newest_s: float) -> bool:
+    """Whether a copy is an idle, unpinned extraction that is superseded or was never committed."""
     record = cached.record
     if record.scope is not Scope.EXTRACTION or cached.busy or record.complete:
         return False

@@ -5,7 +5,8 @@ name, so a client that outlives its attempt cannot write into that of another. O
 changed is superseded, not repaired: it stays as it is for the jobs that use it.
 
 The user owns the files, so an edit cannot be prevented. It is noticed by the ctime, which no
-program can set.
+program can set. The commit records a *mark* for each entry, a checksum of its name and status, and
+lookups compare the marks.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Extractions:
 
     def __init__(self, store: DirectoryStore) -> None:
         self._store = store
-        # When the last check that found it unchanged began, by the monotonic clock.
+        # When the last check that found each extraction unchanged began, by the monotonic clock.
         self._checked_s: WeakKeyDictionary[CachedDirectory, float] = WeakKeyDictionary()
 
     def lookup(self, user: User, name: bytes, asked_s: float = math.inf) -> bytes | None:
@@ -78,6 +79,7 @@ class Extractions:
         stem = _VERSION.sub(b"", name)[: NAME_MAX_BYTES - len(suffix)]
         root = EXTRACTIONS_ROOT + b"/" + stem + suffix
         blank = Record(user, root, Scope.EXTRACTION, source=source, archive=name)
+
         refusal: NoSpace | None = None
         for may_evict in (False, True):
             places = self._store.places(blank)
@@ -101,7 +103,10 @@ class Extractions:
 
 
 class ExtractionBuild:
-    """``path`` is an empty directory that the user can write. Methods raise LocalError."""
+    """An extraction that a client is filling, until ``commit`` or ``abort``.
+
+    ``path`` is an empty directory that the user can write. Methods raise LocalError.
+    """
 
     def __init__(
         self,
@@ -112,7 +117,10 @@ class ExtractionBuild:
         *,
         may_evict: bool,
     ) -> None:
-        """Takes over a new, busy copy unless it raises."""
+        """Reserve the room and create the directory.
+
+        Unless this raises, the build is responsible for releasing ``cached``, a new, busy copy.
+        """
         self._directory = directory
         self._disk = disk = directory.registry
         self._cached = cached
@@ -121,10 +129,10 @@ class ExtractionBuild:
         self.path = disk.copy_path(record)
         # The pinned extractions that 0.3.0 made of this source, which no later client asks for.
         self.predecessors = [
-            (other, each)
+            (other, pinned)
             for other in disk.holds.disks
-            for each in other.all()
-            if (old := each.record).pinned_by and old.source and not old.archive
+            for pinned in other.all()
+            if (old := pinned.record).pinned_by and old.source and not old.archive
             if (old.user, old.source) == (record.user, record.source)
         ]
         self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
@@ -158,17 +166,21 @@ class ExtractionBuild:
         with disk.visiting(record.user, f"measure {shown}") as files:
             if not is_directory(files.status(record.root)):
                 raise LocalError(f"{shown} was removed while it was written")
+
             pending = [b""]
             while pending:
                 directory, found = pending.pop(), array("I")
                 for base, status in _entries(record, files, directory):
-                    below = stat.S_ISDIR(status.st_mode)
-                    size_bytes += 512 * status.st_blocks // (1 if below else status.st_nlink or 1)
+                    is_subdirectory = stat.S_ISDIR(status.st_mode)
+                    size_bytes += (
+                        512 * status.st_blocks // (1 if is_subdirectory else status.st_nlink or 1)
+                    )
                     inodes += 1
                     found.append(_mark(base, status))
-                    if below and base:
+                    if is_subdirectory and base:
                         pending.append(os.path.join(directory, base))
                 marks[directory] = found.tobytes()
+
             excess_bytes = size_bytes - record.stored_bytes - self._allowance.size_bytes
             if excess_bytes > 0:
                 self.grow(excess_bytes, 0)
@@ -218,11 +230,13 @@ def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
         disk.replicas.root.check_mounted()
         if not record.marks:
             record.marks, cached.saved = _first_marks(record, files), False
+        # Every recorded mark must still be there. Entries that a job has added do not matter.
         if record.marks and all(
-            set(array("I", marks)) <= {_mark(*each) for each in _entries(record, files, directory)}
+            set(array("I", marks)) <= {_mark(*item) for item in _entries(record, files, directory)}
             for directory, marks in record.marks.items()
         ):
             return True
+
         record.superseded = True
         with suppress(NoSpace):  # the change is noticed again after a restart
             disk.invalidate(cached)
@@ -241,7 +255,7 @@ def _first_marks(record: Record, files: UserFiles) -> dict[bytes, bytes]:
         ]
         if names - {zlib.crc32(base) for base, _ in found} or not (found or directory):
             return {}
-        marks[directory] = array("I", (_mark(*each) for each in found)).tobytes()
+        marks[directory] = array("I", (_mark(*item) for item in found)).tobytes()
     return marks
 
 
@@ -257,7 +271,10 @@ def _entries(
 
 
 def _mark(base: bytes, status: os.stat_result) -> int:
-    """Changes when an entry is edited or replaced, but not when a job adds to a directory."""
+    """A checksum of an entry's base name and status.
+
+    It changes when the entry is edited or replaced, but not when a job adds to a directory.
+    """
     fields = b"/%d %d" % (status.st_ino, status.st_mode)
     if not stat.S_ISDIR(status.st_mode):
         fields += b" %d %d %d" % (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
@@ -265,7 +282,10 @@ def _mark(base: bytes, status: os.stat_result) -> int:
 
 
 def _is_named(record: Record, user: User, name: bytes) -> bool:
-    """In 0.3.0 the directory itself has the name."""
+    """Whether a record is the user's extraction with this name.
+
+    In 0.3.0 the directory itself has the name.
+    """
     if record.scope is not Scope.EXTRACTION or record.user != user:
         return False
     return name in (record.archive, os.path.basename(record.root))

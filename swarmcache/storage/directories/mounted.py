@@ -72,6 +72,7 @@ class CacheMounts:
         points: dict[bytes, set[bytes]] = {}
         for own in own_mounts:
             for mount in all_mounts:
+                # The daemon's own path for the directory or file that is mounted.
                 path = own.point + mount.root[len(own.root) :]
                 if is_within(mount.root, own.root) and is_within(path, replicas.root.path):
                     points.setdefault(path, set()).add(mount.point)

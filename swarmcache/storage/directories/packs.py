@@ -38,6 +38,8 @@ class Pack:
 
 
 class PackSource(MemorySource):
+    """Serves an assembled pack from memory."""
+
     def __init__(self, pack: Pack) -> None:
         super().__init__(pack.data, pack.layout)
         self.pack = pack
@@ -50,17 +52,21 @@ class Packs:
         self.spare = SpareReplicas(replicas)
         self._replicas = replicas
         self._lock = threading.Lock()
-        self._served: dict[bytes, tuple[CachedDirectory, int]] = {}  # with the index of the segment
+        # By version id: the copy that has the pack's files, and the index of the segment.
+        self._served: dict[bytes, tuple[CachedDirectory, int]] = {}
         self._of_directory: dict[CachedDirectory, set[bytes]] = {}
         self._withdrawn: set[bytes] = set()
 
     def add(self, cached: CachedDirectory, indexes: Iterable[int]) -> None:
-        """These segments of a copy are written."""
+        """Start serving the packs of these segments, which the copy has written."""
         with self._lock:
             self._add(cached, indexes)
 
     def update(self, cached: CachedDirectory) -> None:
-        """The record of a copy has changed. A pack that stays is served throughout."""
+        """Serve the packs that a copy's changed record lists, and withdraw its other packs.
+
+        A pack that stays is served throughout.
+        """
         with self._lock:
             before = self._of_directory.pop(cached, set())
             self._add(cached, list(cached.record.checksums))
@@ -91,9 +97,10 @@ class Packs:
         """The packs that this disk has ceased to serve since the last call."""
         with self._lock:
             withdrawn, self._withdrawn = self._withdrawn - self._served.keys(), set()
-        return [each for each in withdrawn if self._replicas.objects.status(each) is None]
+        return [pack for pack in withdrawn if self._replicas.objects.status(pack) is None]
 
     def manifest(self, version_id: bytes) -> Manifest | None:
+        """The manifest of a pack, from its copy's record; None if the pack is not served."""
         cached, index = self._served.get(version_id) or (None, 0)
         if cached is None:
             return None
@@ -104,7 +111,7 @@ class Packs:
         return Manifest(pack_layout(size_bytes), (digest,))
 
     def open(self, version_id: bytes, files: UserFiles) -> ChunkSource | None:
-        """None if the files of the pack are not what was unpacked. Raises OSError.
+        """Assemble a pack for serving; None if its files have changed. Raises OSError.
 
         A writable or singly cached file may differ without harm to the copy. Such a pack is
         withdrawn here; for any other, the caller must have the segment rewritten.
@@ -132,17 +139,19 @@ def read_from_copy(
 
     None if one is missing or too short.
     """
-    rest = data = own_buffer(place.stop - place.start)
+    unfilled = data = own_buffer(place.stop - place.start)
     offset = 0
     for entry in packed_among(cached.listing.segment(index).values()):
         if entry.size_bytes and place.start <= offset < place.stop:
-            content = files.read_entry(cached.record.root, entry, min(entry.size_bytes, len(rest)))
+            content = files.read_entry(
+                cached.record.root, entry, min(entry.size_bytes, len(unfilled))
+            )
             if not content:
                 return None
-            rest[: len(content)] = content
-            rest = rest[len(content) :]
+            unfilled[: len(content)] = content
+            unfilled = unfilled[len(content) :]
         offset += entry.size_bytes
-    return None if rest else data
+    return None if unfilled else data
 
 
 def pack_layout(size_bytes: int) -> ChunkLayout:

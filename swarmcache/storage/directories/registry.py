@@ -1,5 +1,7 @@
 """The copies of one cache directory: their records, their share of the disk, and their removal.
 
+A copy is *busy* while one thread builds or removes it. It is *answered* if requests get its path.
+
 Invariants:
 
 - A record on the disk says ``complete`` or ``staged`` only after the files of the copy were synced,
@@ -51,20 +53,24 @@ USE_SAVED_S = 60.0
 
 @dataclass
 class LargeFileHolds:
-    """Holds the large files of all copies on every disk, since one may be on another."""
+    """Protects the replicas that copies need from eviction.
+
+    A hold applies on every disk, since a large file may be on another disk than its copy.
+    ``counts``: how many copies hold each version id.
+    """
 
     counts: Counter[bytes] = field(default_factory=Counter)
     disks: list[Registry] = field(default_factory=list)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def set_disks(self, disks: Sequence[Registry]) -> None:
-        """These are the node's open cache directories from now on."""
+        """Set the node's open cache directories, and hold or release their copies' replicas."""
         added = [disk for disk in disks if disk not in self.disks]
         removed = [disk for disk in self.disks if disk not in disks]
         with self.lock:
             self.disks = list(disks)
             for disk in disks:
-                disk.protection.disks = [each.protection for each in disks]
+                disk.protection.disks = [other.protection for other in disks]
                 disk.protection.holders = self.counts
             for disk in added:
                 disk.holds = self
@@ -76,6 +82,7 @@ class LargeFileHolds:
             self.keep_only(cached, ())
 
     def add(self, cached: CachedDirectory, version_ids: Iterable[bytes]) -> None:
+        """Make a copy hold these replicas too."""
         with self.lock:
             for version_id in set(version_ids) - cached.kept:
                 cached.kept.add(version_id)
@@ -84,6 +91,7 @@ class LargeFileHolds:
                     disk.replicas.uses.hold(version_id)
 
     def keep_only(self, cached: CachedDirectory, version_ids: Collection[bytes]) -> None:
+        """Make a copy hold exactly these replicas."""
         self.add(cached, version_ids)
         with self.lock:
             for version_id in cached.kept - set(version_ids):
@@ -96,7 +104,10 @@ class LargeFileHolds:
 
 
 class Registry:
-    """Thread-safe. Methods that touch the disk raise LocalError."""
+    """The table of the cached directories on one disk.
+
+    Thread-safe. Methods that touch the disk raise LocalError.
+    """
 
     def __init__(self, replicas: ReplicaStore, links: UserLinks) -> None:
         self.replicas = replicas
@@ -116,7 +127,8 @@ class Registry:
         self.in_use, self.is_held = self.protection.in_use, self.protection.is_held
         self.packs = Packs(replicas)
         self.trash = Trash(replicas, self.records)
-        for record in sorted(self.records.load(), key=lambda each: each.used_s):
+
+        for record in sorted(self.records.load(), key=lambda record: record.used_s):
             if record.evicted:
                 self.trash.restore(record)
                 continue
@@ -144,15 +156,16 @@ class Registry:
             return []
         return [
             cached
-            for each in with_ancestors(path)
-            for cached in self._by_root.get((user, each), ())
+            for root in with_ancestors(path)
+            for cached in self._by_root.get((user, root), ())
         ]
 
     def directories_around(self, user: User, path: bytes) -> list[CachedDirectory]:
         """Those among ``covering`` that are whole directories, innermost first."""
-        return [each for each in self.covering(user, path) if each.record.scope is Scope.DIRECTORY]
+        return [copy for copy in self.covering(user, path) if copy.record.scope is Scope.DIRECTORY]
 
     def overlapping(self, cached: CachedDirectory) -> list[CachedDirectory]:
+        """The same user's other copies whose root is at, above or below this copy's root."""
         user, root = cached.record.user, cached.record.root
         return [
             other
@@ -183,7 +196,7 @@ class Registry:
             self.charges.leave(record.directory_id)
             del self._by_id[record.directory_id]
             place = (record.user, record.root)
-            self._by_root[place] = [each for each in self._by_root[place] if each is not cached]
+            self._by_root[place] = [other for other in self._by_root[place] if other is not cached]
             if not self._by_root[place]:
                 del self._by_root[place]
         self.owners.remove(record)
@@ -211,7 +224,7 @@ class Registry:
             self.lock.notify_all()
 
     def note_used(self, cached: CachedDirectory) -> bool:
-        """False if the copy cannot be handed out now."""
+        """Count a use of a copy and cancel its postponed removal; False if it is not ready."""
         with self.lock:
             if cached.ready:
                 self.set_used(cached)
@@ -224,6 +237,7 @@ class Registry:
         lenders = map(self.get, self.charges.lenders_of(cached.record.directory_id))
         with self.lock:
             for used in (cached, *filter(None, lenders)):
+                # The record needs saving only when the time enters a new period.
                 used.saved &= now_s // USE_SAVED_S == used.record.used_s // USE_SAVED_S
                 used.record.used_s = now_s
 
@@ -239,6 +253,7 @@ class Registry:
         self.save(cached)
 
     def save(self, cached: CachedDirectory) -> None:
+        """Write a copy's record. It claims written files only once they are finished and synced."""
         with self._saving:
             with self.lock:
                 record = cached.record
@@ -271,6 +286,7 @@ class Registry:
                 raise
         for cached in self.all():
             with self.lock:
+                # The sync counts only for copies that have not changed meanwhile.
                 if written.get(cached) == cached.generation:
                     cached.synced, cached.saved = True, False
             if not cached.saved:
@@ -295,12 +311,12 @@ class Registry:
     def remove_withdrawn(
         self, cached: CachedDirectory, discard: Callable[[UserFiles, bytes], bool] | None = None
     ) -> None:
-        """The rest of ``remove``. ``discard``: see ``Remover.erase``."""
+        """Delete the files and record of a withdrawn copy. ``discard``: see ``Remover.erase``."""
         record, others = cached.record, self.overlapping(cached)
         with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
             self.remover.remove_copy(files, cached, others, discard and partial(discard, files))
         with self.lock:
-            # These inherit what jobs added, which is recognised by being newer than the copy.
+            # Overlapping copies inherit what jobs added, which is recognised by its ctime.
             for heir in others:
                 whole = heir.record.scope is record.scope is Scope.DIRECTORY
                 if whole and heir.record.created_s > record.created_s > 0:
@@ -322,7 +338,7 @@ class Registry:
     def _around(self, cached: CachedDirectory) -> CachedDirectory | None:
         """The innermost directory that contains a copy."""
         found = self.directories_around(cached.record.user, cached.record.root)
-        return next((each for each in found if each is not cached), None)
+        return next((other for other in found if other is not cached), None)
 
     def remove_replaced(self) -> None:
         """Remove the directories that updates have replaced a while ago, or before a restart."""
@@ -351,19 +367,20 @@ class Registry:
     def sizes(self) -> list[tuple[Record, Size]]:
         """What each copy without its large files, and each bin, is charged."""
         records = [cached.record for cached in self.all()]
-        bins = [(each.record, each.left) for each in self.trash.bins()]
+        bins = [(trash_bin.record, trash_bin.left) for trash_bin in self.trash.bins()]
         return [*zip(records, self.charges.of(records), strict=True), *bins]
 
     def usage(self) -> list[tuple[str, int, int]]:
         """For each of the ``sizes``: its user, its inodes as copies, and its bytes."""
         charged = self.sizes()
         return [
-            (each.user.name, copies_for(size.inodes), size.size_bytes) for each, size in charged
+            (record.user.name, copies_for(size.inodes), size.size_bytes) for record, size in charged
         ]
 
     def is_held_singly(self, version_id: bytes) -> bool:
         """Whether a replica is held by anything but copies."""
         with self.holds.lock:
+            # All copies together account for one hold.
             return self.replicas.uses.holds(version_id) > (version_id in self.holds.counts)
 
     def is_held_for(self, user: str, version_id: bytes) -> bool:
@@ -373,7 +390,7 @@ class Registry:
         with self.holds.lock:
             cached_dirs = (cached for disk in self.holds.disks for cached in disk.all())
             return any(
-                each.record.user.name == user and version_id in each.kept for each in cached_dirs
+                copy.record.user.name == user and version_id in copy.kept for copy in cached_dirs
             )
 
     def open_pack(self, version_id: bytes) -> ChunkSource | None:

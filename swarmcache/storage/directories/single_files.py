@@ -1,4 +1,9 @@
-"""Requests for single files whose paths lie in the copy of a directory."""
+"""Handles requests for single files whose paths lie in the copy of a directory.
+
+Both kinds of request use the same path in the cache. So a directory's small file can be a hit for a
+single request, and a new replica may have to replace it. The directory then holds that replica as a
+*guest*.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ def lookup_file(disk: Registry, version: FileVersion, user: User) -> str | None:
 
 
 def source_of(disk: Registry, copy: FileVersion) -> FileVersion | None:
-    """A version for which ``lookup_file`` finds this file of a copy.
+    """Make up a source version for a small file in a copy, by which ``lookup_file`` finds it.
 
     Its id is not that of the source: a user supplied the content, so it must not reach others.
     """
@@ -118,6 +123,8 @@ def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry 
 def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -> list[int]:
     """Prepare the copies of directories for a link to a replica. Needs the lock of the replicas.
 
+    ``seen``: the version that the request saw at the source, and when; None for a file from ``cp``.
+
     Returns the inodes that the link may replace. The copies that show the path hold the replica
     from now on, since their jobs see the name. Raises SourceChanged if one has a later state of
     the path, and CacheDirUnusable if the link would take other names from a job.
@@ -132,8 +139,10 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
                 if claim.covers(path) and not is_version(claim.state(path), seen[0]):
                     raise outdated(path)
         replaceable = _clear(disk, user, path, owners[0] if owners else None)
-    if not all(seen and is_version(each.entry_at(path), seen[0]) for each in owners):
+
+    if not all(seen and is_version(owner.entry_at(path), seen[0]) for owner in owners):
         disk.owners.mark(user, path)
+
     # New files from ``cp`` are not held: a job's checkpoints would fill the cache.
     hosts = [cached for cached in copies if sees(cached, path)] if seen else owners
     former = _held_versions(disk, path) - {replica.version_id}
@@ -153,8 +162,9 @@ def hold_prefetched(disk: Registry, version: FileVersion, replica: Replica) -> N
 
 
 def _held_versions(disk: Registry, path: bytes) -> set[bytes]:
+    """The version ids of a path's replicas that any copy holds."""
     versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
-    return {each for each in versions if each in disk.holds.counts}
+    return {version_id for version_id in versions if version_id in disk.holds.counts}
 
 
 def _holders_of(disk: Registry, user: User, ids: set[bytes]) -> dict[CachedDirectory, Registry]:
@@ -170,6 +180,10 @@ def _holders_of(disk: Registry, user: User, ids: set[bytes]) -> dict[CachedDirec
 
 
 def _clear(disk: Registry, user: User, path: bytes, owner: CachedDirectory | None) -> list[int]:
+    """Prepare a path for a link, and return the inode there if the link may replace it.
+
+    ``owner``: a copy that lists the path. A file that a job has written is not replaceable.
+    """
     with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
         make_parents(disk, files, user, path)
         status = files.status(path)
@@ -193,20 +207,20 @@ def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> N
     A link to the original stays while its copy is in use: a job reads the files beside the path
     through it, and they cannot be listed. Raises CacheDirUnusable then.
     """
-    for each in with_ancestors(path.rpartition(b"/")[0]):
-        status = files.status(each)
+    for parent in with_ancestors(path.rpartition(b"/")[0]):
+        status = files.status(parent)
         if status is None:
             continue
         if is_directory(status):
             return
-        owners = [cached for cached in disk.covering(user, each) if cached.owns(each)]
-        if files.link_text(each) == each and any(is_in_use(disk, cached) for cached in owners):
+        owners = [cached for cached in disk.covering(user, parent) if cached.owns(parent)]
+        if files.link_text(parent) == parent and any(is_in_use(disk, cached) for cached in owners):
             raise CacheDirUnusable(
-                f"a job uses a copy in which {os.fsdecode(each)!r} is a link to the original"
+                f"a job uses a copy in which {os.fsdecode(parent)!r} is a link to the original"
             )
         if owners:
-            disk.owners.mark(user, each)
-            disk.remover.make_skeleton(files, owners[0].record, each, ())
+            disk.owners.mark(user, parent)
+            disk.remover.make_skeleton(files, owners[0].record, parent, ())
         return
 
 
@@ -217,6 +231,7 @@ def sees(cached: CachedDirectory, path: bytes) -> bool:
 
 
 def is_listed(disk: Registry, user: User, path: bytes) -> bool:
+    """Whether a path belongs to one of the user's cached directories, as opposed to a job."""
     return any(cached.owns(path) for cached in disk.covering(user, path))
 
 
@@ -241,6 +256,6 @@ def _hold_guest(
     if former and not cached.busy:
         freed = disk.replicas.index.find_all(list(former)).values()
         with disk.lock:
-            record.large_bytes = max(0, record.large_bytes - sum(e.stored_bytes for e in freed))
-            record.guests = [each for each in record.guests if each not in former]
+            record.large_bytes = max(0, record.large_bytes - sum(old.stored_bytes for old in freed))
+            record.guests = [guest for guest in record.guests if guest not in former]
         disk.holds.keep_only(cached, cached.kept - former)

@@ -16,7 +16,7 @@ SPARE_IDLE_S = 60.0
 
 
 class SpareReplicas:
-    """Those of one disk. Thread-safe."""
+    """Tracks the stored snapshots and packs of one disk. Thread-safe."""
 
     def __init__(self, replicas: ReplicaStore) -> None:
         self._replicas = replicas
@@ -24,11 +24,11 @@ class SpareReplicas:
         self._searched = False
 
     def note(self, version_id: bytes) -> None:
-        """A snapshot is being stored."""
+        """Remember a snapshot that is being stored, which may become spare later."""
         self._ids[version_id] = None
 
     def sizes(self) -> Iterator[tuple[bytes, int]]:
-        """Their version ids and sizes. Slow the first time. Raises LocalError."""
+        """Yield the id and bytes of each spare replica. Slow the first time. Raises LocalError."""
         replicas = self._replicas
         if not self._searched:
             self._search()
@@ -41,7 +41,10 @@ class SpareReplicas:
                 yield version_id, replica.stored_bytes
 
     def _search(self) -> None:
-        """Find those of earlier runs. A source file can have such a path, but not the origin."""
+        """Find the snapshots and packs of earlier runs, by their synthetic paths.
+
+        A source file can have such a path too, so the origin in the manifest decides.
+        """
         complete = self._replicas.index.complete
         for version_id in self._replicas.index.with_in_path(b"/" + SYNTHETIC_PREFIX):
             stored = self._replicas.objects.manifest(version_id)

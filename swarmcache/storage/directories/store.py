@@ -41,7 +41,10 @@ __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 
 
 class DirectoryStore:
-    """Thread-safe. All calls block and raise LocalError."""
+    """Looks up cached directories, and starts their builds.
+
+    Thread-safe. All calls block and raise LocalError.
+    """
 
     def __init__(self, directories: Callable[[], Sequence[Disk]]) -> None:
         """``directories`` returns the cache directories that are in use."""
@@ -57,7 +60,7 @@ class DirectoryStore:
         return next(((disk, cached) for disk, cached in found if cached is not None), None)
 
     def has_trash(self) -> bool:
-        """Does not block."""
+        """Whether evicted copies await their removal. Does not block."""
         return any(disk.trash.bins() for disk in self.disks())
 
     def remove_trash(self, count: int) -> bool:
@@ -99,6 +102,8 @@ class DirectoryStore:
         record, now_s = cached.record, time.time()
         if record.key != source.key or record.writable != sorted(set(writable)):
             return None
+
+        # Unless the copy's own scan is recent enough, the request is exact and gets a view.
         view = None
         if scanned_after_s is None or not scanned_after_s <= record.scanned_s <= now_s:
             later = scanned_s is not None and scanned_s <= record.scanned_s <= now_s
@@ -106,6 +111,8 @@ class DirectoryStore:
                 return None
             began_s = record.scanned_s if later or scanned_s is None else scanned_s
             view = disk.owners.view(record, cached.listing, began_s, source.mtime_ns)
+
+        # Check the files, unless another request's check is recent enough for this one.
         with cached.checking:
             last = cached.last_check
             if last is not None and last.serves(asked_s, oldest_s if view else -math.inf):
@@ -123,6 +130,10 @@ class DirectoryStore:
     def _is_intact(
         self, disk: Registry, cached: CachedDirectory, record: Record, exact: ScanView | None
     ) -> bool:
+        """Whether a copy still has ``record`` and all its files; counts as a use.
+
+        With ``exact``, every entry is examined, and a whole directory must have no surplus either.
+        """
         with disk.lock:
             if not disk.note_used(cached) or cached.record is not record:
                 return False
@@ -188,7 +199,7 @@ class DirectoryStore:
         return self.places(blank)[0].registry.copy_path(blank)
 
     def pack_of(self, version: FileVersion, user: User) -> bytes | None:
-        """See ``single_files.pack_of``."""
+        """The version id of the pack that has a file version, if the user's copies tell."""
         for disk in self.disks():
             with disk.gate.visit():
                 if (pack_id := single_files.pack_of(disk, version, user)) is not None:
@@ -198,14 +209,14 @@ class DirectoryStore:
     def renew_file(self, version: FileVersion, user_name: str) -> bool:
         """Whether a ``get`` of a small file would be a hit from a copy; counts as a use of that."""
         for disk in self.disks():
-            users = {each.record.user for each in disk.all() if each.record.user.name == user_name}
+            users = {copy.record.user for copy in disk.all() if copy.record.user.name == user_name}
             with suppress(DiskFailed), disk.gate.visit():
                 if any(single_files.lookup_file(disk, version, user) for user in users):
                     return True
         return False
 
     def has_other_version(self, version: FileVersion, user: User) -> bool:
-        """See ``single_files.has_other_version``."""
+        """Whether one of the user's copies has another version of this small file."""
         for disk in self.disks():
             with suppress(DiskFailed), disk.gate.visit():
                 if single_files.has_other_version(disk, version, user):
@@ -213,7 +224,7 @@ class DirectoryStore:
         return False
 
     def unlink_outdated(self, copy_path: bytes, inodes: Sequence[int], user: User) -> None:
-        """See ``single_files.replace_outdated``."""
+        """Replace a cached file by a link to its source; see ``single_files.replace_outdated``."""
         for disk in self.disks():
             top = disk.replicas.tree.directory(user)
             if is_below(copy_path, top):
@@ -275,6 +286,7 @@ class DirectoryStore:
         scope = Scope.SELECTION if source.selection else Scope.DIRECTORY
         blank = Record(user, source.root, scope, source.selection)
         with ExitStack() as stack:
+            # Plan a build on each possible disk. All but the admitted one are aborted.
             builds = []
             for directory in self.places(blank):
                 cached = directory.registry.acquire(copy(blank))
@@ -285,6 +297,7 @@ class DirectoryStore:
                     builds.append(Build(directory, self.disks, *arguments))
                     planning.pop_all()
                 stack.callback(builds[-1].abort)
+
             build = self._admit_beside_site_copy(builds, user) or self._admit(builds, user)
             for other in builds:
                 if other is not build:
@@ -320,6 +333,7 @@ class DirectoryStore:
                             return build
                 except NoSpace as error:
                     refusal = error
+
         assert refusal is not None, "no disk was tried"
         if len(self._directories()) < 2:
             raise refusal
@@ -331,6 +345,7 @@ class DirectoryStore:
         ) from refusal
 
     def _fits_on_all_disks(self, build: Build, user: User) -> bool:
+        """Whether there are several disks, and together they could make room for the copy."""
         directories = self._directories()
         if len(directories) < 2:
             return False
@@ -346,7 +361,7 @@ class DirectoryStore:
         for directory in self._directories():
             with suppress(DiskFailed), directory.gate.visit():
                 directory.root.check_alive()
-                directory.registry.copy_path(blank)
+                directory.registry.copy_path(blank)  # raises if the path is unusable
                 cached = directory.registry.get(blank.directory_id)
                 if cached is not None and cached.record.created_s:
                     return [directory]
@@ -361,7 +376,7 @@ class DirectoryStore:
         return sorted(ranks, key=ranks.__getitem__, reverse=True)
 
     def hold_prefetched(self, version: FileVersion) -> None:
-        """See ``single_files.hold_prefetched``. Replica and copy may be on two disks."""
+        """Let the site copies that await a large file hold its replica, even on another disk."""
         replica = None
         for disk in self.disks():
             with suppress(DiskFailed), disk.gate.visit():
@@ -376,5 +391,5 @@ class DirectoryStore:
         for key, build in list(self._builds.items()):
             if build.ended and self._builds.get(key) is build:
                 self._builds.pop(key, None)
-        found = [each for each in list(self._builds.values()) if each.expects(version)]
+        found = [build for build in list(self._builds.values()) if build.expects(version)]
         return found[0].directory if found else None

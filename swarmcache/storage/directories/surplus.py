@@ -24,7 +24,11 @@ from swarmcache.storage.directories.user_files import UserFiles
 
 
 def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:
-    """Who owns a name. Requests for single files make no claims: what they leave tells its age."""
+    """Which request may change a path, as seen from the scan of ``view``.
+
+    Requests for single files record no claims, so the age of the replica or link that they have
+    left is compared with the scan.
+    """
     is_link = status is not None and stat.S_ISLNK(status.st_mode)
     if is_link and not view.may_replace_link(path):
         return Owner.UNKNOWN
@@ -55,6 +59,7 @@ def is_of_single_request(disk: Registry, path: bytes, status: os.stat_result | N
 
 
 def _is_clients_link(status: os.stat_result) -> bool:
+    """Whether this is a symbolic link with the special mtime that single requests give theirs."""
     return stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
 
 
@@ -197,6 +202,7 @@ class Surveyor:
         return [path for path in candidates if path in emptied and path not in staying]
 
     def _is_owned_by_scan(self, path: bytes, status: os.stat_result) -> bool:
+        """Whether this scan may remove a path. Raises SourceChanged if that cannot be told."""
         owner = owner_of(self._disk, self._view, path, status)
         if owner is Owner.UNKNOWN:
             raise outdated(path)

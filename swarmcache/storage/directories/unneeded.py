@@ -1,4 +1,7 @@
-"""Finds the copies that a user has already, which no request may leave out of a directory."""
+"""Finds which entries of a source directory a user has cached already.
+
+A request can leave unneeded entries out of a copy, but not the entries that are cached.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from swarmcache.storage.directories.user_files import UserFiles
 
 def globs_with_copy(files: UserFiles, root: bytes, globs: Collection[bytes]) -> set[bytes]:
     """The globs that match a cached entry below a source directory. Raises OSError."""
+    # A glob that is a literal path takes one lookup. The others need a walk of the copy.
     paths = {glob for glob in globs if b"/" in glob and not has_wildcard(glob)}
     found = set()
     for path in paths:

@@ -62,8 +62,11 @@ _SHARED_MODES = CopyModes()
 
 
 class UserFiles:
-    """A context manager for one thread; it keeps the last directory open. Methods raise OSError,
-    and those that create something CacheDirUnusable as well."""
+    """Reads and changes the files of one user.
+
+    A context manager for one thread; it keeps the last directory open. Methods raise OSError, and
+    those that create something CacheDirUnusable as well.
+    """
 
     def __init__(
         self,
@@ -98,7 +101,7 @@ class UserFiles:
             self._unmasked.clear()
 
     def directory(self, path: bytes, *, make: bool = False) -> int:
-        """A descriptor that is valid until the next call."""
+        """Open a directory, or with ``make`` create it; the fd is valid until the next call."""
         if self._open is None or self._open[0] != path or (make and not self._open[2]):
             self._close()
             if make:
@@ -109,13 +112,14 @@ class UserFiles:
         return self._open[1]
 
     def _locate(self, path: bytes, *, make: bool = False) -> tuple[bytes, int]:
+        """The last component of a path, and a descriptor of its parent directory."""
         parent, _, name = path.rpartition(b"/")
         return name, self.directory(parent, make=make)
 
     # --- reading ------------------------------------------------------------------------------
 
     def status(self, path: bytes) -> os.stat_result | None:
-        """None if nothing can be reached at the path."""
+        """The ``lstat`` of a path; None if nothing can be reached there."""
         try:
             return status_within(*self._locate(path))
         except OSError as error:
@@ -151,7 +155,7 @@ class UserFiles:
             return False
         below = self._tree.directory(self._user) + b"/"
         with suppress(OSError):
-            points = (procfs.unescaped(each.point) for each in procfs.read_mountinfo())
+            points = (procfs.unescaped(mount.point) for mount in procfs.read_mountinfo())
             return not any(point.startswith(below) for point in points)
         return False
 
@@ -192,6 +196,7 @@ class UserFiles:
     def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
         """Whether this is a file of the daemon's with the entry's mode, size and mtime."""
         modes = self.modes.of_earlier_copies(entry.executable, entry.mode)
+        # The XOR leaves just the permission bits only for a regular file.
         if status is None or status.st_mode ^ stat.S_IFREG not in modes:
             return False
         same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
@@ -209,6 +214,7 @@ class UserFiles:
         with _Ignoring(*_UNREACHABLE):
             fd = self.directory(directory)
             if self._tree.is_for(self._user, fd) and (names := os.listdir(fd)):
+                # Encode all names in one call.
                 return set(os.fsencode("/".join(names)).split(b"/"))
         return set()
 
@@ -224,8 +230,8 @@ class UserFiles:
                 if self._tree.is_for(self._user, fd):
                     with os.scandir(fd) as entries:
                         found = [
-                            (os.fsencode(each.name), each.is_dir(follow_symlinks=False))
-                            for each in entries
+                            (os.fsencode(entry.name), entry.is_dir(follow_symlinks=False))
+                            for entry in entries
                         ]
             found.sort()
             for name, is_directory in found:
@@ -287,6 +293,7 @@ class UserFiles:
                 os.fchmod(fd, self.modes.of(entry.executable, entry.mode))
 
     def _set_mode(self, fd: int, mode: int) -> None:
+        """Give a new file its mode, or note that the umask leaves this mode as it is."""
         if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
             self._unmasked.add(mode)
         else:
@@ -307,6 +314,7 @@ class UserFiles:
             yield scratch
 
     def _finish(self, fd: int, entry: Entry, writable: bool) -> None:
+        """Set a new file's times and mode, and give a writable one to the user if possible."""
         mode = self.modes.of(entry.executable, entry.mode)
         can_give = self._daemon_uid in (0, self._user.uid)
         if writable:
@@ -318,7 +326,10 @@ class UserFiles:
 
     @contextmanager
     def new_symlink(self, text: bytes, mtime_ns: int = 0, *, give: bool = False) -> Iterator[str]:
-        """Like ``new_file``. ``give``: the user may replace or remove it."""
+        """Yield the scratch name of a new symbolic link, for ``rename``.
+
+        ``give``: make the user its owner, who may then replace or remove it.
+        """
         with self._scratch() as scratch:
             fd = self._root.partial_fd
             os.symlink(text, scratch, dir_fd=fd)
@@ -330,7 +341,7 @@ class UserFiles:
 
     @contextmanager
     def new_hard_link(self, target: bytes) -> Iterator[str]:
-        """Like ``new_file``."""
+        """Yield the scratch name of a new hard link to ``target``, for ``rename``."""
         with self._scratch() as scratch:
             name, parent_fd = self._locate(target)
             fd = self._root.partial_fd
@@ -420,7 +431,7 @@ def _link_descriptor(fd: int, name: bytes | str, directory_fd: int) -> None:
 
 
 def is_stored_time(stored_ns: int, mtime_ns: int) -> bool:
-    """A cache disk may store whole seconds only."""
+    """Whether a stored time equals an mtime, allowing for disks that store whole seconds."""
     return stored_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
 
 

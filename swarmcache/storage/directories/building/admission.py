@@ -11,14 +11,17 @@ from swarmcache.storage.space import OVERHEAD_BYTES, Demand
 
 
 def demand_for(record: Record, size_bytes: int, inodes: int) -> Demand:
-    """The room that these bytes and inodes of a copy need."""
+    """The request for space that covers these bytes and inodes of a cached directory.
+
+    The space account counts files as single copies, so the inodes are converted to those.
+    """
     copies = copies_for(inodes)
     total_bytes = size_bytes + copies * OVERHEAD_BYTES
     return Demand(FileVersion(record.root, 0, 0), total_bytes, inodes, copies, record.user.name)
 
 
 class Allowance:
-    """A reservation that shrinks. Thread-safe."""
+    """The space reserved for one build, which shrinks as the build writes. Thread-safe."""
 
     def __init__(
         self,
@@ -29,7 +32,10 @@ class Allowance:
         *,
         may_evict: bool,
     ) -> None:
-        """Raises NoSpace, having evicted nothing if eviction cannot make enough room."""
+        """Reserve the bytes and inodes on the disk of ``directory``.
+
+        Raises NoSpace, having evicted nothing if eviction cannot make enough room.
+        """
         demand = demand_for(record, size_bytes, inodes)
         self._partials = directory.partials
         self._reservation = directory.downloads.reserve(
@@ -39,7 +45,7 @@ class Allowance:
         self.size_bytes, self.inodes = size_bytes, inodes
 
     def spend(self, size_bytes: int, inodes: int = 0) -> None:
-        """Give up a part, which is now counted elsewhere or not needed."""
+        """Reduce the reservation by an amount that is now charged elsewhere or not needed."""
         with self._lock:
             self.size_bytes = max(0, self.size_bytes - size_bytes)
             self.inodes = self._reservation.inodes = max(0, self.inodes - inodes)
@@ -48,5 +54,6 @@ class Allowance:
                 batches[self._reservation] = (self.size_bytes, copies_for(self.inodes))
 
     def close(self) -> None:
+        """Release what is left of the reservation."""
         with self._lock:
             self._partials.give_back(self._reservation)

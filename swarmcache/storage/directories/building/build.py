@@ -87,7 +87,9 @@ class Room(Enum):
 
 
 class Build:
-    """One attempt. ``segments``: the indexes of the segments whose pack is needed.
+    """One attempt to create or update a copy on one disk.
+
+    ``segments``: the indexes of the segments whose pack is needed.
 
     Methods raise LocalError; SourceChanged means that a new scan may succeed.
     """
@@ -103,7 +105,11 @@ class Build:
         writable: Sequence[bytes],
         site: SiteFiles | None = None,
     ) -> None:
-        """Plan the build of a busy copy. ``site``: the site copies on its disk."""
+        """Plan the build of a copy that the caller has made busy (``Registry.acquire``).
+
+        ``scanned_s``: when the scan began. ``writable``: the globs of ``--writable``. ``site``: the
+        site copies on the same disk.
+        """
         self.directory = directory
         self._disk = disk = directory.registry
         self._disks = disks
@@ -119,6 +125,7 @@ class Build:
         self._lock = threading.Lock()
         self.ended = False
         self._doing = f"copy {os.fsdecode(source.root)!r}"
+
         with disk.visiting(record.user, self._doing) as files:
             self._plan = Plan(
                 disk, disks(), cached, record, snapshot, self._listing, self._view, files, site
@@ -127,7 +134,9 @@ class Build:
             replicas = {*record.large_files, *self._plan.fetched}
             self._sharer = Sharer(record, self._listing, replicas, reserved=True)
             disk.charges.settle()
+            # The entries that overlapping copies have too, which are on the disk only once.
             self._common = disk.charges.compare(self._sharer)
+
         self._others_held = ExitStack()  # the copies whose files the admission counts on
         self._own = NOTHING  # the reserved room, without that of the large files
         self._downloads: dict[bytes, int] = {}  # the reserved bytes, by real path
@@ -160,29 +169,35 @@ class Build:
 
     @property
     def own_bytes(self) -> int:
-        """The room that the rest needs, if the copies that it shares files with stay."""
+        """The room for all but the large files, if the copies that share files with it stay."""
         return self._needed(self._common.total).size_bytes
 
     @property
     def demand(self) -> Demand:
-        """The room that all of it needs, on the same condition."""
+        """The room for the whole copy, if the copies that share files with it stay."""
         own = self._needed(self._common.total)
         inodes = own.inodes + INODES_PER_COPY * len(self._plan.downloads)
         return demand_for(self._record, own.size_bytes + self.download_bytes, inodes)
 
     def _needed(self, shared: Size) -> Size:
-        """What is missing on the disk or what the charges grow by, whichever is more."""
+        """The room to reserve, given the part that is ``shared`` with copies that stay.
+
+        This is what is missing on the disk or what the charges grow by, whichever is more.
+        """
         plan, record = self._plan, self._record
         whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
         charges = self._disk.charges
         growth = whole - shared - charges.on_loan(record) - charges.exclusive(self._old)
         missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
-        return missing + (growth - missing)
+        return missing + (growth - missing)  # the maximum: subtracting sizes stops at zero
 
     def _hold_others(self) -> Size:
-        """Keep the copies that have some of the entries until the start; returns those entries."""
+        """Protect the copies that share entries with this one from eviction, until ``start``.
+
+        Returns the size of the entries that those copies provide.
+        """
         disk, held = self._disk, set()
-        for key in {each.directory_id for some in self._common.sizes for each in some}:
+        for key in {sharer.directory_id for sharers in self._common.sizes for sharer in sharers}:
             disk.replicas.uses.hold(key)
             self._others_held.callback(disk.replicas.uses.release, key)
             with disk.lock:
@@ -191,7 +206,10 @@ class Build:
         return self._common.with_any(held)
 
     def admit(self, room: Room) -> bool:
-        """Reserve the room. False if this kind has no more than the last one. Raises NoSpace."""
+        """Reserve the room in the way that ``room`` names. Raises NoSpace.
+
+        Returns False if this way offers no more than the preceding one.
+        """
         plan = self._plan
         self._others_held.close()
         if room is Room.UNSHARED and not self._common.sizes:
@@ -204,6 +222,7 @@ class Build:
         self._disk.holds.add(self._cached, plan.present)
         if room is Room.RECLAIMED and not self._reclaim():
             return False
+
         self._downloads = {
             path: 0 if room is Room.ON_ALL_DISKS else size_bytes - former * self._reuses_room
             for path, (size_bytes, former) in plan.downloads.items()
@@ -243,7 +262,10 @@ class Build:
         return self.directory.evictor.take_all_or_none(existing)
 
     def start(self) -> None:
-        """Make the new snapshot that of the copy. Until the commit it keeps its former replicas."""
+        """Give the copy its new record and snapshot, and clear what is in the entries' way.
+
+        Until the commit the copy keeps its former replicas, unless the build reuses their room.
+        """
         disk, cached, record, old, plan = (
             self._disk,
             self._cached,
@@ -262,12 +284,14 @@ class Build:
                 record.guests = list(cached.kept - {old.snapshot_id, *held_replicas(record)})
             cached.record, cached.listing = record, self._sharer.listing
             self._view.publish(cached.listing)
+
         assert self._allowance is not None, "started before it was admitted"
         self._allowance.spend(
             self._own.size_bytes - plan.missing_bytes.total(),
             self._own.inodes - plan.missing_inodes.total(),
         )
         self._others_held.close()
+
         fetched = [index for index in self.segments if index not in record.loans]
         packs = [(record.packs[index], record.pack_sizes.get(index, 0)) for index in fetched]
         self.directory.evictions.fetching(packs)
@@ -275,8 +299,10 @@ class Build:
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)
         disk.holds.keep_only(cached, [*held_replicas(record), *plan.present])
+
         with self._writing() as (_, writer):
             writer.make_root()
+            # This creates the parents of a path, hence the dummy name.
             self.directory.links.make_directories(record.root + b"/x", record.user)
             for entry, clearing in plan.cleared:
                 writer.clear(entry, clearing)
@@ -288,7 +314,11 @@ class Build:
         return list(self._plan.fetched.values())
 
     def expects(self, version: FileVersion) -> bool:
-        """If a download is for this build, hold it and hand its share of the room over."""
+        """Whether a download is for this build.
+
+        If it is, the copy holds the file from now on, and the build releases the room reserved for
+        it so that the download can take that room.
+        """
         with self._lock:
             if self.ended or self._allowance is None or version.path not in self._downloads:
                 return False
@@ -312,10 +342,12 @@ class Build:
         record, plan, segment = self._record, self._plan, self._snapshot.segments[index]
         contents = segment.unpack(pack)
         if record.large_files or plan.fetched:
-            contents = [each for each in contents if not plan.is_replica(each[0])]
+            contents = [file for file in contents if not plan.is_replica(file[0])]
         with self._writing() as (_, writer), self._borrowing(index, writer, contents) as linked:
             plain, adopted = writer.put_pack(contents, linked, fresh=plan.fresh)
+
         written_ns, digest = time.time_ns(), digest or blake3(pack).digest()
+        # The segment's checksum covers only its read-only files, which may be the whole pack.
         checksum = digest if len(plain) == segment.pack_files else blake3(b"".join(plain)).digest()
         with self._lock, self._disk.lock:
             record.checksums[index], record.written_ns[index] = checksum, written_ns
@@ -363,6 +395,7 @@ class Build:
     # --- end ----------------------------------------------------------------------------------
 
     def commit(self) -> FinishedCopy:
+        """Make the links, remove the surplus, and mark the copy complete if nothing is missing."""
         disk, record = self._disk, self._record
         with self._writing() as (files, writer):
             for entry in self._plan.fetched.values():
@@ -375,11 +408,13 @@ class Build:
                             writer.put_link(index, self._listing.segment(index)[name])
             whole = self._remove_surplus(files, writer)
             self.directory.root.check_mounted()
-            guests = [each for each in set(record.guests) if self._is_in_place(files, each)]
+            guests = [guest for guest in set(record.guests) if self._is_in_place(files, guest)]
+
         if not whole:
             raise SourceChanged("a part of the copy was removed while it was written")
         if missing_large_files(self._disks(), record.user, list(record.large_files.values())):
             raise SourceChanged("the copy of a large file was removed or replaced")
+
         record.guests, record.leftovers = guests, []
         disk.holds.keep_only(self._cached, held_replicas(record))
         large_bytes = self._large_bytes()
@@ -393,7 +428,11 @@ class Build:
         return FinishedCopy.of(disk, record)
 
     def _remove_surplus(self, files: UserFiles, writer: Writer) -> bool:
-        """Returns whether all names of the snapshot exist. The stamps are older than that count."""
+        """Remove what the source has lost, and return whether all names of the snapshot exist.
+
+        The directories' stamps are taken before the names are counted, so the next check notices
+        any change after the count.
+        """
         disk, record, cached = self._disk, self._record, self._cached
         check = CopyCheck(disk, record, self._listing, files)
         surveyor = Surveyor(disk, cached, self._view, files)
@@ -422,17 +461,21 @@ class Build:
         return self._disk.remover.replica_at(replica.path, files.status(replica.path)) == version_id
 
     def _add_large_file(self, writer: Writer, entry: Entry) -> None:
-        """Find the replica that the client got. Its link proves that the user may read it."""
+        """Record the replica that the client got for an entry, or copy it if it is writable.
+
+        The user's link to the replica proves that the user may read it.
+        """
         user, path = self._record.user, entry.real_path(self._record.root)
         found: list[tuple[float, Replica, Registry]] = []
         for disk in self._disks():
             index = disk.replicas.index
             with disk.gate.visit():
                 linked = index.find_ready(list(index.versions_of(path)), user)
-                for each in index.find_all(list(linked)).values():
-                    used_s = max(each.last_used_s, disk.replicas.uses.used_s(each.version_id))
-                    found.append((used_s, each, disk))
-        latest = max(found, key=lambda each: each[0], default=None)
+                for row in index.find_all(list(linked)).values():
+                    used_s = max(row.last_used_s, disk.replicas.uses.used_s(row.version_id))
+                    found.append((used_s, row, disk))
+
+        latest = max(found, key=lambda match: match[0], default=None)
         if latest is None or not is_replica_of(latest[1], entry):
             raise SourceChanged(f"{os.fsdecode(path)!r} changed while it was copied")
         _, replica, disk = latest
@@ -446,11 +489,15 @@ class Build:
             self._record.large_files[entry.name] = large
 
     def _large_bytes(self) -> int:
+        """The size of the replicas on this disk that the copy holds."""
         found = map(self._disk.replicas.index.find, list(self._cached.kept))
         return sum(replica.stored_bytes for replica in found if replica is not None)
 
     def stage(self) -> None:
-        """End without the large files. The copy is not answered, but it ages like one that was."""
+        """End a prefetch's build, without the large files.
+
+        Requests are not answered with a staged copy, but it ages as if it had just been used.
+        """
         record, cached = self._record, self._cached
         if record.user.uid == SITE_UID:  # no ``get`` by root may ever follow, and commit it
             cached.awaited = {entry.real_path(record.root): entry for entry in self.large_files()}
@@ -488,6 +535,7 @@ class Build:
             self._end()
 
     def _end(self) -> None:
+        """Release the reservation, the holds on other copies, and the busy copy itself."""
         with self._lock:
             self.ended = True
         self._sharer.reserved = False
@@ -498,13 +546,17 @@ class Build:
 
 
 def _copy(fd: int, source_fd: int) -> None:
+    """Fill ``fd`` from ``source_fd``, with a reflink if possible."""
     if not clone(fd, source_fd):
         while os.sendfile(fd, source_fd, None, 1 << 30):
             pass
 
 
 class _RetryIfRemoved:
-    """A cleaner, or the eviction of a neighbour, may remove a directory while it is empty."""
+    """Turns FileNotFoundError into SourceChanged, after which the request is retried.
+
+    A cleaner, or the eviction of a neighbour, may remove a directory while it is empty.
+    """
 
     def __enter__(self) -> None:
         pass

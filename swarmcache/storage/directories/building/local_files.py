@@ -48,12 +48,13 @@ class Assembly:
     verified: bool = True
 
     def put(self, offset: int, content: bytes | memoryview | None) -> None:
+        """Fill in the missing file at ``offset``, if ``content`` has its size."""
         if content is not None and len(content) == self.missing[offset].size_bytes:
             self.data[offset : offset + len(content)] = content
             del self.missing[offset]
 
     def complete(self, rest: memoryview) -> None:
-        """``rest``: the missing files, concatenated."""
+        """Fill in all missing files from ``rest``, in which they are concatenated."""
         for offset, entry in list(self.missing.items()):
             self.put(offset, rest[: entry.size_bytes])
             rest = rest[entry.size_bytes :]
@@ -71,6 +72,7 @@ class _Places:
     segment_sizes: list[tuple[int, int]] = field(default_factory=list)  # entries and bytes of each
 
     def found_in_copy(self, offset: int, copy: OtherCopy, theirs: Entry) -> None:
+        """Note that the entry ``theirs`` of another copy supplies the file at ``offset``."""
         index = copy.listing.index_of(theirs.name)
         if (copy, index) not in self.in_copies:
             entries = len(copy.listing.segment(index))
@@ -80,7 +82,10 @@ class _Places:
 
 
 class LocalFiles:
-    """For one build. Thread-safe; all calls block. What a disk cannot read is missing."""
+    """Assembles packs from local files for one build. Thread-safe; all calls block.
+
+    A file that a disk cannot read counts as missing.
+    """
 
     def __init__(
         self,
@@ -96,16 +101,17 @@ class LocalFiles:
         for disk in disks:
             with disk.lock:
                 ready = [
-                    OtherCopy(disk, each.record, each.listing) for each in disk.all() if each.ready
+                    OtherCopy(disk, copy.record, copy.listing) for copy in disk.all() if copy.ready
                 ]
-            self._copies += [each for each in ready if self._overlaps(each.record)]
+            self._copies += [copy for copy in ready if self._overlaps(copy.record)]
             with suppress(LocalError), disk.gate.visit():
                 index = disk.replicas.index
                 if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
                     self._disks_with_replicas.append(disk)
-        self._copies.sort(key=lambda each: each.record.files, reverse=True)
+        self._copies.sort(key=lambda copy: copy.record.files, reverse=True)
 
     def _overlaps(self, record: Record) -> bool:
+        """Whether a copy has the source's user and home, and lies at, above or below its root."""
         root = self._source.root
         return (
             (record.user, record.home) == (self._user, self._source.home)
@@ -115,7 +121,7 @@ class LocalFiles:
 
     @property
     def may_exist(self) -> bool:
-        """False if no pack can take anything. Does not block."""
+        """Whether this node may have any of the directory's files. Does not block."""
         return bool(self._site or self._copies or self._disks_with_replicas)
 
     def finds_all(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> bool:
@@ -123,7 +129,10 @@ class LocalFiles:
         return self.may_exist and all(map(may_lack, self._locate(segment).not_found.values()))
 
     def whole(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> Assembly | None:
-        """A pack that lacks only files that the build does not need; their places are zeros."""
+        """Assemble a pack without any transfer; None if a file that the build needs is missing.
+
+        ``may_lack`` tells which files the build does not need. If missing, they become zeros.
+        """
         places = self._locate(segment)
         if not all(map(may_lack, places.not_found.values())):
             return None
@@ -145,6 +154,7 @@ class LocalFiles:
     # --- finding --------------------------------------------------------------------------------
 
     def _locate(self, segment: Segment) -> _Places:
+        """Find where each file of a segment's pack is on this node, without reading it."""
         wanted, prefix = segment.files_by_offset(), os.path.join(self._source.root, b"")
         places = _Places(wanted, dict(wanted))
         if self._site is not None:
@@ -169,7 +179,10 @@ class LocalFiles:
         return places
 
     def _locate_replicas(self, disk: Registry, places: _Places) -> None:
-        """The user's link to a replica proves that the user may read it."""
+        """Look for the files not yet found among the user's replicas on one disk.
+
+        The user's link to a replica proves that the user may read it.
+        """
         index, source = disk.replicas.index, self._source
         for offset, entry in list(places.not_found.items()):
             ids = list(index.versions_of(entry.real_path(source.root)))
@@ -183,6 +196,7 @@ class LocalFiles:
     # --- reading --------------------------------------------------------------------------------
 
     def _read(self, segment: Segment, places: _Places) -> Assembly:
+        """Read the located files into a new pack."""
         assembly = Assembly(own_buffer(segment.pack_bytes), dict(places.wanted))
         verify = is_worth_verifying(places.segment_sizes)
         for (copy, index), offsets in places.in_copies.items():
@@ -199,6 +213,7 @@ class LocalFiles:
         return assembly
 
     def _read_replica(self, disk: Registry, manifest: Manifest, entry: Entry) -> bytes | None:
+        """The content of a replica; None if it does not match its manifest."""
         with disk.visiting(self._user, _DOING) as files:
             content = files.read(entry.real_path(self._source.root), entry.size_bytes) or b""
         step = manifest.layout.chunk_size_bytes

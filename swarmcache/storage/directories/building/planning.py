@@ -47,12 +47,10 @@ MANIFEST_SHARE = 8192
 
 
 class Plan:
-    """Fills in a new record, too. Raises OSError, LocalError; SourceChanged if it is outdated.
+    """The work of one build. The constructor computes it, and fills in the new ``record``.
 
-    ``fresh``: no job can have been given any name in it. ``fetched``: the entries that the client
-    gets singly. ``links``: those that the commit creates. ``downloads``: the room for each real
-    path, and what its former version takes. ``present``: replicas that the client will get. The
-    counters are by segment, and cover what is not on the disk yet, neither in a site copy.
+    It raises OSError, LocalError, and SourceChanged if the snapshot is outdated. ``fresh`` means
+    that no job can have been given any name in the copy.
     """
 
     def __init__(
@@ -67,13 +65,20 @@ class Plan:
         files: UserFiles,
         site: SiteFiles | None = None,
     ) -> None:
+        # The entries that the client gets singly, by name.
         self.fetched: dict[bytes, Entry] = {}
+        # The entries that have something else in their way, and how that is cleared.
         self.cleared: list[tuple[Entry, Clearing]] = []
-        self.links: dict[int, list[bytes]] = {}  # names by segment
+        # The names of the links and directories that the commit creates, by segment.
+        self.links: dict[int, list[bytes]] = {}
+        # By real path: the bytes that a download needs, and the bytes of its former version.
         self.downloads: dict[bytes, tuple[int, int]] = {}
+        # The version ids of existing replicas that the client will get.
         self.present: list[bytes] = []
+        # By segment: what is not on the disk yet, not even in a site copy.
         self.missing_bytes: Counter[int] = Counter()
         self.missing_inodes: Counter[int] = Counter()
+
         self._disk, self._disks, self._cached = disk, disks, cached
         self._old, self._record, self._listing = cached.record, record, listing
         self._view, self._files, self._sparse = view, files, snapshot.sparse
@@ -83,19 +88,24 @@ class Plan:
         self._mounts = CacheMounts(disk)
         old = self._old
         self._old_check = CopyCheck(disk, old, cached.listing, files)
+
         if old.digest != record.digest and record.scanned_s < old.scanned_s <= time.time():
             raise outdated(record.root)
+
         self._exists = files.status(record.root) is not None
         record.disposable |= record.scope is Scope.DIRECTORY and not self._exists
-        above = (each.record for each in disk.covering(record.user, record.root))
+        above = (copy.record for copy in disk.covering(record.user, record.root))
         self.fresh = not self._exists and not any(
-            each.created_s and each.scope is Scope.DIRECTORY for each in above
+            outer.created_s and outer.scope is Scope.DIRECTORY for outer in above
         )
         if self.fresh:
             view.ignore_earlier_marks()
+
         self._lost = missing_large_files(disks, old.user, list(old.large_files.values()))
+        # Begin with the overhead: the snapshot, the record and the directories down to the root.
         record.stored_bytes = self._blocks(len(snapshot.data)) + 2 * self._block_bytes
         record.inodes = 2 + record.root.count(b"/")
+
         written = {old.packs[index]: index for index in list(old.checksums)}
         for index, segment in enumerate(snapshot.segments):
             if segment.pack_bytes:
@@ -108,7 +118,10 @@ class Plan:
         record.planned = (record.stored_bytes, record.inodes)
 
     def _plan_segment(self, index: int, former: int | None) -> None:
-        """``former``: the segment of the old record with the same pack, if that was written."""
+        """Plan a segment's entries. It gets a checksum in the record if its pack is not needed.
+
+        ``former``: the segment of the old record with the same pack, if that was written.
+        """
         record, old = self._record, self._old
         checksum = None if former is None else old.checksums.get(former)
         usual, examined = self._examine(index, former)
@@ -120,22 +133,29 @@ class Plan:
             if checksum is not None and entry.packed and not self._is_stored_as_before(entry):
                 checksum = None  # it covers other files
             self._count(index, entry, status)
+
+        # The segment stays as it is if all files from its pack are intact.
         if former is not None and checksum is not None:
             record.checksums[index] = checksum
             record.written_ns[index] = old.written_ns.get(former, self._disk.owners.started_ns)
             if former in old.pack_digests:
                 record.pack_digests[index] = old.pack_digests[former]
-            if not all(self._check.is_intact(index, *each) for each in unpacked):
+            if not all(self._check.is_intact(index, *file) for file in unpacked):
                 del record.checksums[index]
         elif not (unpacked or usual):
             record.checksums[index] = b""
+
+        # If the pack will be unpacked, this scan must own the names that it changes.
         for entry, status in unpacked if index not in record.checksums else ():
             shared = entry.source or self._view.contested
             if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
                 self._require(entry, status)
 
     def _plan_loans(self, index: int, segment: Segment, former: int | None) -> None:
-        """Keep the lot and the loans of a segment that stays, or borrow for one to be written."""
+        """Keep the loans of a segment that stays, or borrow site files for one to be written.
+
+        A site copy's *lot*, the files of a segment that it has lent, is kept likewise.
+        """
         record, old = self._record, self._old
         if index in record.checksums:
             if former is not None and former in old.lots:
@@ -161,7 +181,11 @@ class Plan:
         """The files of site copies that the copy gets links to, for a segment."""
         found = [] if self._site is None else self._site.files_of(segment)
         writable = self._record.writable_among([file.ours.name for file in found])
-        return [f for f in found if f.ours.name not in writable and not self.is_replica(f.ours)]
+        return [
+            file
+            for file in found
+            if file.ours.name not in writable and not self.is_replica(file.ours)
+        ]
 
     def _examine(self, index: int, former: int | None) -> tuple[list[Entry], list[Examined]]:
         """Split a segment into the small files that need no decision, and the other entries.
@@ -169,11 +193,11 @@ class Plan:
         The first are all new, or all as the ``former`` segment left them. They are counted here.
         """
         record, old, entries = self._record, self._old, self._listing.segment(index).values()
-        missing = not (self._exists or old.checksums or self._view.contested)
+        all_new = not (self._exists or old.checksums or self._view.contested)
         locks = {entry.name for entry in entries if not entry.size_bytes and is_lock_file(entry)}
         record.lock_files |= locks
         rest: list[Examined]
-        if missing:
+        if all_new:
             usual = [entry for entry in packed_among(entries) if not entry.source]
             mixed = entries if len(usual) < len(entries) else ()
             rest = [(entry, None) for entry in mixed if entry.source or not entry.packed]
@@ -186,12 +210,13 @@ class Plan:
         size_bytes = sum(self._blocks(entry.size_bytes) for entry in usual)
         record.stored_bytes += size_bytes
         record.inodes += len(usual)
-        if missing:
+        if all_new:
             self.missing_bytes[index] += size_bytes
             self.missing_inodes[index] += len(usual)
         return usual, rest
 
     def _plan_entry(self, index: int, entry: Entry, status: os.stat_result | None) -> Route:
+        """Note the download, link or clearing that an entry needs; return how it arrives."""
         record = self._record
         found = self._found(entry, status)
         route = route_of(entry, found)
@@ -234,6 +259,7 @@ class Plan:
             )
 
     def _found(self, entry: Entry, status: os.stat_result | None) -> Found:
+        """Classify what is at an entry's path on the disk now."""
         if status is None:
             return Found.NOTHING
         if stat.S_ISDIR(status.st_mode):
@@ -246,12 +272,16 @@ class Plan:
         return Found.WRITABLE if declared or self._files.is_of_job(status) else Found.OTHER
 
     def _require(self, entry: Entry, status: os.stat_result | None) -> None:
-        """Refuse early what the build would find out when it comes to the entry."""
+        """Raise SourceChanged unless this scan owns an entry's name.
+
+        The build would find that out too, but only when it comes to the entry.
+        """
         path = self._record.path_of(entry.name)
         if owner_of(self._disk, self._view, path, status) is not Owner.THIS:
             raise outdated(path)
 
     def _is_unchanged(self, entry: Entry) -> bool:
+        """Whether the copy's previous snapshot has the entry in the same state."""
         former = self._cached.listing.get(entry.name) if self._old.key == self._record.key else None
         return former is not None and state_of(former) == state_of(entry)
 
@@ -269,11 +299,12 @@ class Plan:
         return (
             is_writable(status)
             and entry.kind is Kind.FILE
-            and all(each.is_writable(entry.name) for each in (self._record, self._old))
+            and all(record.is_writable(entry.name) for record in (self._record, self._old))
             and self._is_unchanged(entry)
         )
 
     def _is_stored_as_before(self, entry: Entry) -> bool:
+        """Whether the old and the new record agree on a file being writable or a replica."""
         old, record, name = self._old, self._record, entry.name
         same_rules = old.writable == record.writable and name not in record.lock_files
         same_mode = same_rules or old.is_writable(name) == record.is_writable(name)
@@ -283,6 +314,7 @@ class Plan:
         return entry.name in self._record.large_files or entry.name in self.fetched
 
     def _plan_download(self, entry: Entry) -> None:
+        """Add a large file to ``present`` if a disk has it, and otherwise to ``downloads``."""
         path = entry.real_path(self._record.root)
         former_bytes = 0
         for disk in self._disks:
@@ -299,6 +331,7 @@ class Plan:
         self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:
+        """Add an entry to the record's size, and its absent part to the ``missing`` counters."""
         record = self._record
         replica = self.is_replica(entry)
         size_bytes = entry_bytes(entry, record, self._block_bytes, replica=replica)
@@ -312,10 +345,14 @@ class Plan:
             self.missing_bytes[index] += size_bytes
 
     def _blocks(self, size_bytes: int) -> int:
+        """Round a size up to whole blocks; the result is in bytes."""
         return -(-size_bytes // self._block_bytes) * self._block_bytes
 
     def _leftovers(self, snapshot: Snapshot) -> list[bytes]:
-        """The names that the copy has had and the snapshot lacks; of a directory, only its own."""
+        """The names that the copy has had and the new snapshot lacks.
+
+        In the copy of a whole directory, a lost subdirectory stands for all names below it.
+        """
         old, listing = self._cached.listing, self._listing
         names = list(self._old.leftovers)
         same = (
@@ -330,6 +367,7 @@ class Plan:
 
 
 def _is_plain(status: os.stat_result) -> bool:
+    """Whether this is a read-only regular file with a single name."""
     return stat.S_ISREG(mode := status.st_mode) and not mode & stat.S_IWUSR and status.st_nlink == 1
 
 
@@ -383,5 +421,6 @@ def new_record(
 
 
 def is_replica_of(replica: Replica, entry: Entry) -> bool:
+    """Whether a replica has the size and mtime of an entry."""
     stamp = replica.stamp
     return stamp.size_bytes == entry.size_bytes and is_stored_time(stamp.mtime_ns, entry.mtime_ns)

@@ -54,7 +54,10 @@ class SiteFiles:
     def __init__(
         self, disk: Registry, source: DirectorySource, wanted: Mapping[int, Segment]
     ) -> None:
-        """``wanted``: the segments that the user's copy lacks, by index."""
+        """Find the site copies that have files for the build.
+
+        ``wanted``: the segments that the user's copy lacks, by index.
+        """
         self.disk = disk
         self.offered: dict[int, Segment] = {}
         self.permit_id = b""
@@ -87,7 +90,7 @@ class SiteFiles:
             yield
 
     def permit(self, indexes: Iterable[int], permit_id: bytes) -> None:
-        """The user may read the files of these offered segments. Does not block."""
+        """Record that the user may read the files of these offered segments. Does not block."""
         self.permit_id = permit_id
         self._permitted = {self.offered[index].pack_digest for index in indexes}
 
@@ -99,6 +102,7 @@ class SiteFiles:
             return self._find(segment)
 
     def _find(self, segment: Segment) -> list[SiteFile]:
+        """Match a segment's files with written files of the site copies, ignoring permits."""
         if not self._copies:
             return []
 
@@ -131,7 +135,10 @@ class SiteFiles:
         ]
 
     def _lot(self, copy: OtherCopy, index: int) -> Lot:
-        """The lot of a segment of a site copy. It is created by its first loan."""
+        """The *lot* of a site copy's segment: its lendable files, accounted for as one unit.
+
+        The lot is created by its first loan.
+        """
         disk, record = self.disk, copy.record
         if index in record.lots:
             return record.lots[index]

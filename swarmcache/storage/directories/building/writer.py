@@ -1,5 +1,8 @@
 """Puts single entries into a copy that jobs may be using.
 
+A scan *owns* a name unless another request may have cached a later state of it. A *skeleton* is a
+directory whose files are links to their originals until the build replaces them.
+
 Invariant: a name changes by one rename, and only while the build's scan owns it. Both happen under
 the lock of the replicas, which requests for single files take as well.
 """
@@ -162,6 +165,7 @@ class Writer:
         )
 
     def _make_skeleton(self, name: bytes) -> None:
+        """Put a skeleton at a name, unless a directory is there."""
         record = self._record
         path = record.path_of(name)
         if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
@@ -172,7 +176,9 @@ class Writer:
     def link_site_files(
         self, offered: list[SiteFile], contents: list[tuple[Entry, memoryview]], *, fresh: bool
     ) -> list[SiteFile]:
-        """Put links to files of site copies in place, and return those. ``fresh``: see ``Plan``.
+        """Hard-link the ``offered`` files of site copies into the copy; return the linked ones.
+
+        ``fresh``: no job can have been given any name in the copy.
 
         A file is left out if its content is not that in the pack, or if the user has got it singly.
         """
@@ -187,6 +193,10 @@ class Writer:
         return linked
 
     def _link(self, file: SiteFile, data: memoryview, of_root: UserFiles, *, fresh: bool) -> bool:
+        """Hard-link one site file into the copy if it contains ``data``; True on success.
+
+        ``of_root`` gives access to root's directory of the cache.
+        """
         files = self._files
         path = self._record.path_of(file.ours.name)
         with ExitStack() as stack:
@@ -216,10 +226,12 @@ class Writer:
     def put_pack(
         self, contents: list[tuple[Entry, memoryview]], linked: Set[bytes], *, fresh: bool
     ) -> tuple[list[memoryview], list[Entry]]:
-        """Write small files, except those that are ``linked`` already. ``fresh``: see ``Plan``.
+        """Write small files, except those that are ``linked`` already.
 
-        Returns the content of those that are read-only files now, and the entries of those that
-        requests for single files have cached meanwhile.
+        ``fresh``: no job can have been given any name in the copy, so no rename is needed.
+
+        Returns the content of the files that are read-only now, and the entries of the files that
+        single requests have cached as replicas meanwhile.
         """
         writable = self._record.writable_among([entry.name for entry, _ in contents])
         created = set(linked)

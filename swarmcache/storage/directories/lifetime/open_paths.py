@@ -1,8 +1,8 @@
 """Finds the directories of a cache disk that processes use.
 
-A lease tells whether one file is open, but a directory may have a million. So this goes by paths:
-open and mapped files, working directories and bind mounts. Paths in containers are translated
-through their mount tables.
+A kernel lease tells whether one file is open, but a directory may have a million. So this goes by
+paths: open and mapped files, working directories and bind mounts. Paths in containers are
+translated through their mount tables.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ class UsedPaths:
     """Contains a path if a process uses it or something below it."""
 
     def __init__(self, paths: Set[bytes], words: Set[bytes]) -> None:
-        self._paths = {each for path in paths for each in with_ancestors(path)}
+        """``paths`` are known to be in use; ``words`` are texts that may mention further paths."""
+        self._paths = {above for path in paths for above in with_ancestors(path)}
         self._text = b"\0".join(words)
 
     def __contains__(self, path: bytes) -> bool:
@@ -43,6 +44,7 @@ def paths_in_use(cache_path: bytes, file_system: FileSystem, *, named: bool) -> 
     """
     scan = scan_processes({file_system}, but=os.getpid(), naming=cache_path if named else None)
     seen = scan.paths
+
     # Translate to paths from the root of the file system, then back to the daemon's view.
     inside = {mount.root for mount in scan.mounts}
     for point, root in {(mount.point, mount.root) for mount in scan.mounts}:

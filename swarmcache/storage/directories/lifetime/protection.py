@@ -73,7 +73,7 @@ class Protection:
     def claim(
         self, directory_id: bytes, newest_s: float, *, even_pinned: bool
     ) -> CachedDirectory | None:
-        """Make a copy busy for its eviction, unless it is pinned, held or young."""
+        """Make a copy busy for its eviction; None if pinned, held or used after ``newest_s``."""
         if directory_id in self.held():
             return None
         if not even_pinned and directory_id in self.pins():
@@ -133,7 +133,10 @@ class Protection:
     def in_use(
         self, directory_ids: Iterable[bytes], *, to_evict: bool = True, look: Look | None = None
     ) -> set[bytes]:
-        """The copies among these that a process uses. ``to_evict``: count every sign of use.
+        """The copies among these that a process uses.
+
+        ``to_evict``: also count a mention in a command line or environment, the use of an enclosing
+        copy, and an open large file.
 
         Calls with the same ``look``, which begins empty, share their scans of /proc.
         """
@@ -239,7 +242,10 @@ class Protection:
         return parents
 
     def _targets(self, cached: CachedDirectory) -> set[bytes]:
-        """The paths in the cache that a copy links to, by links of its source or of a layer."""
+        """The paths in the cache that a copy links to.
+
+        The links come from its snapshot, or from the layer that ``env`` adds to an environment.
+        """
         record = cached.record
         listing = cached.listing
         replicas = self._replicas

@@ -1,4 +1,8 @@
-"""Removes and replaces files in a user's directory, keeping the index in step."""
+"""Removes and replaces files in a user's directory, keeping the index in step.
+
+A directory is replaced by an atomic exchange. Its replacement is prepared *aside*, below a hidden
+path of the copy's user. The old directory ends up there, and is removed a little later.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,10 @@ REPLACED_KEPT_S = 3.0
 
 
 class Remover:
-    """Thread-safe. Methods raise OSError and LocalError."""
+    """Removes and replaces paths that may be links to replicas, on one disk.
+
+    Thread-safe. Methods raise OSError and LocalError.
+    """
 
     def __init__(self, replicas: ReplicaStore, links: UserLinks) -> None:
         self.replicas = replicas
@@ -43,7 +50,9 @@ class Remover:
             return None
         inode = Stamp.of(status).inode
         versions = self.replicas.index.versions_of(path).items()
-        return next((version_id for version_id, each in versions if each == inode), None)
+        return next(
+            (version_id for version_id, replica_inode in versions if replica_inode == inode), None
+        )
 
     def is_link(self, files: UserFiles, path: bytes) -> bool:
         """Whether the user's file at a path is a link to a replica."""
@@ -62,7 +71,7 @@ class Remover:
         ``erase``.
         """
         record = cached.record
-        roots = [each.record.root for each in others if each.record.scope is Scope.DIRECTORY]
+        roots = [other.record.root for other in others if other.record.scope is Scope.DIRECTORY]
 
         def stays(path: bytes) -> bool:
             status = files.status(path)
@@ -81,6 +90,8 @@ class Remover:
             self._remove_entries(files, record, cached.listing, stays)
         else:
             self.erase(files, record.user, record.root, stays, discard)
+
+        # Remove the parents that have become empty.
         for path in with_ancestors(record.root):
             if any(other.owns(path) for other in others):
                 break
@@ -142,7 +153,10 @@ class Remover:
             files.rmdir(path)
 
     def _unlink_replica(self, version_id: bytes, user: User) -> None:
-        """The replica stays for other users and nodes, first in line for eviction."""
+        """Remove a user's link to a replica, and their pin.
+
+        The replica stays for other users and nodes, first in line for eviction.
+        """
         with self.replicas.lock:
             if replica := self.replicas.index.find(version_id):
                 self.replicas.index.unpin(version_id, user.uid)
@@ -159,7 +173,10 @@ class Remover:
             files.unlink(path)
 
     def replace(self, files: UserFiles, user: User, path: bytes, scratch: str) -> None:
-        """``UserFiles.rename``, also over a link to a replica."""
+        """Rename a scratch file to a path, even over a link to a replica.
+
+        With ``keeps_replaced``, a file that a job has written is kept in ``REPLACED_DIRECTORY``.
+        """
         with self.replicas.lock, self._replacing(files, user, [path]):
             status = files.status(path) if self.replicas.objects.keeps_replaced else None
             if status is not None and files.is_of_job(status) and was_written(status):
@@ -168,14 +185,17 @@ class Remover:
             files.rename(scratch, path)
 
     def _swap_in(self, files: UserFiles, user: User, path: bytes, aside: bytes) -> None:
-        """Exchange what is at ``aside`` with anything. Replicas in that become links to sources."""
-        found = [path, *(each for each, _ in files.walk(path, lambda _: True))]
-        linked = [each for each in found if self.is_link(files, each)]
+        """Exchange ``aside`` and ``path``.
+
+        In the tree that is swapped out, links to replicas become symbolic links to their sources.
+        """
+        found = [path, *(below for below, _ in files.walk(path, lambda _: True))]
+        linked = [name for name in found if self.is_link(files, name)]
         with self.replicas.lock, self._replacing(files, user, linked):
             files.exchange(aside, path)
-            for each in linked:
-                with files.new_symlink(each) as scratch:
-                    files.rename(scratch, aside + each[len(path) :])
+            for link in linked:
+                with files.new_symlink(link) as scratch:
+                    files.rename(scratch, aside + link[len(path) :])
 
     def link_to_original(
         self, files: UserFiles, record: Record, path: bytes, source: bytes
@@ -209,7 +229,7 @@ class Remover:
 
     @contextmanager
     def _aside(self, files: UserFiles, record: Record) -> Iterator[bytes]:
-        """A free path. What the block leaves there is removed by a later ``clear_aside``."""
+        """Yield an unused path aside. A later ``clear_aside`` removes what is left there."""
         top = aside_path(record)
         aside = top + b"/" + secrets.token_hex(8).encode()
         with self._aside_lock:
@@ -222,7 +242,7 @@ class Remover:
                 paths[aside] = time.monotonic()
 
     def expect_aside(self, record: Record) -> None:
-        """An earlier daemon may have left something at the ``aside_path`` of a copy."""
+        """Have ``clear_aside`` look for what an earlier daemon may have left aside for a copy."""
         with self._aside_lock:
             self._aside_s.setdefault((record.user, aside_path(record)), {})
 
@@ -249,6 +269,10 @@ class Remover:
     def _replacing(
         self, files: UserFiles, user: User, paths: Iterable[bytes]
     ) -> AbstractContextManager[None]:
+        """A context in which to replace paths, so that the index forgets their replica links.
+
+        The user's pins on those replicas are removed at once.
+        """
         ids = filter(None, (self.replica_at(path, files.status(path)) for path in paths))
         replicas = list(filter(None, map(self.replicas.index.find, ids)))
         for replica in replicas:
@@ -257,4 +281,5 @@ class Remover:
 
 
 def aside_path(record: Record) -> bytes:
+    """The hidden directory, within the user's, for what is swapped into or out of a copy."""
     return f"/{ASIDE_PREFIX}{record.directory_id.hex()[:32]}".encode()

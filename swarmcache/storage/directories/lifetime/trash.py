@@ -115,9 +115,11 @@ class Trash:
         return Bin(self._replicas, self._records, record)
 
     def restore(self, record: Record) -> None:
+        """Add a bin that an earlier daemon has left."""
         self.add(Bin(self._replicas, self._records, record))
 
     def add(self, filled: Bin) -> None:
+        """Queue a bin for removal, unless it was never opened."""
         if filled.exists:
             self._bins.append(filled)
 
@@ -134,6 +136,7 @@ class Trash:
         return sum(measure.of(size.size_bytes, copies_for(size.inodes)) for size in sizes)
 
     def shrink_to(self, amount: int, measure: Measure, user: str = "") -> None:
+        """Remove entries until the bins occupy at most ``amount``, in the unit of ``measure``."""
         while self.amount(measure, user) > amount:
             self.remove_some(STEP_ENTRIES, user)
 

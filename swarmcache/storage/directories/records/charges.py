@@ -36,7 +36,9 @@ def entry_bytes(entry: Entry, record: Record, block_bytes: int, *, replica: bool
 
 @dataclass(eq=False)
 class Sharer:
-    """One snapshot of a copy. ``replicas``: the names that its record counts as such.
+    """One snapshot of a copy, which may share entries with other copies.
+
+    ``replicas``: the names of the entries that are stored as replicas.
 
     ``reserved``: a build has reserved the room for what is not written yet.
     """
@@ -58,7 +60,10 @@ class Sharer:
 
 @dataclass(frozen=True)
 class Common:
-    """The entries of a snapshot by the set of those among ``others`` that have them too."""
+    """What one snapshot has in common with the overlapping copies, ``others``.
+
+    ``sizes`` maps a set of those copies to the size of the entries that exactly they have too.
+    """
 
     others: Sequence[Sharer]
     sizes: dict[frozenset[Sharer], Size]
@@ -70,12 +75,17 @@ class Common:
     def with_any(self, directory_ids: Set[bytes]) -> Size:
         """What it has in common with any of these copies."""
         sizes = self.sizes.items()
-        found = (size for each, size in sizes if any(o.directory_id in directory_ids for o in each))
+        found = (
+            size for sharers, size in sizes if any(o.directory_id in directory_ids for o in sharers)
+        )
         return sum(found, NOTHING)
 
 
 class Charges:
-    """Thread-safe. The methods that compare snapshots are slow and raise LocalError."""
+    """Computes the charge of each copy on one disk.
+
+    Thread-safe. The methods that compare snapshots are slow and raise LocalError.
+    """
 
     def __init__(self, block_bytes: int) -> None:
         self.block_bytes = block_bytes
@@ -92,7 +102,10 @@ class Charges:
     def of(
         self, records: Iterable[Record], rank: Callable[[bytes], float] | None = None
     ) -> list[Size]:
-        """The charge of each. With ``rank``, the id that ranks highest pays for what is shared."""
+        """The charge of each record's copy.
+
+        ``rank`` maps a directory id to a number; the highest copy then pays for what is shared.
+        """
         with self._lock:
             if rank is None:
                 overlapping, lent = self._discounts, self._ledger.standing_discounts()
@@ -134,7 +147,11 @@ class Charges:
             return self._ledger.borrowers_of(directory_ids)
 
     def _whole(self, record: Record, key: bytes) -> Size:
-        """An unfinished copy gets a discount for entries that it may not have counted yet."""
+        """The size of a copy before discounts.
+
+        An unfinished copy gets a discount for shared entries that it may not have counted yet, so
+        those are added here.
+        """
         sharer = self._sharers.get(key)
         if sharer is None or sharer.reserved or record.planned is None:
             return _counted(record)
@@ -144,13 +161,13 @@ class Charges:
     # --- changing -------------------------------------------------------------------------------
 
     def expect(self, record: Record, listing: Listing) -> None:
-        """A copy from an earlier run. Its overlaps are charged in full until ``settle``."""
+        """Register a copy from an earlier run. Its overlaps are charged fully until ``settle``."""
         self.update_loans(record)
         if record.scope is not Scope.EXTRACTION and (record.complete or record.planned):
             self._waiting[record.directory_id] = Sharer(record, listing, set(record.large_files))
 
     def update_loans(self, record: Record) -> None:
-        """The lots or loans in the current record of a copy have changed."""
+        """Enter the changed lots or loans of a copy's current record in the ledger."""
         with self._lock:
             self._ledger.enter(record.directory_id, record.all_loans)
 
@@ -159,7 +176,7 @@ class Charges:
         if not self._waiting:
             return
         with self._joining:
-            for sharer in sorted(self._waiting.copy().values(), key=lambda each: each.record.root):
+            for sharer in sorted(self._waiting.copy().values(), key=lambda copy: copy.record.root):
                 common = self.compare(sharer)
                 with self._lock:
                     if self._waiting.pop(sharer.directory_id, None) is sharer:
@@ -184,7 +201,7 @@ class Charges:
             yield join
 
     def leave(self, directory_id: bytes) -> None:
-        """A copy is gone."""
+        """Forget a removed copy, so that the remaining copies pay for what it shared."""
         with self._lock:
             self._waiting.pop(directory_id, None)
             self._sharers.pop(directory_id, None)
@@ -192,15 +209,17 @@ class Charges:
             self._set(self._overlaps.without(directory_id))
 
     def _add(self, sharer: Sharer, common: Common) -> None:
+        """Enter a snapshot and its overlaps, in place of the copy's former one. Needs ``_lock``."""
         key, overlaps = sharer.directory_id, self._overlaps.without(sharer.directory_id)
-        present = {each for each in common.others if self._sharers.get(each.directory_id) is each}
+        present = {copy for copy in common.others if self._sharers.get(copy.directory_id) is copy}
         sizes: defaultdict[frozenset[bytes], Size] = defaultdict(Size)
         for others, size in common.sizes.items():
-            sizes[frozenset(each.directory_id for each in others & present)] += size
+            sizes[frozenset(copy.directory_id for copy in others & present)] += size
         self._sharers[key] = sharer
         self._set(overlaps.adding(key, sizes) if sizes else overlaps)
 
     def _set(self, overlaps: Overlaps[bytes]) -> None:
+        """Adopt new overlaps and recompute the discounts: the copy that joined first pays."""
         if overlaps is not self._overlaps:
             ages = {key: -number for number, key in enumerate(self._sharers)}
             self._overlaps, self._discounts = overlaps, overlaps.discounts(ages.__getitem__)
@@ -208,15 +227,19 @@ class Charges:
     # --- comparing snapshots --------------------------------------------------------------------
 
     def compare(self, sharer: Sharer) -> Common:
-        """Reads only the segments below the roots of the copies that overlap this one."""
+        """Find the entries that a snapshot shares with the user's other copies.
+
+        Reads only the segments below the roots of the copies that overlap this one.
+        """
         others, root, listing = self._overlapping(sharer), sharer.record.root, sharer.listing
         by_segment: defaultdict[int, list[Sharer]] = defaultdict(list)
         for other in others:
             for index in listing.indexes_below(sharer.record.name_of(other.record.root) or b""):
                 by_segment[index].append(other)
         sizes: defaultdict[frozenset[Sharer], Size] = defaultdict(Size)
+
         for index in sorted(by_segment):
-            entries = (e for e in listing.segment(index).values() if not sharer.may_borrow(e))
+            entries = (own for own in listing.segment(index).values() if not sharer.may_borrow(own))
             costs = {root + b"/" + entry.name: self._cost(sharer, entry) for entry in entries}
             listed_by: defaultdict[bytes, list[Sharer]] = defaultdict(list)
             for other in by_segment[index]:
@@ -225,13 +248,16 @@ class Charges:
                     entry = path.startswith(prefix) and other.listing.get(path[len(prefix) :])
                     if entry and not other.may_borrow(entry) and self._cost(other, entry) == cost:
                         listed_by[path].append(other)
-            counts = Counter((frozenset(some), costs[path]) for path, some in listed_by.items())
-            for (some, (size_bytes, small)), count in counts.items():
-                sizes[some] += Size(count * size_bytes, count, count * small)
+
+            counts = Counter(
+                (frozenset(sharers), costs[path]) for path, sharers in listed_by.items()
+            )
+            for (sharers, (size_bytes, small)), count in counts.items():
+                sizes[sharers] += Size(count * size_bytes, count, count * small)
         return Common(others, dict(sizes))
 
     def _cost(self, sharer: Sharer, entry: Entry) -> tuple[int, bool]:
-        """Its bytes, and whether it is a small file."""
+        """The bytes that an entry counts for, and whether it is a small file."""
         replica = entry.name in sharer.replicas
         size_bytes = entry_bytes(entry, sharer.record, self.block_bytes, replica=replica)
         return size_bytes, entry.kind is Kind.FILE and not replica
@@ -248,6 +274,7 @@ class Charges:
 
 
 def _counted(record: Record) -> Size:
+    """The bytes, inodes and small files that a record counts, with what jobs have added."""
     return Size(
         record.stored_bytes + record.added_bytes,
         record.inodes + record.added_inodes,

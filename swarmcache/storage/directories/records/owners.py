@@ -1,6 +1,10 @@
-"""Keeps the claims and marks of one cache directory; ``core/directories/recency.py`` has the rules.
+"""Tracks which request may change each name in the copies of one cache directory.
 
-They are in memory, on the monotonic clock. Whatever was stored before the daemon started counts as
+Requests overlap, and an older scan must not undo what a later request has cached. A *claim* records
+what a scan saw, and when. A *mark* records that a path was current at some moment, without a
+snapshot. ``core/directories/recency.py`` has the rules that pick a name's owner from them.
+
+Both are in memory, on the monotonic clock. Whatever was stored before the daemon started counts as
 current at that start, so a snapshot from before it changes nothing in those copies.
 """
 
@@ -25,7 +29,7 @@ from swarmcache.storage.fs.user_tree import User
 
 
 class Owners:
-    """Thread-safe."""
+    """The claims and marks of each user. Thread-safe."""
 
     def __init__(self) -> None:
         self.started_ns = time.time_ns()
@@ -33,12 +37,12 @@ class Owners:
         self._by_user: defaultdict[User, Recency] = defaultdict(Recency)
 
     def mark(self, user: User, path: bytes) -> None:
-        """What is at or below a path is current now."""
+        """Record that everything at or below a path is current now."""
         with self.lock:
             self._by_user[user].mark(path, time.monotonic())
 
     def remove(self, record: Record) -> None:
-        """A copy is gone."""
+        """Withdraw the claim of a copy that is gone."""
         with self.lock:
             self._by_user[record.user].withdraw(record.directory_id)
 
@@ -50,7 +54,7 @@ class Owners:
     def view(
         self, record: Record, listing: Listing, scanned_s: float, root_mtime_ns: int
     ) -> ScanView:
-        """For a snapshot that has just arrived, from a scan that began at ``scanned_s``."""
+        """Make the view for a snapshot that has just arrived; its scan began at ``scanned_s``."""
         now_s = time.monotonic()
         began_s = now_s - max(0.0, time.time() - scanned_s)
         whole = record.scope is Scope.DIRECTORY
@@ -76,7 +80,11 @@ class ScanView:
         self._rivals: tuple[int, list[Claim]] = (-1, [])
 
     def ignore_earlier_marks(self) -> None:
-        """Nothing of the directory is on the disk, so no job has any of its names."""
+        """Disregard the marks from before the snapshot arrived.
+
+        This is safe if nothing of the directory is on the disk, because no job has any of its
+        names.
+        """
         self._marks_after_s = self._claim.ended_s
 
     def publish(self, listing: Listing) -> None:
@@ -85,6 +93,7 @@ class ScanView:
             self._recency.claim(self._key, replace(self._claim, entry=listing.get))
 
     def _current_rivals(self) -> list[Claim]:
+        """The overlapping claims that may be later than this scan; cached until claims change."""
         if self._rivals[0] != self._recency.generation:
             with self._lock:
                 rivals = self._recency.rivals(self._key, self._claim)
@@ -93,10 +102,11 @@ class ScanView:
 
     @property
     def contested(self) -> bool:
-        """False if this scan owns all names, which is cheap to tell."""
+        """Whether another request may own any name. This is much cheaper than ``owner``."""
         return self._recency.marked_s > self._marks_after_s or bool(self._current_rivals())
 
     def owner(self, path: bytes) -> Owner:
+        """Who may change a path: this scan or a later request, if that can be told."""
         if not self.contested:
             return Owner.THIS
         owner = owner_among(self._claim, self._current_rivals(), path)
@@ -105,7 +115,7 @@ class ScanView:
         return Owner.UNKNOWN if marked and owner is Owner.THIS else owner
 
     def may_replace_link(self, path: bytes) -> bool:
-        """See ``Recency.may_copy_target``."""
+        """Whether a link may become a copy of its target; see ``Recency.may_copy_target``."""
         entry = self._claim.state(path)
         if entry is None or not entry.source:
             return True

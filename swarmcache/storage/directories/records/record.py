@@ -69,7 +69,7 @@ class Record(Struct, omit_defaults=True):
     user: User
     root: bytes
     scope: Scope
-    selection: bytes = b""
+    selection: bytes = b""  # identifies the list of files, if the scope is SELECTION
     source: bytes = b""  # of an extraction: the real path of the file that it was made from
     archive: bytes = b""  # of an extraction: the client's name for that version of the file
     superseded: bool = False  # of an extraction: a job has changed it
@@ -85,14 +85,14 @@ class Record(Struct, omit_defaults=True):
     staged: bool = False  # a prefetch has written all of it but the large files and the links
 
     key: bytes = b""  # ``DirectorySource.key``
-    home: str = ""
-    digest: bytes = b""
-    scanned_s: float = 0.0
+    home: str = ""  # the only machine or user that sees the source; empty if it is shared
+    digest: bytes = b""  # of the snapshot
+    scanned_s: float = 0.0  # when the scan began
     files: int = 0
     size_bytes: int = 0
-    originals: list[tuple[bytes, str]] = []
-    writable: list[bytes] = []
-    lock_files: set[bytes] = set()  # the names of those entries; see ``is_lock_file``
+    originals: list[tuple[bytes, str]] = []  # the names that link to the source, with the reasons
+    writable: list[bytes] = []  # the globs of ``--writable``
+    lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
     snapshot_id: bytes = b""  # the replica from which peers get the snapshot
     permit_id: bytes = b""  # the same for the permit of its last build
 
@@ -107,7 +107,7 @@ class Record(Struct, omit_defaults=True):
     checksums: dict[int, bytes] = {}
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
-    # The digest of each written pack that has further files, so that it is not that checksum.
+    # The digest of each written pack that has more files than its segment's checksum covers.
     # It is empty for a pack that was assembled unverified, and is not served.
     pack_digests: dict[int, bytes] = {}
     # By segment: the files that a site copy has lent, and those that a user's copy has borrowed.
@@ -170,7 +170,10 @@ class Record(Struct, omit_defaults=True):
         return self.pack_digests.get(index, checksum) if checksum else None
 
     def without_claims(self) -> Record:
-        """The part that stays true whichever files of the copy reach the disk."""
+        """A copy of the record that does not claim that any file is written.
+
+        It stays true after a crash, whichever files have reached the disk.
+        """
         record = structs.replace(self, checksums={}, stamps={}, contents={})
         record.complete = record.staged = False
         record.stored_bytes, record.inodes = self.planned or (self.stored_bytes, self.inodes)
@@ -229,9 +232,9 @@ class Listing:
 
     def get_all(self, names: list[bytes]) -> Iterator[Entry]:
         """The entries that exist of these sorted names. Fetches each segment only once."""
-        for index, some in groupby(names, self.index_of):
+        for index, segment_names in groupby(names, self.index_of):
             if index >= 0:
-                yield from filter(None, map(self.segment(index).get, some))
+                yield from filter(None, map(self.segment(index).get, segment_names))
 
     def indexes_below(self, directory: bytes) -> range:
         """The segments that may contain a directory or anything below it."""
@@ -273,6 +276,7 @@ class CachedDirectory:
 
     @property
     def ready(self) -> bool:
+        """Whether the copy can be handed out."""
         return self.record.complete and not self.busy
 
     def cancel_removal(self) -> None:

@@ -28,7 +28,10 @@ def read_records(cache_path: str) -> Iterator[Record]:
 
 
 class RecordFiles:
-    """Methods raise LocalError. The caller serialises the writes of one copy."""
+    """Reads and writes the files in ``DIRECTORY``.
+
+    Methods raise LocalError. The caller serialises the writes of one copy.
+    """
 
     def __init__(self, root_fd: int) -> None:
         """``root_fd``: the cache directory."""
@@ -39,6 +42,7 @@ class RecordFiles:
         records: list[Record] = []
         with disk_errors("read the records of directories"):
             names = set(self._names())
+            # Snapshots and temporary files have a dot in their names, and records have none.
             for name in [each for each in names if "." not in each]:
                 try:
                     records.append(msgspec.msgpack.decode(self._read(name), type=Record))
@@ -54,11 +58,12 @@ class RecordFiles:
         return os.access(f"{DIRECTORY}/{record.directory_id.hex()}", os.F_OK, dir_fd=self._fd)
 
     def listing(self, record: Record) -> Listing:
+        """The entries of a copy's snapshot, whose segments are read from its file on demand."""
         name, extents = record.snapshot_name, record.extents
         return Listing(record.firsts, lambda index: self._read(name, *extents[index]))
 
     def snapshot(self, record: Record) -> bytes | None:
-        """None if the file is missing or corrupt."""
+        """Read a copy's encoded snapshot; None if the file is missing or corrupt."""
         data = self._read(record.snapshot_name)
         return data if blake3(data).digest() == record.digest else None
 
@@ -79,6 +84,7 @@ class RecordFiles:
         return []
 
     def _read(self, name: str, offset_bytes: int = 0, size_bytes: int | None = None) -> bytes:
+        """Read a file or a range of it; empty if the file is missing."""
         with disk_errors(f"read {name}"), suppress(FileNotFoundError), ExitStack() as stack:
             fd = self._open(stack, f"{DIRECTORY}/{name}", os.O_RDONLY)
             return os.pread(fd, size_bytes or os.fstat(fd).st_size, offset_bytes)
