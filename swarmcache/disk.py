@@ -4,7 +4,8 @@ Each directory is on its own disk and has its own index and limits. A file versi
 of them. ``storage/placement.py`` chooses which, and ``storage/disk_set.py`` handles disk failures.
 
 This module does not decide what to fetch or evict. It is thread-safe. Any call that touches a disk
-may hang with it, so make such calls in worker threads, however quick they normally are.
+may hang with it, so make such calls in worker threads, however quick they normally are. Each
+passes the disk's *gate* (``storage/fs/disk_gate.py``), which refuses calls while the disk hangs.
 """
 
 from __future__ import annotations
@@ -85,7 +86,11 @@ class DirectoryStatus:
 
 @dataclass(frozen=True)
 class Holdings:
-    """What holds the space of all disks. ``min_free_binds``: rather than ``max_usage``, on any."""
+    """What occupies the space of all disks, for messages about a full cache.
+
+    ``young_bytes``: copies that ``min_age`` protects. ``charges``: bytes by user name.
+    ``min_free_binds``: on some disk the tighter limit is ``min_free``, not ``max_usage``.
+    """
 
     used_bytes: int
     pinned_bytes: int
@@ -191,8 +196,10 @@ class Cache:
         streamed[version_id] = time.monotonic()  # first, so that a concurrent lookup is not missed
         if marked:
             return
-        if any(self._disks.ask(lambda each: each.evictor.is_protected(version_id))):
+        if any(self._disks.ask(lambda disk: disk.evictor.is_protected(version_id))):
             streamed.pop(version_id, None)
+
+        # Trim the marks only when they have reached twice the limit.
         for oldest in list(streamed)[:-STREAMED_MAX] if len(streamed) > 2 * STREAMED_MAX else ():
             streamed.pop(oldest, None)
 
@@ -233,11 +240,11 @@ class Cache:
                 break
             try:
                 with directory.gate.visit():
-                    some = [versions[place] for place in missing]
+                    wanted = [versions[place] for place in missing]
                     paths = [
                         path or single_files.lookup_file(directory.registry, version, user)
                         for version, path in zip(
-                            some, directory.lookup_many(some, user, seen_s), strict=True
+                            wanted, directory.lookup_many(wanted, user, seen_s), strict=True
                         )
                     ]
             except DiskFailed as error:
@@ -248,12 +255,15 @@ class Cache:
         return found
 
     def adoption(self, version_id: bytes) -> tuple[float, bytes | None] | None:
-        """See ``CacheIndex.adoption``."""
-        return _first(self._disks.ask(lambda each: each.index.adoption(version_id)))
+        """When a replica was stored, and which newer version id it stands for, if any.
+
+        See ``CacheIndex.adoption``.
+        """
+        return _first(self._disks.ask(lambda disk: disk.index.adoption(version_id)))
 
     def adopt(self, version_id: bytes, adopted_as: bytes) -> bool:
-        """See ``CacheIndex.adopt``."""
-        return any(self._disks.ask(lambda each: each.index.adopt(version_id, adopted_as)))
+        """Let a replica from an older release stand for a new id; see ``CacheIndex.adopt``."""
+        return any(self._disks.ask(lambda disk: disk.index.adopt(version_id, adopted_as)))
 
     def user_path(self, version: FileVersion, user: User) -> str:
         """Where the user's copy is or would now be placed, without fixing that placement.
@@ -272,7 +282,7 @@ class Cache:
         is cached, which the user may not be allowed to learn. Raises CacheDirUnusable, DiskFailed,
         LocalError.
         """
-        for directory in self._placement.ranked(lambda each: (each.account.room_bytes(),)):
+        for directory in self._placement.ranked(lambda disk: (disk.account.room_bytes(),)):
             with directory.gate.visit():
                 directory.links.make_directories(path, user)
             return directory.user_path(FileVersion(path, 0, 0), user)
@@ -280,41 +290,41 @@ class Cache:
 
     def place(self, version_id: bytes, user: str) -> ReplicaPlace | None:
         """Locate a replica without linking it; see ``CacheDir.place``. Raises CacheDirUnusable."""
-        return _first(self._disks.ask(lambda each: each.place(version_id, user)))
+        return _first(self._disks.ask(lambda disk: disk.place(version_id, user)))
 
     def renew(self, version_id: bytes) -> bool:
         """Mark a replica as used now; False if there is no valid one."""
-        return any(self._disks.ask(lambda each: each.renew(version_id)))
+        return any(self._disks.ask(lambda disk: disk.renew(version_id)))
 
     def replicas(self) -> Iterator[bytes]:
         """Version ids of all verified replicas. Raises LocalError."""
-        return self._disks.chain(lambda each: each.replicas())
+        return self._disks.chain(lambda disk: disk.replicas())
 
     def manifest(self, version_id: bytes) -> Manifest | None:
         """The chunk digests of a replica; None if it is absent or its manifest is corrupt."""
-        return _first(self._disks.ask(lambda each: each.manifest(version_id)))
+        return _first(self._disks.ask(lambda disk: disk.manifest(version_id)))
 
     def drop(self, version_id: bytes) -> None:
         """Remove a replica and all links to it, if it exists."""
-        self._disks.for_each(lambda each: each.drop(version_id))
+        self._disks.for_each(lambda disk: disk.drop(version_id))
 
     def make_durable(self, version_ids: Sequence[bytes]) -> None:
         """Sync replicas to disk; see ``ReplicaChecks.make_durable`` and ``make_all_durable``."""
         if len(version_ids) == 1:
-            self._disks.for_each(lambda each: each.checks.make_durable(version_ids[0]))
+            self._disks.for_each(lambda disk: disk.checks.make_durable(version_ids[0]))
         else:
-            self._disks.for_each(lambda each: each.checks.make_all_durable(version_ids))
+            self._disks.for_each(lambda disk: disk.checks.make_all_durable(version_ids))
 
     def list_objects(self) -> Iterator[None]:
         """Reconcile the indexes with the disks, one slice per ``next``; see ``IndexRebuild``."""
-        return self._disks.chain(lambda each: each.list_objects())
+        return self._disks.chain(lambda disk: disk.list_objects())
 
     def recover_undurable(
         self, after_piece: Callable[[int], None] = no_pause
     ) -> Iterator[list[bytes]]:
         """Re-hash unverified replicas after a crash; see ``ReplicaChecks.recover_undurable``."""
         return self._disks.chain(
-            lambda each: each.checks.recover_undurable(_while_open(each, after_piece))
+            lambda disk: disk.checks.recover_undurable(_while_open(disk, after_piece))
         )
 
     def stalest(self, before_s: float) -> bytes | None:
@@ -322,8 +332,8 @@ class Cache:
 
         Raises LocalError.
         """
-        found = self._disks.require(lambda each: each.index.stalest(before_s))
-        return min((each for each in found if each is not None), default=(0.0, None))[1]
+        found = self._disks.require(lambda disk: disk.index.stalest(before_s))
+        return min((row for row in found if row is not None), default=(0.0, None))[1]
 
     def verify(
         self, version_id: bytes, after_piece: Callable[[int], None] = no_pause
@@ -331,7 +341,7 @@ class Cache:
         """Re-hash a replica and return its corrupt chunks; see ``ReplicaChecks.verify``."""
         return _first(
             self._disks.require(
-                lambda each: each.checks.verify(version_id, _while_open(each, after_piece))
+                lambda disk: disk.checks.verify(version_id, _while_open(disk, after_piece))
             )
         )
 
@@ -345,19 +355,19 @@ class Cache:
 
     def open_source(self, version_id: bytes) -> ChunkSource | None:
         """Open a replica or partial file for serving; see ``CacheDir.open_source``."""
-        return _first(self._disks.ask(lambda each: _open_source(each, version_id)))
+        return _first(self._disks.ask(lambda disk: _open_source(disk, version_id)))
 
     # --- listing, removing and pinning ------------------------------------------------------------
 
     def entries(self, path: bytes, user: User | None = None) -> Iterator[list[Entry]]:
         """List the replicas at or below a path; see ``CacheListing.entries``. Raises LocalError."""
-        return self._disks.chain(lambda each: each.listing.entries(path, user))
+        return self._disks.chain(lambda disk: disk.listing.entries(path, user))
 
     def survey(self, wanted: Callable[[bytes], bool]) -> Iterator[list[Surveyed]]:
         """List all replicas whose source path is ``wanted``, in pages. Raises LocalError."""
         yield from catalog.survey(self._disks.in_use, wanted)
         yield from self._disks.chain(
-            lambda each: each.listing.survey(lambda path: wanted(path) and not is_synthetic(path))
+            lambda disk: disk.listing.survey(lambda path: wanted(path) and not is_synthetic(path))
         )
 
     def forget(
@@ -366,7 +376,7 @@ class Cache:
         """Remove unused replicas by path; see ``CacheListing.forget``. Raises LocalError."""
         yield from catalog.forget(self._disks.in_use, wanted, unused_s, force=force)
         for page in self._disks.chain(
-            lambda each: each.listing.forget(wanted, unused_s, force=force)
+            lambda disk: disk.listing.forget(wanted, unused_s, force=force)
         ):
             for version_id in page.were_pinned:
                 self.unpin(version_id, None)
@@ -379,13 +389,13 @@ class Cache:
         Raises LocalError.
         """
         files: dict[bytes, FileId] = {}
-        for found in self._disks.require(lambda each: each.store.objects.ids(version_ids)):
+        for found in self._disks.require(lambda disk: disk.store.objects.ids(version_ids)):
             files |= found
         with ExitStack() as stack, disk_errors("find out which files are in use"):
             for directory in self._disks.in_use:
                 stack.enter_context(directory.gate.visit())
             opened = self._disks.open_files.among(files.values())
-        return {each for each, file in files.items() if file in opened or self.held(each)}
+        return {key for key, file in files.items() if file in opened or self.held(key)}
 
     def held(self, version_id: bytes) -> bool:
         """Whether a client holds the replica."""
@@ -417,7 +427,7 @@ class Cache:
         return found
 
     def unlink_outdated(self, version_id: bytes, user: User) -> None:
-        """See ``CacheDir.unlink_outdated``. Raises LocalError."""
+        """Remove a user's link to an outdated replica, unless it is pinned. Raises LocalError."""
         for directory in self._disks.in_use:
             with directory.gate.visit():
                 directory.unlink_outdated(version_id, user)
@@ -428,14 +438,14 @@ class Cache:
         Recorded on every disk, so that it applies wherever the file is fetched to. Raises
         LocalError.
         """
-        here = list(self._disks.require(lambda each: each.pin(version_id, uid)))
+        here = list(self._disks.require(lambda disk: disk.pin(version_id, uid)))
         if not any(here):
             self.unpin(version_id, uid)
         return any(here)
 
     def unpin(self, version_id: bytes, uid: int | None) -> None:
         """Remove one user's pin, or (None) all pins. Raises LocalError."""
-        self._disks.for_each(lambda each: each.unpin(version_id, uid))
+        self._disks.for_each(lambda disk: disk.unpin(version_id, uid))
 
     # --- downloads, space and maintenance ---------------------------------------------------------
 
@@ -449,7 +459,7 @@ class Cache:
         self._disks.probe_suspects()
         reserved_on = self.trees.place_download(version)
         places = sorted(
-            self._placement.candidates(version), key=lambda each: each is not reserved_on
+            self._placement.candidates(version), key=lambda disk: disk is not reserved_on
         )
 
         def begin_on(directory: CacheDir, may_evict: bool) -> Partial:
@@ -460,7 +470,8 @@ class Cache:
         return begun
 
     def _note_fetching(self, versions: Iterable[FileVersion]) -> None:
-        self._hooks.evictions.fetching((each.version_id, each.stored_bytes) for each in versions)
+        """Tell the eviction log of new downloads, so that it notices evicted files that return."""
+        self._hooks.evictions.fetching((file.version_id, file.stored_bytes) for file in versions)
 
     def _reserve(
         self,
@@ -489,6 +500,7 @@ class Cache:
                 else:
                     self._placement.placed(versions)
                     return begun
+
         if no_space is None and failed is not None and self._disks.in_use:
             raise failed
         raise no_space or self._disks.nothing_left()
@@ -496,7 +508,7 @@ class Cache:
     def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
         """The files that a batch can store; see ``CacheDir.new_among``."""
         new = list(versions)
-        for found in self._disks.ask(lambda each: each.new_among(new)):
+        for found in self._disks.ask(lambda disk: disk.new_among(new)):
             new[:] = found
         return new
 
@@ -513,8 +525,8 @@ class Cache:
             raise self._disks.nothing_left()
         batches: list[FileBatch] = []
         with ExitStack() as stack:
-            for directory, some in self._placement.by_directory(versions).items():
-                batch = self._begin_batch(directory, some, chunk_size_bytes, user)
+            for directory, its_versions in self._placement.by_directory(versions).items():
+                batch = self._begin_batch(directory, its_versions, chunk_size_bytes, user)
                 if batch is not None:
                     stack.callback(batch.close)
                     batches.append(batch)
@@ -530,16 +542,16 @@ class Cache:
             new = versions if directory is target else self.new_among(versions)
             return directory.begin_batch(new, chunk_size_bytes, user, may_evict=may_evict)
 
-        places = sorted(self._disks.in_use, key=lambda each: each is not target)
+        places = sorted(self._disks.in_use, key=lambda disk: disk is not target)
         return self._reserve(begin_on, places, versions, chunk_size_bytes, user)
 
     def keep_together(self, tree: bytes, path: bytes) -> None:
-        """See ``Placement.keep_together``."""
+        """Place a file on the same disk as the rest of the source directory ``tree``."""
         self._placement.keep_together(tree, path)
 
     def read_files(self, version_ids: Sequence[bytes]) -> list[SmallFile]:
         """Read the single-chunk replicas among these, to serve them to a peer."""
-        found = self._disks.ask(lambda each: each.read_files(version_ids))
+        found = self._disks.ask(lambda disk: disk.read_files(version_ids))
         return [file for files in found for file in files]
 
     def room(self, files: Sequence[tuple[FileVersion, int]], user: str = "") -> tuple[int, int]:
@@ -555,34 +567,34 @@ class Cache:
             if found is None and self._disks.in_use:
                 found = self._disks.in_use[0].wanted_bytes(version, chunk_size_bytes)
             needed_bytes += found or 0
-        room_bytes = self._disks.require(lambda each: each.attainable_bytes(user))
+        room_bytes = self._disks.require(lambda disk: disk.attainable_bytes(user))
         return needed_bytes, sum(room_bytes)
 
     def charged(self, version_ids: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
-        """See ``CacheIndex.charged``. Raises LocalError."""
-        found = self._disks.require(lambda each: each.index.charged(version_ids))
-        return {version_id: users for some in found for version_id, users in some.items()}
+        """The names of the users who are charged for each replica. Raises LocalError."""
+        found = self._disks.require(lambda disk: disk.index.charged(version_ids))
+        return {version_id: users for of_disk in found for version_id, users in of_disk.items()}
 
     def charges(self) -> Counter[str]:
         """The bytes that each user is charged for, on all disks. Raises LocalError."""
-        return sum(self._disks.ask(lambda each: each.account.charges()), Counter())
+        return sum(self._disks.ask(lambda disk: disk.account.charges()), Counter())
 
     def holdings(self) -> Holdings:
-        """An estimate for messages. Slow. Raises LocalError."""
+        """Estimate what occupies the cache, for messages. Slow. Raises LocalError."""
         used_bytes = self.status().used_bytes
-        kept = list(self._disks.ask(lambda each: each.evictor.kept()))
-        pinned_bytes = min(used_bytes, sum(each.pinned_bytes for each in kept))
-        young_bytes = min(used_bytes - pinned_bytes, sum(each.young_bytes for each in kept))
-        binds = any(self._disks.ask(lambda each: each.account.min_free_binds()))
+        kept = list(self._disks.ask(lambda disk: disk.evictor.kept()))
+        pinned_bytes = min(used_bytes, sum(disk.pinned_bytes for disk in kept))
+        young_bytes = min(used_bytes - pinned_bytes, sum(disk.young_bytes for disk in kept))
+        binds = any(self._disks.ask(lambda disk: disk.account.min_free_binds()))
         return Holdings(used_bytes, pinned_bytes, young_bytes, self.charges(), binds)
 
     def pinned_bytes(self) -> int:
         """The size of all pinned replicas. Slow. Raises LocalError."""
-        return sum(self._disks.require(lambda each: each.evictor.pinned_bytes()))
+        return sum(self._disks.require(lambda disk: disk.evictor.pinned_bytes()))
 
     def pinnable_bytes(self) -> int:
         """``CacheDir.pinnable_bytes``, summed over the disks. Slow. Raises LocalError."""
-        return sum(self._disks.require(lambda each: each.pinnable_bytes()))
+        return sum(self._disks.require(lambda disk: disk.pinnable_bytes()))
 
     def hold(self, version_id: bytes) -> None:
         """Protect a file version, cached or not, from eviction until ``release``."""
@@ -612,24 +624,24 @@ class Cache:
         Call it every few seconds. Raises LocalError.
         """
         self._disks.probe_suspects()
-        self._disks.for_each(lambda each: each.root.check_alive())
-        self._disks.for_each(lambda each: each.retention.check_clock(time.time(), now_s()))
-        self._disks.for_each(lambda each: each.flush())
+        self._disks.for_each(lambda disk: disk.root.check_alive())
+        self._disks.for_each(lambda disk: disk.retention.check_clock(time.time(), now_s()))
+        self._disks.for_each(lambda disk: disk.flush())
 
     def close_unused_files(self) -> None:
         """Close the replicas that are kept open for peers, unless they are being sent."""
-        self._disks.for_each(lambda each: each.store.sources.uncache_unused())
+        self._disks.for_each(lambda disk: disk.store.sources.uncache_unused())
 
     def keep_limits(self) -> None:
         """Evict until each disk is within its limits; see ``CacheDir.keep_limits``."""
-        self._disks.for_each(lambda each: each.keep_limits())
+        self._disks.for_each(lambda disk: disk.keep_limits())
 
     def drop_unused(self) -> bool:
         """Remove some copies that have passed ``max_age``; returns whether there are more.
 
         Slow. Raises LocalError.
         """
-        more = self._disks.require(lambda each: each.retention.drop_unused(time.time(), now_s()))
+        more = self._disks.require(lambda disk: disk.retention.drop_unused(time.time(), now_s()))
         return any(list(more))
 
     @property
@@ -645,7 +657,7 @@ class Cache:
         """The status of every cache directory, including lost ones. Raises LocalError."""
         found = list(
             self._disks.ask(
-                lambda each: DirectoryStatus(each.path, each.status(), "", each.unfinished_bytes())
+                lambda disk: DirectoryStatus(disk.path, disk.status(), "", disk.unfinished_bytes())
             )
         )
         lost = [
@@ -664,29 +676,29 @@ class Cache:
         self.on_lost(reason, partials)  # which is assigned after the constructor
 
     def reopen(self, old: CacheDir) -> CacheDir | None:
-        """See ``DiskSet.reopen``."""
+        """Open a directory again that a tmp cleaner has emptied; see ``DiskSet.reopen``."""
         return self._disks.reopen(old)
 
     def shut_out(self, directory: CacheDir, why: str) -> None:
-        """See ``DiskSet.shut_out``."""
+        """Stop using a hung disk until ``take_back``; see ``DiskSet.shut_out``."""
         self._disks.shut_out(directory, why)
 
     def lost(self, directory: CacheDir) -> bool:
-        """See ``DiskSet.lost``."""
+        """Whether a directory is permanently out of use; see ``DiskSet.lost``."""
         return self._disks.lost(directory)
 
     def take_back(self, directory: CacheDir) -> None:
-        """See ``DiskSet.take_back``."""
+        """Use a disk again that has stopped hanging; see ``DiskSet.take_back``."""
         self._disks.take_back(directory)
 
     def add(self, path: str) -> CacheDir | None:
-        """See ``DiskSet.add``."""
+        """Start using a disk that hung at start-up; see ``DiskSet.add``."""
         return self._disks.add(path)
 
 
 def together(directories: Iterable[DirectoryStatus]) -> DiskStatus:
     """The sum of the directories' space."""
-    disks = [each.disk for each in directories]
+    disks = [directory.disk for directory in directories]
     return DiskStatus(
         capacity_bytes=sum(disk.capacity_bytes for disk in disks),
         free_bytes=sum(disk.free_bytes for disk in disks),
@@ -706,7 +718,10 @@ def _open_source(directory: CacheDir, version_id: bytes) -> ChunkSource | None:
 
 
 def _while_open(directory: CacheDir, after_piece: Callable[[int], None]) -> Callable[[int], None]:
-    """Abort hashing when the gate shuts: it can take hours, and the gate reopens only empty."""
+    """Wrap ``after_piece`` so that hashing is aborted when the disk's gate shuts.
+
+    Hashing can take hours, and the gate reopens only when no call is in progress.
+    """
 
     def continue_if_open(size_bytes: int) -> None:
         directory.gate.require_open()

@@ -116,6 +116,7 @@ class CacheDir:
             stack.callback(self.index.close)
             if not self.index.complete:
                 self._check_new_index()
+
             limits = SpaceLimits(min_free, max_usage, min_age_s, users or UserLimits())
             self.account = SpaceAccount(self.root.partial_fd, limits, self.index)
             self.partials = PartialFiles(self.root.partial_fd, self.account, self._tree, self.gate)
@@ -123,10 +124,12 @@ class CacheDir:
             self._objects, self._uses = self.store.objects, self.store.uses
             self.links = UserLinks(self.store)
             self.checks = ReplicaChecks(self.store)
+
             self.registry = Registry(self.store, self.links)
             self.account.directory_usage = self.registry.usage
             self.links.displace = lambda *args: make_way(self.registry, *args)
             self._tree.is_listed = lambda *args: is_listed(self.registry, *args)
+
             self.evictor = Evictor(self.store, self.links, self.registry, min_age_s)
             self.listing = CacheListing(self.store, self.evictor, min_age_s)
             self.downloads = PartialStore(self.store, self.links, self.evictor)
@@ -138,7 +141,11 @@ class CacheDir:
     def dedicate_to_job(
         self, *, keeps_used: bool, modes: CopyModes, start_s: float | None = None
     ) -> None:
-        """Call it before the first request; see ``JobOptions``."""
+        """Apply the options of a job's own daemon (``JobOptions``), before the first request.
+
+        ``keeps_used``: do not evict what was used since ``start_s``, which is now by default.
+        ``modes``: the permissions that copies get.
+        """
         self._objects.modes = modes
         self._objects.keeps_replaced = modes.editable or start_s is not None  # or jobs share it
         start_s = time.time() if start_s is None else start_s
@@ -169,8 +176,7 @@ class CacheDir:
     # --- disk failure -----------------------------------------------------------------------------
 
     def abandon(self) -> list[Partial]:
-        """Stop writing to a lost disk. Returns the open partial files; ``partials.close`` ends
-        them.
+        """Stop writing to a lost disk; return the open partial files, for ``partials.close``.
 
         The file descriptors stay open until ``close``, so that their numbers are not reused while a
         thread may still use them.
@@ -212,8 +218,10 @@ class CacheDir:
             return None
         if not self._uses.note_used(version_id, time.time()):
             return None  # it is being evicted
+
         replica, linked = found
         path = self._tree.path(user, version.path)
+        # A plain hit needs no lock: the replica is verified, and the user's link is in place.
         ready = linked and replica.trusted and self._path_uses.note(path, version_id, seen_s)
         if not (ready and self._is_in_place(path, replica.stamp, version)):
             # Otherwise an unmounted disk would look as if its files had been deleted.
@@ -229,6 +237,7 @@ class CacheDir:
         return os.fsdecode(path)
 
     def _is_in_place(self, path: bytes, stamp: Stamp, version: FileVersion) -> bool:
+        """Whether the user's link leads to the unmodified replica, which has the right mode."""
         status = self.root.status_with(path, stamp)
         return status is not None and self._objects.has_mode(status, version)
 
@@ -237,20 +246,24 @@ class CacheDir:
     ) -> list[str | None]:
         """Batched ``lookup``; a file whose lookup fails gives None. Raises DiskFailed."""
         seen_s = time.monotonic() if seen_s is None else seen_s
-        version_ids = [each.version_id for each in versions]
+        version_ids = [version.version_id for version in versions]
         ready = self.index.find_ready(version_ids, user)
         # Often most files are absent; avoid a query for each of them.
-        listed = self.index.listed_among([each for each in version_ids if each not in ready])
+        listed = self.index.listed_among([key for key in version_ids if key not in ready])
         return [
-            self._ready_path(each, user, ready, seen_s)
-            if each.version_id in ready or each.version_id in listed
+            self._ready_path(version, user, ready, seen_s)
+            if version.version_id in ready or version.version_id in listed
             else None
-            for each in versions
+            for version in versions
         ]
 
     def _ready_path(
         self, version: FileVersion, user: User, ready: dict[bytes, Stamp], seen_s: float
     ) -> str | None:
+        """Look up one file of ``lookup_many``, with a full ``lookup`` only if that is needed.
+
+        ``ready``: the stamps of the verified replicas that the user has links to, by version id.
+        """
         version_id = version.version_id
         stamp = ready.get(version_id)
         try:
@@ -298,7 +311,7 @@ class CacheDir:
         with self.store.lock:
             if self._uses.leaving(version_id) or self.store.checked(version_id) is None:
                 return None
-            linked = any(user == each.name for each in self.index.links(version_id))
+            linked = any(user == owner.name for owner in self.index.links(version_id))
         return ReplicaPlace(directory, linked)
 
     def renew(self, version_id: bytes) -> bool:
@@ -310,8 +323,8 @@ class CacheDir:
             return self._uses.note_used(version_id, time.time())
 
     def replicas(self) -> Iterator[bytes]:
-        """Version ids of all verified replicas."""
-        assembled = (each for each in self.registry.packs.ids() if not self._is_trusted(each))
+        """Version ids of all verified replicas, and of the packs that copies can supply."""
+        assembled = (pack for pack in self.registry.packs.ids() if not self._is_trusted(pack))
         return chain(self.index.trusted_ids(), assembled)
 
     def _is_trusted(self, version_id: bytes) -> bool:
@@ -335,14 +348,15 @@ class CacheDir:
         if user is not None and user not in links:
             if links or user.name not in self.index.charged([version_id]).get(version_id, ()):
                 return Removal.ABSENT
+            # Nobody has a link, but the user is charged for the file and so counts as having one.
             links = [user]
         if self.index.find(version_id) is None:
             return Removal.ABSENT
         pinned_by = self.index.pinned_by(version_id)
         if not even_pinned and (pinned_by if user is None else user.uid in pinned_by):
             return Removal.PINNED
-        last = user is None or (links == [user] and set(pinned_by) <= {user.uid})
-        return Removal.GONE if last else Removal.UNLINKED
+        is_last_user = user is None or (links == [user] and set(pinned_by) <= {user.uid})
+        return Removal.GONE if is_last_user else Removal.UNLINKED
 
     def remove(
         self, version_id: bytes, user: User | None = None, even_pinned: bool = False
@@ -364,8 +378,10 @@ class CacheDir:
             return removal
 
     def unlink_outdated(self, version_id: bytes, user: User) -> None:
-        """Remove a user's link unless they pinned it. The replica stays, first in line for
-        eviction."""
+        """Remove a user's link unless they pinned it.
+
+        The replica stays, first in line for eviction.
+        """
         with self.store.lock:
             replica = self.index.find(version_id)
             if replica is not None and self.removal(version_id, user, False) is not Removal.PINNED:
@@ -398,6 +414,7 @@ class CacheDir:
         finally:
             self._uses.flush(self.index.touch)
             self.index.database.shorten_log()
+
         self.registry.flush()
         self.registry.remove_replaced()
         self.evictor.directories.remove_abandoned(self.evictor.newest_s())
@@ -414,7 +431,7 @@ class CacheDir:
             yield
 
     def take_damaged(self) -> dict[bytes, Damaged | None]:
-        """See ``ReplicaStore.take_damaged``."""
+        """``ReplicaStore.take_damaged``, plus None for each pack that is no longer served."""
         return dict.fromkeys(self.registry.packs.take_withdrawn()) | self.store.take_damaged()
 
     def open_source(self, version_id: bytes) -> ChunkSource | None:
@@ -462,8 +479,11 @@ class CacheDir:
         return self.downloads.begin(version, chunk_size_bytes, user, may_evict=may_evict)
 
     def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
-        """The files whose path has no replica of any version, and that have no partial file and
-        are not in ``take_damaged``. Raises LocalError."""
+        """The files of which this directory has no trace. Raises LocalError.
+
+        Such a file has no replica of any version at its path and no partial file, and is not in
+        ``take_damaged``.
+        """
         known_paths = self.index.known_paths([version.path for version in versions])
         return [
             version
@@ -519,7 +539,10 @@ class CacheDir:
         return [file for file in files if file is not None]
 
     def _read_file(self, replica: Replica) -> SmallFile | None:
-        """None if it has several chunks or differs from its row; ``open_source`` handles those."""
+        """Read a replica whole; None if it has several chunks or differs from its index row.
+
+        ``open_source`` handles those cases.
+        """
         layout = ChunkLayout(replica.stamp.size_bytes, replica.chunk_size_bytes)
         if layout.chunk_count != 1 or not replica.trusted:
             return None
@@ -594,7 +617,7 @@ class CacheDir:
 
     def unfinished_bytes(self) -> int:
         """The part of the used space that is reserved, or taken by incomplete directories."""
-        records = [each.record for each in self.registry.all() if not each.record.is_finished]
+        records = [copy.record for copy in self.registry.all() if not copy.record.is_finished]
         sizes = self.registry.charges.of(records)
         return self.account.reserved_bytes() + sum(size.size_bytes for size in sizes)
 
@@ -602,7 +625,7 @@ class CacheDir:
 
     @property
     def evictions(self) -> EvictionLog:
-        """That of the node, which all its disks share."""
+        """The node's eviction log, which all its disks share."""
         return self.evictor.hooks.evictions
 
     def hold(self, version_id: bytes) -> None:
@@ -632,12 +655,15 @@ class CacheDir:
                 self.evictor.evict_files(excess_files)
 
     def _remove_idle_spares(self) -> None:
-        """A stored pack stays while a copy lists it but could not assemble the same."""
+        """Remove the idle snapshots and stored packs that no copy or request holds.
+
+        A stored pack stays while a copy lists it but could not assemble the same bytes.
+        """
         packs = self.registry.packs
         if spare := {version_id for version_id, _ in packs.spare.sizes()}:
             for cached in self.registry.all():
                 listed = spare.intersection(cached.record.pack_ids)
-                spare -= {each for each in listed if packs.manifest(each) != self.manifest(each)}
+                spare -= {pack for pack in listed if packs.manifest(pack) != self.manifest(pack)}
             self.evictor.take_away(spare, time.time() - SPARE_IDLE_S, time.time())
 
     def _open_replica(self, replica: Replica) -> ChunkSource | None:

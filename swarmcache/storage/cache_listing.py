@@ -32,7 +32,8 @@ class Forgotten:
     were_pinned: Sequence[bytes] = ()
 
 
-# Evicts those that were not used after a time, and returns the number and size of each one's files.
+# Called with candidates by id and a time. It evicts the candidates that were not used after that
+# time, and returns the file count and the bytes of each one that it has evicted.
 TakeAway = Callable[[Mapping[bytes, Surveyed], float], Mapping[bytes, tuple[int, int]]]
 
 
@@ -52,18 +53,20 @@ def forget_among(
         newest_s = time.time() - (min_age_s if unused_s is None else unused_s)
         kept: list[tuple[Surveyed, str]] = []
         going: dict[bytes, Surveyed] = {}
-        for each in page:
-            if each.last_used_s > newest_s:
+        for copy in page:
+            if copy.last_used_s > newest_s:
                 if unused_s is None:
-                    kept.append((each, f"it was used within cache.min_age ({YOUNG_HINT})"))
-            elif each.pinned and not force:
-                kept.append((each, "it is pinned"))
+                    kept.append((copy, f"it was used within cache.min_age ({YOUNG_HINT})"))
+            elif copy.pinned and not force:
+                kept.append((copy, "it is pinned"))
             else:
-                going[each.version_id] = each
+                going[copy.version_id] = copy
+
         gone = take_away(going, newest_s)
-        kept += [(each, "it is in use") for key, each in going.items() if key not in gone]
-        kept = [each for each in kept if not is_synthetic(each[0].path)]  # its directory is named
-        files, size_bytes = (sum(each[column] for each in gone.values()) for column in (0, 1))
+        kept += [(copy, "it is in use") for key, copy in going.items() if key not in gone]
+        # Snapshots and packs are not reported, because their directory is.
+        kept = [pair for pair in kept if not is_synthetic(pair[0].path)]
+        files, size_bytes = (sum(sums[column] for sums in gone.values()) for column in (0, 1))
         yield Forgotten(files, size_bytes, kept, [key for key in gone if going[key].pinned])
 
 
@@ -86,9 +89,11 @@ class CacheListing:
         name = self.owner_of(path)
         below = path
         if name is not None:
+            # Strip <cache.dir>/<user> to get the path of the source.
             below = b"/" + path[len(self._root) + 1 :].partition(b"/")[2]
         elif path == self._root:
             below = b"/"
+
         if user is not None:
             if name not in (None, user.name):
                 return
@@ -114,12 +119,12 @@ class CacheListing:
     def survey(self, wanted: Callable[[bytes], bool]) -> Iterator[list[Surveyed]]:
         """All replicas whose source path is ``wanted``, in pages, some of which may be empty."""
         for page in self._index.survey():
-            yield [self._with_use(each) for each in page if wanted(each.path)]
+            yield [self._with_use(row) for row in page if wanted(row.path)]
 
     def forget(
         self, wanted: Callable[[bytes], bool], unused_s: float | None, *, force: bool = False
     ) -> Iterator[Forgotten]:
-        """``forget_among`` the ``wanted`` replicas."""
+        """Remove the replicas whose source path is ``wanted``, by the rules of ``forget_among``."""
 
         def take_away(going: Iterable[bytes], newest_s: float) -> dict[bytes, tuple[int, int]]:
             removed = self._evictor.take_away(going, newest_s, time.time(), even_pinned=force)

@@ -57,6 +57,7 @@ class Selected:
 
     @property
     def path(self) -> bytes:
+        """The source path that listings show; for an extraction, the path of its archive."""
         return self.record.source or self.record.path_of(self.part)
 
     @property
@@ -74,7 +75,8 @@ class Selected:
         return not self.part or is_within(name, self.part)
 
     def large_files(self) -> dict[bytes, LargeFile]:
-        """By source path, which may lie outside the directory."""
+        """The selected large files by source path, which may lie outside the directory."""
+        # The source path follows <cache.dir>/<user> in the path of the copy.
         user_bytes = len(os.fsencode(self.record.user.name)) + 1
         roots = [disk.replicas.root.path for disk in self.directory.registry.holds.disks]
         return {
@@ -87,7 +89,7 @@ class Selected:
     def pages(self, earlier: Sequence[Selected] = ()) -> Iterator[SmallFiles]:
         """The small files that are written, except those that an ``earlier`` selection has."""
         record, listing = self.record, self.cached.listing
-        others = [each for each in earlier if each._overlaps(self)]
+        others = [other for other in earlier if other._overlaps(self)]
         if record.scope is Scope.EXTRACTION:
             yield SmallFiles(0, record.directory_id, [(record.root, record.size_bytes)])
         for index in listing.indexes_below(self.part):
@@ -98,11 +100,12 @@ class Selected:
                     (path, entry.size_bytes)
                     for entry in listing.segment(index).values()
                     if self._is_small(entry) and (path := record.path_of(entry.name))
-                    if not any(each._has(path) for each in others)
+                    if not any(other._has(path) for other in others)
                 ]
             yield SmallFiles(index, record.packs[index], files)
 
     def _is_small(self, entry: Entry) -> bool:
+        """Whether an entry is a selected file that the copy stores itself, not as a replica."""
         own = entry.packed or (entry.large and self.record.is_writable(entry.name))
         return own and entry.name not in self.record.large_files and self._selects(entry.name)
 
@@ -118,8 +121,12 @@ class Selected:
         """The size of the whole copy and of those that it links to, unless they are pinned."""
         protection = self.directory.registry.protection
         pins = protection.pins()
-        records = [each.record for each in (self.cached, *protection.linked(self.cached))]
-        return sum(r.stored_bytes + r.large_bytes for r in records if r.directory_id not in pins)
+        records = [copy.record for copy in (self.cached, *protection.linked(self.cached))]
+        return sum(
+            record.stored_bytes + record.large_bytes
+            for record in records
+            if record.directory_id not in pins
+        )
 
     def set_pins(self, change: Callable[[set[int]], set[int]]) -> bool:
         """Change the uids that have pinned the whole copy; False if it is gone."""
@@ -183,17 +190,19 @@ def select(directories: Sequence[CacheDir], path: bytes, user: User | None) -> l
                 with directory.gate.visit():
                     if cached.listing.get(part := path[len(top) + 1 :]) is not None:
                         found.append(Selected(directory, cached, part))
-    return sorted(found, key=lambda each: (each.record.root, each.record.scanned_s), reverse=True)
+    return sorted(found, key=lambda item: (item.record.root, item.record.scanned_s), reverse=True)
 
 
 def survey(
     directories: Sequence[CacheDir], wanted: Callable[[bytes], bool]
 ) -> Iterator[list[Surveyed]]:
-    """``CacheListing.survey`` for the small files of all copies."""
+    """List the ``wanted`` small files of all copies, in pages, each file once."""
     selected = select(directories, b"/", None)
-    for number, each in enumerate(selected):
-        for page in each.pages(selected[:number]):
-            yield [_surveyed(each.record, page, *file) for file in page.files if wanted(file[0])]
+    for number, selection in enumerate(selected):
+        for page in selection.pages(selected[:number]):
+            yield [
+                _surveyed(selection.record, page, *file) for file in page.files if wanted(file[0])
+            ]
 
 
 def forget(
@@ -203,7 +212,10 @@ def forget(
     *,
     force: bool,
 ) -> Iterator[Forgotten]:
-    """``CacheListing.forget`` for the wanted copies, and then for the wanted parts of others."""
+    """Remove the unused copies that are ``wanted``, and then the wanted parts of other copies.
+
+    ``forget_among`` explains ``unused_s`` and ``force``.
+    """
     for directory in directories:
         directory.registry.trash.empty()
         forgetting = _Forgetting(directory, wanted, force)
@@ -216,14 +228,16 @@ def forget(
 
 
 class _Forgetting:
-    """The directories of one disk for one ``forget``."""
+    """Lists and evicts the directories of one disk, as ``forget_among`` needs it."""
 
     def __init__(self, directory: CacheDir, wanted: Callable[[bytes], bool], force: bool) -> None:
         self._directory = directory
         self._evictor = directory.evictor
         self._wanted = wanted
         self._force = force
-        self._copies = {e.record.directory_id: e.cached for e in select([directory], b"/", None)}
+        self._copies = {
+            found.record.directory_id: found.cached for found in select([directory], b"/", None)
+        }
         with directory.gate.visit():
             self._pins = directory.registry.protection.pins()
         self._parts: dict[bytes, tuple[list[bytes], int, int]] = {}  # paths, files and bytes
@@ -232,9 +246,11 @@ class _Forgetting:
         return Surveyed(key, path, size_bytes, self._copies[key].record.used_s, key in self._pins)
 
     def copies(self) -> Iterator[list[Surveyed]]:
-        records = [each.record for each in self._copies.values() if self._is_wanted(each.record)]
+        """Pages of the copies that are wanted as a whole."""
+        records = [copy.record for copy in self._copies.values() if self._is_wanted(copy.record)]
         return in_slices(
-            self._surveyed(r.directory_id, r.source or r.root, r.size_bytes) for r in records
+            self._surveyed(record.directory_id, record.source or record.root, record.size_bytes)
+            for record in records
         )
 
     def _is_wanted(self, record: Record) -> bool:
@@ -243,10 +259,11 @@ class _Forgetting:
     def take_copies_away(
         self, ids: Iterable[bytes], newest_s: float
     ) -> dict[bytes, tuple[int, int]]:
+        """Evict copies unused since ``newest_s``; return the file count and bytes of each."""
         with self._directory.gate.visit():
             gone = self._evictor.take_directories_away(list(ids), newest_s, even_pinned=self._force)
             records = [self._copies[key].record for key in gone]
-            packs = [each for record in records for each in record.pack_ids]
+            packs = [pack_id for record in records for pack_id in record.pack_ids]
             self._evictor.take_away(packs, math.inf, time.time())
         return {record.directory_id: (record.files, record.size_bytes) for record in records}
 
@@ -271,6 +288,7 @@ class _Forgetting:
     def take_parts_away(
         self, ids: Iterable[bytes], newest_s: float
     ) -> dict[bytes, tuple[int, int]]:
+        """Evict what ``parts`` found in these copies; return the file count and bytes of each."""
         gone = {}
         for key in ids:
             paths, files, size_bytes = self._parts.pop(key)

@@ -18,7 +18,7 @@ from swarmcache.storage.space import Demand
 
 
 class Forecaster(Protocol):
-    """Implemented by ``Evictor``, which describes the methods."""
+    """Predicts what one disk would evict. ``Evictor`` implements and describes the methods."""
 
     def oldest_replicas(self) -> list[tuple[float, bytes]]: ...
 
@@ -59,7 +59,7 @@ def eviction_order(
 
 
 def _ask_elsewhere(disks: Sequence[EvictingDisk]) -> None:
-    """Make one query to the tracker for all disks.
+    """Ask the tracker how many other nodes have the oldest replicas, in one query for all disks.
 
     Its reply is reused for some seconds. If it covered only the first disk, the replicas of the
     others would all seem to be the last ones, and would stay.

@@ -47,13 +47,13 @@ def wait_until_open(opening: Opening) -> tuple[list[CacheDir], dict[str, str], O
     lost: dict[str, str] = {}
     done, hanging = wait(opening.values(), OPEN_S)
     with ExitStack() as stack:
-        for each in done:
-            if each.exception() is None:
-                stack.callback(each.result().close)
-        for path, each in opening.items():
+        for future in done:
+            if future.exception() is None:
+                stack.callback(future.result().close)
+        for path, future in opening.items():
             try:
-                if each in done:
-                    opened.append(each.result())
+                if future in done:
+                    opened.append(future.result())
             except DiskFailed as error:
                 lost[path] = str(error)
         if len(lost) == len(opening):
@@ -61,7 +61,7 @@ def wait_until_open(opening: Opening) -> tuple[list[CacheDir], dict[str, str], O
         stack.pop_all()
     for reason in lost.values():
         log.error("%s. The daemon starts without it; restart it after fixing this", reason)
-    late = {path: each for path, each in opening.items() if each in hanging}
+    late = {path: future for path, future in opening.items() if future in hanging}
     for path in late:
         lost[path] = f"its disk has not answered for {OPEN_S:g} s"
         log.error("%s: %s. It is skipped until it responds", path, lost[path])
@@ -69,7 +69,11 @@ def wait_until_open(opening: Opening) -> tuple[list[CacheDir], dict[str, str], O
 
 
 class DiskSet:
-    """Thread-safe. ``Cache`` describes the arguments."""
+    """Runs calls on all usable cache directories, and handles their failures. Thread-safe.
+
+    ``all`` has the open directories, and ``in_use`` those that neither hang nor are lost. ``Cache``
+    describes the arguments.
+    """
 
     def __init__(
         self,
@@ -140,10 +144,12 @@ class DiskSet:
                 yield result
 
     def for_each(self, call: Callable[[CacheDir], object]) -> None:
+        """Like ``require``, for a call without a result."""
         for _ in self.require(call):
             pass
 
     def chain(self, call: Callable[[CacheDir], Iterator[Result]]) -> Iterator[Result]:
+        """Concatenate the iterators that ``call`` returns; failures are as in ``require``."""
         for directory in self.in_use:
             results = call(directory)
             while True:
@@ -176,6 +182,7 @@ class DiskSet:
             raise error
 
     def probe(self, directory: CacheDir) -> None:
+        """Test a disk, and give its directory up if the test fails."""
         try:
             with directory.gate.visit():
                 directory.root.probe()
@@ -185,6 +192,7 @@ class DiskSet:
             self._lose(directory, str(error))
 
     def _lose(self, directory: CacheDir, reason: str) -> None:
+        """Take a failed directory out of use, and end its downloads."""
         try:
             with directory.gate.visit():
                 emptied = self._open_directory is not None and directory.root.was_emptied()
@@ -195,7 +203,7 @@ class DiskSet:
         if emptied:
             log.warning("%s. The disk works, so the cache directory is created again", reason)
         else:
-            rest = ", ".join(each.path for each in self.in_use)
+            rest = ", ".join(disk.path for disk in self.in_use)
             log.error(
                 "lost the cache directory %s: %s. Its files are no longer in the cache; %s. Restart"
                 " the daemon when the disk is repaired",
@@ -216,6 +224,7 @@ class DiskSet:
         """
         assert self._open_directory is not None, "only a cache from open() has emptied directories"
         if not self.emptied[old]:
+            # On the first attempt, keep all threads out of the old directory before closing it.
             if old.gate.empty:
                 old.gate.shut_out(self.why_lost[old.path])
             if not (old.gate.shut and old.gate.empty):
@@ -257,7 +266,7 @@ class DiskSet:
         with self._lock:
             del self.why_lost[directory.path]
             in_use = {*self.in_use, directory}
-            self._use(each for each in self.all if each in in_use)
+            self._use(disk for disk in self.all if disk in in_use)
         log.warning("the disk of %s responds again and is back in use", directory.path)
 
     def add(self, path: str) -> CacheDir | None:
@@ -288,8 +297,8 @@ class DiskSet:
             directory.evictor.hooks = self.hooks
             if self._several:
                 directory.account.where = f"on the disk of {directory.path}"
-        self.trees.holds.set_disks([each.registry for each in self.all])
-        self.roots = tuple(os.fsencode(each.path) + b"/" for each in self.all)
+        self.trees.holds.set_disks([disk.registry for disk in self.all])
+        self.roots = tuple(os.fsencode(disk.path) + b"/" for disk in self.all)
 
     def _stop_using(self, directory: CacheDir, why: str, *, emptied: bool = False) -> bool:
         """Stop using a directory. False if it was already out of use."""
@@ -299,14 +308,15 @@ class DiskSet:
             if emptied:
                 self.emptied[directory] = 0
             self.why_lost[directory.path] = why
-            self._use(each for each in self.in_use if each is not directory)
+            self._use(disk for disk in self.in_use if disk is not directory)
         return True
 
     def _use(self, directories: Iterable[CacheDir]) -> None:
         """Set the directories in use. Needs the lock, except in the constructor."""
         self.in_use = tuple(directories)  # replaced whole, so readers need no lock
         # A new object, because a thread stuck on a hung disk may hold the old one's lock.
-        self.open_files = OpenFiles(each.store.use_check.file_system for each in self.in_use)
+        self.open_files = OpenFiles(disk.store.use_check.file_system for disk in self.in_use)
 
     def nothing_left(self) -> DiskFailed:
+        """The error to raise when no directory is in use."""
         return DiskFailed(f"no cache directory is left: {'; '.join(self.why_lost.values())}")

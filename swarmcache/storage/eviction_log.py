@@ -16,12 +16,12 @@ from swarmcache.core.eviction_figures import EvictionCounter, GhostList
 from swarmcache.protocol.control import Evictions
 from swarmcache.storage.index.rows import Replica
 
-# For 32,768 versions. They are among the first victims, so few wait at any time.
+# Room for 32,768 outdated versions. They are among the first victims, so few wait at any time.
 OUTDATED_SETS = 1 << 12
 
 
 class EvictionLog:
-    """Thread-safe. No call blocks."""
+    """The eviction statistics of a node. Thread-safe. No call blocks."""
 
     def __init__(self) -> None:
         self._counter = EvictionCounter()
@@ -33,24 +33,27 @@ class EvictionLog:
         return self._counter.totals
 
     def outdated(self, version_id: bytes) -> None:
-        """The source of a replica has changed, so no larger disk would make it useful."""
+        """Exclude a replica whose source has changed from the statistics.
+
+        No larger disk would make it useful.
+        """
         with self._lock:
             self._outdated.add(version_id)
 
     def replica_evicted(self, replica: Replica, used_s: float) -> None:
-        """Ignores snapshots and packs, and outdated versions."""
+        """Count an evicted replica, unless it is a snapshot, a pack or an outdated version."""
         with self._lock:
             outdated = self._outdated.take(replica.version_id)
         if not (outdated or is_synthetic(replica.path)):
             self.evicted([replica.version_id], replica.stored_bytes, used_s)
 
     def evicted(self, keys: Iterable[bytes], size_bytes: int, used_s: float) -> None:
-        """Count one copy, which was last used at ``used_s``."""
+        """Count one evicted copy, last used at ``used_s``. ``keys`` identify it if it returns."""
         with self._lock:
             self._counter.evicted(keys, size_bytes, time.time() - used_s)
 
     def fetching(self, sizes: Iterable[tuple[bytes, int]]) -> None:
-        """These files, packs or extractions are being fetched: keys and bytes."""
+        """Report downloads as (key, bytes), so that those of evicted data are counted."""
         with self._lock:
             for key, size_bytes in sizes:
                 self._counter.fetched(key, size_bytes)

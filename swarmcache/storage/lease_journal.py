@@ -167,6 +167,7 @@ class LeaseJournal:
         lines += [f"node {_encode_node(node)}\n" for node in self.roster]
         lines += [_grant_line(*lease) for lease in self._out.items()]
         data = os.fsencode("".join(lines))
+
         unlink_if_there(_NEW, self._directory_fd)  # left by a crash or a full disk
         # O_EXCL: never write to something else under that name, such as a symbolic link.
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
@@ -183,6 +184,7 @@ class LeaseJournal:
             os.close(old_fd)
 
     def _read(self) -> dict[int, str]:
+        """Replay the journal: set ``roster`` and ``away_s``, and return the outstanding leases."""
         try:
             fd = os.open(
                 _NAME, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=self._directory_fd
@@ -192,18 +194,19 @@ class LeaseJournal:
             return {}
         with open(fd, "rb") as file:
             text = os.fsdecode(file.read())
+
         lines = text.splitlines()
-        out: dict[int, str] = {}
+        outstanding: dict[int, str] = {}
         # A line without a newline is truncated: "end 1" may have been "end 17".
-        known = text.endswith("\n") and lines[0] == f"boot {self._boot_id}"
+        is_reliable = text.endswith("\n") and lines[0] == f"boot {self._boot_id}"
         if lines and not text.endswith("\n"):
             lines.pop()
         for line in lines[1:]:
             match line.split(" "):
                 case ["grant", number, node] if number.isdecimal():
-                    out[int(number)] = unquote(node)
+                    outstanding[int(number)] = unquote(node)
                 case ["end", number] if number.isdecimal():
-                    out.pop(int(number), None)
+                    outstanding.pop(int(number), None)
                 case ["node", node]:
                     self.roster.add(unquote(node))
                 case ["gone", node]:
@@ -211,16 +214,17 @@ class LeaseJournal:
                 case ["present", at_s] if at_s.replace(".", "", 1).isdecimal():
                     self._present_s = float(at_s)
                 case _:
-                    known = False
-        self.away_s = now_s() - self._present_s if known else math.inf
-        if not known:
+                    is_reliable = False
+
+        self.away_s = now_s() - self._present_s if is_reliable else math.inf
+        if not is_reliable:
             self._present_s = -math.inf
             log.warning(
                 "%s is corrupt or from an earlier boot; waiting for old leases to expire",
                 self._path,
             )
-            out[UNKNOWN_LEASE_ID] = UNKNOWN_NODE
-        return out
+            outstanding[UNKNOWN_LEASE_ID] = UNKNOWN_NODE
+        return outstanding
 
 
 def _grant_line(lease_id: int, node: str) -> str:
@@ -228,7 +232,7 @@ def _grant_line(lease_id: int, node: str) -> str:
 
 
 def _encode_node(node: str) -> str:
-    """Nodes choose their own names, so spaces and newlines are percent-encoded."""
+    """Percent-encode a node's name, which the node chooses and may contain spaces or newlines."""
     return quote(node, safe=":[]")
 
 

@@ -40,7 +40,7 @@ PRUNED_MAX = 16
 _SUFFIX, _SECRET, _VACANT_TEXT = ".swarm", "secret", "vacant"
 _NUMBER = re.compile(r"[1-9][0-9]{0,17}")
 _LEFTOVER = re.compile(rf"{_SECRET}\.[0-9a-f]{{16}}")
-# A client may deny for a while that a name exists which it was just refused to create.
+# Pauses between attempts to open. After EEXIST, a file system's client may still cache ENOENT.
 _HIDDEN_PAUSES_S = (0.0, 0.1, 0.4, 1.5, 3.0)
 
 
@@ -67,7 +67,7 @@ class MeetingPlace:
     def __init__(self, root: str, name: str, *, encrypted: bool = False) -> None:
         assert NAME.fullmatch(name), "the name was not checked"
         self.root = root
-        plain_path, encrypted_path = (f"{root}/{name}{it}{_SUFFIX}" for it in ("", "@encrypted"))
+        plain_path, encrypted_path = (f"{root}/{name}{tag}{_SUFFIX}" for tag in ("", "@encrypted"))
         self.path = encrypted_path if encrypted else plain_path
         self._twin = plain_path if encrypted else encrypted_path
 
@@ -76,12 +76,15 @@ class MeetingPlace:
         return os.path.lexists(self._twin)
 
     def latest(self) -> Term:
-        """Carry out ``ReadTerm``."""
+        """Read the term with the highest number; term 0 if there is none."""
         with _private_directory(self.path) as directory:
             return _read(max(_numbers(directory), default=0), directory)
 
     def claim(self, term: Term) -> Term:
-        """Carry out ``ClaimTerm``."""
+        """Try to create a term, and return the latest one: ``term`` itself if this bid has won.
+
+        Once the term exists, all but the highest are removed.
+        """
         with _private_directory(self.path) as directory:
             try:
                 os.symlink(term.tracker or _VACANT_TEXT, str(term.number), dir_fd=directory)
@@ -93,6 +96,7 @@ class MeetingPlace:
                     raise
                 if found != term:
                     return found
+
             *lower, highest = sorted({term.number, *_numbers(directory)})
             for number in lower:
                 with suppress(OSError):
@@ -117,10 +121,12 @@ class MeetingPlace:
 
 
 def _numbers(directory: int | str) -> list[int]:
+    """The numbers of the terms in a directory."""
     return [int(name) for name in os.listdir(directory) if _NUMBER.fullmatch(name)]
 
 
 def _read(number: int, directory: int) -> Term:
+    """Read one term. Its tracker is None if the link has vanished or is not visible yet."""
     if not number:
         return Term(0, VACANT)
     try:
@@ -135,6 +141,7 @@ def _read(number: int, directory: int) -> Term:
 
 
 def _create_secret(directory: int) -> None:
+    """Write a secret under a temporary name, and link it into place unless one exists."""
     name = f"{_SECRET}.{os.urandom(8).hex()}"
     fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
     try:
@@ -166,7 +173,7 @@ def _private_directory(path: str) -> Iterator[int]:
 
 
 def _open_or_create(open_it: Callable[[], int], create: Callable[[], None]) -> int:
-    """Other jobs may create it at the same time."""
+    """Open a file or directory, creating it if needed. Other jobs may create it concurrently."""
     for pause_s in _HIDDEN_PAUSES_S:
         time.sleep(pause_s)
         with suppress(FileNotFoundError):

@@ -88,11 +88,12 @@ class PartialStore:
     def begin(
         self, version: FileVersion, chunk_size_bytes: int, user: str, *, may_evict: bool = True
     ) -> Partial:
-        """See ``CacheDir.begin``."""
+        """Reserve space for a file, and open or resume its partial file; see ``CacheDir.begin``."""
         layout = ChunkLayout(version.size_bytes, chunk_size_bytes)
         wanted_bytes = self._files.wanted_bytes(version, layout)
 
         def demand() -> Demand:
+            """The space that is needed now, less what a partial file has reserved already."""
             inodes = inodes_needed([version.path])
             present_bytes = self.account.partials.get(version.version_id)
             # Packs and snapshots are part of a directory, which is charged as a whole.
@@ -112,8 +113,10 @@ class PartialStore:
     def _with_client_priority(
         self, demand: Callable[[], Demand], attempt: Callable[[], Result]
     ) -> Result:
-        """``_with_eviction``; a file that a client waits for also displaces downloads without
-        one."""
+        """Like ``_with_eviction``, but may also remove downloads that no client waits for.
+
+        That happens only if a client waits for the new file.
+        """
         while True:
             try:
                 return self._with_eviction(demand, attempt)
@@ -140,6 +143,8 @@ class PartialStore:
             except NoSpace as reason:
                 if reason.reason_code == ReasonCode.USER_LIMIT:
                     raise
+
+                # Combine the first refusal with the reason why eviction did not help.
                 if refusal.reason_code == ReasonCode.USER_LIMIT:
                     refusal = NoSpace(f"not enough free space: {os.fsdecode(claim.version.path)}")
                 reserved_bytes = self.account.reserved_bytes()
@@ -197,6 +202,7 @@ class PartialStore:
     def _begin(
         self, version: FileVersion, layout: ChunkLayout, demand: Callable[[], Demand]
     ) -> Partial:
+        """Open the data file and the journal, resuming them if possible. Evicts nothing."""
         version_id = version.version_id
         name = version_id.hex()
         with self.account.lock, disk_errors(f"begin {name}"), ExitStack() as stack:
@@ -210,6 +216,7 @@ class PartialStore:
                 stack.callback(self._files.remove, version_id)
             else:
                 self.account.check(demand())
+
             fd = os.open(name, OPEN_CREATE, 0o600, dir_fd=self._fd)
             file = SharedFile(fd)
             stack.callback(file.release)
@@ -221,6 +228,7 @@ class PartialStore:
                 write_all(journal_fd, header, 0)
                 journal_end = len(header)
             os.ftruncate(journal_fd, journal_end)
+
             partial = Partial(self, version, layout, file, journal_fd, journal_end, claims, sparse)
             self._files.open[version_id] = partial
             if (user := demand().user) and not is_of_a_directory(version):
@@ -248,6 +256,7 @@ class PartialStore:
         return paths
 
     def _install(self, partial: Partial, users: Sequence[User]) -> dict[int, str]:
+        """Commit the file and its manifest, and link it; return the users' paths by uid."""
         store, version_id = self._store, partial.version.version_id
         with store.lock, disk_errors(f"publish {version_id.hex()}"):
             store.root.check_mounted()
@@ -270,8 +279,11 @@ class PartialStore:
         return paths
 
     def _with_others(self, partial: Partial, users: Sequence[User]) -> Sequence[User]:
-        """``users``, plus those who wait for the file or had links before its quarantine, unless
-        they have been given another version since."""
+        """All users who get a link to a new replica.
+
+        These are ``users``, plus those who wait for the file or had links before its quarantine,
+        unless they have been given another version since.
+        """
         version = partial.version
         others = [*partial.users, *self._store.users_of_damaged(version.version_id)]
         given = self._store.index.linked_to_others(version.version_id, version.path)
@@ -371,6 +383,7 @@ class PartialStore:
         # user's limit, or for another request's claim that has ended since.
         if within_limits and refusal.__cause__ is not None:
             self._evict(demand, demand.size_bytes, self.account.missing_bytes(demand)[1])
+
         for shortfall in shortfalls:
             for _ in range(EVICTIONS_MAX):
                 missing, measure = shortfall(demand)
@@ -383,6 +396,7 @@ class PartialStore:
                         break
 
     def _evict(self, demand: Demand, missing: int, measure: Measure) -> None:
+        """Free the ``missing`` amount: first abandoned partial files, then copies."""
         missing -= self._evict_abandoned(missing, measure, demand.version.version_id)
         if missing > 0:
             outdated = self._store.other_versions(demand.version)
@@ -410,10 +424,10 @@ class PartialStore:
         """
         with self.account.lock:
             unwanted = [
-                each
-                for each in self.account.partials
-                if not self._store.uses.held(each)
-                and (owner is None or self.account.requesters.get(each) == owner)
+                key
+                for key in self.account.partials
+                if not self._store.uses.held(key)
+                and (owner is None or self.account.requesters.get(key) == owner)
             ]
             if not unwanted:
                 return False

@@ -1,4 +1,4 @@
-"""On which disk of a node a file is, or goes.
+"""Remembers on which disk of a node a file is, and chooses the disk for a new file.
 
 New files go to the disk with the most free space, but the files of one source directory stay
 together while they fit, because callers rely on the shape of the tree. If no disk has room, they go
@@ -30,7 +30,10 @@ TREE_FRACTION = 1 / 16
 
 
 class Placement:
-    """Thread-safe."""
+    """Ranks the cache directories for lookups and downloads. Thread-safe.
+
+    The *home* of a source directory is the cache directory to which its files go.
+    """
 
     def __init__(self, disks: DiskSet) -> None:
         self._disks = disks
@@ -66,15 +69,16 @@ class Placement:
             return list(self._disks.in_use)
         version_id = version.version_id
         ranks = self.ranked(
-            lambda each: (
-                each.knows(version_id),
-                each.index.count_beside(version.path),
-                each.account.room_bytes() - (planned[each] if planned else 0),
+            lambda disk: (
+                disk.knows(version_id),
+                disk.index.count_beside(version.path),
+                disk.account.room_bytes() - (planned[disk] if planned else 0),
             )
         )
         order = list(ranks)
-        if not order or ranks[order[0]][0]:
+        if not order or ranks[order[0]][0]:  # the best disk has a part of the file
             return order
+
         source_directory = os.path.dirname(version.path)
         if decide:
             # Recorded now, because a sibling may be placed before this file is stored.
@@ -99,10 +103,10 @@ class Placement:
         first = versions[0]
         with self._lock:
             of_tree = first.path in self._of_trees
-        if of_tree or any(self._disks.ask(lambda each: each.knows(first.version_id))):
+        if of_tree or any(self._disks.ask(lambda disk: disk.knows(first.version_id))):
             return places
 
-        files = [(each, ChunkLayout(each.size_bytes, chunk_size_bytes)) for each in versions]
+        files = [(file, ChunkLayout(file.size_bytes, chunk_size_bytes)) for file in versions]
         inodes = inodes_needed([version.path for version in versions])
 
         def demand_on(directory: CacheDir) -> tuple[CacheDir, Demand]:
@@ -117,7 +121,7 @@ class Placement:
         )
 
     def placed(self, versions: Sequence[FileVersion]) -> None:
-        """These files have their room, which ends ``keep_together`` for them."""
+        """End ``keep_together`` for files whose space is now reserved."""
         if self._of_trees:
             with self._lock:
                 for version in versions:
@@ -146,7 +150,7 @@ class Placement:
         home = self._homes.get(tree)
         if home not in self._disks.in_use:
             ranks = self.ranked(
-                lambda each: (each.index.count_below(tree), each.account.room_bytes())
+                lambda disk: (disk.index.count_below(tree), disk.account.room_bytes())
             )
             if not ranks:
                 return
@@ -160,7 +164,7 @@ class Placement:
 
     def _for_new_tree(self, tree: bytes, places: Sequence[CacheDir]) -> CacheDir:
         """The first of these disks that has room, or else the one with the oldest victims."""
-        smallest_bytes = min(self._disks.ask(lambda each: each.attainable_bytes()), default=0)
+        smallest_bytes = min(self._disks.ask(lambda disk: disk.attainable_bytes()), default=0)
         demand = Demand(FileVersion(tree, 0, 0), int(smallest_bytes * TREE_FRACTION))
         return eviction_order(dict.fromkeys(places, demand))[0]
 
@@ -168,7 +172,7 @@ class Placement:
         self, rank: Callable[[CacheDir], tuple[int, ...]]
     ) -> dict[CacheDir, tuple[int, ...]]:
         """The rank of each responsive directory, highest first."""
-        ranks = self._disks.ask(lambda each: (each, rank(each)))
+        ranks = self._disks.ask(lambda disk: (disk, rank(disk)))
         return dict(sorted(ranks, key=lambda item: item[1], reverse=True))
 
     def _home(

@@ -46,6 +46,7 @@ class Measure(Enum):
     COPIES = "the limits on inodes: one for each copy, whatever its size"
 
     def of(self, size_bytes: int, copies: int = 1) -> int:
+        """The amount, in this measure, of ``copies`` copies with this total size."""
         if self is Measure.COPIES:
             return copies
         return size_bytes + (copies * OVERHEAD_BYTES if self is Measure.CHARGED_BYTES else 0)
@@ -198,6 +199,7 @@ class SpaceAccount:
         return 0, (disk.f_blocks - disk.f_bfree) * disk.f_frsize
 
     def _claim_of_other(self, version: FileVersion | None) -> Demand | None:
+        """The demand that an eviction is freeing space for, unless it is for ``version`` itself."""
         claim = self.claim
         return None if claim is None or claim.version == version else claim
 
@@ -225,12 +227,12 @@ class SpaceAccount:
         )
 
     def _rooms_inodes(self, demand: Demand | None = None) -> tuple[int, int]:
-        """The same for inodes, once ``demand`` is met."""
+        """The inodes left under ``max_usage`` and above ``min_free`` once ``demand`` is met."""
         claim = self._claim_of_other(demand.version if demand else None)
-        demands = [each for each in (demand, claim) if each is not None]
-        copies = self._count_with(self._replicas()[0]) + sum(each.files for each in demands)
-        reserved = sum(each.inodes for each in demands)
-        reserved += sum(each.inodes for each in list(self.batches))
+        demands = [wanted for wanted in (demand, claim) if wanted is not None]
+        copies = self._count_with(self._replicas()[0]) + sum(wanted.files for wanted in demands)
+        reserved = sum(wanted.inodes for wanted in demands)
+        reserved += sum(batch.inodes for batch in list(self.batches))
         if paths := self.open_paths():
             reserved += inodes_needed(paths)
         return self.limits.inode_room(os.fstatvfs(self._fd), copies, reserved)
@@ -240,6 +242,7 @@ class SpaceAccount:
         shown = os.fsdecode(demand.version.path)
         if (over_bytes := self.over_user_limit(demand)) > 0:
             raise self.user_limit_error(demand, over_bytes)
+
         allowed, free = self._rooms_bytes(demand.version)
         if demand.size_bytes > max(0, min(allowed, free)):
             count, cached_bytes = self._replicas()
@@ -263,7 +266,7 @@ class SpaceAccount:
             )
 
     def _sum_text(self, allowed_bytes: int, free_bytes: int) -> str:
-        """How the smaller of the two rooms comes about."""
+        """Explain, for an error message, how the room under the tighter limit is computed."""
         disk = os.fstatvfs(self._fd)
         capacity_bytes = disk.f_blocks * disk.f_frsize
         if allowed_bytes < free_bytes:
@@ -307,7 +310,7 @@ class SpaceAccount:
         return demand.size_bytes - free_bytes, Measure.DISK_BYTES
 
     def missing_files(self, demand: Demand) -> tuple[int, Measure]:
-        """The same for inodes. Evicting a copy frees at least one."""
+        """How many copies must go for the inodes of ``demand``. Each frees at least one."""
         with self.lock, disk_errors("query free inodes"):
             allowed, free = self._rooms_inodes(demand) if demand.files else (0, 0)
         return -min(allowed // INODES_PER_COPY, free), Measure.COPIES
@@ -316,7 +319,7 @@ class SpaceAccount:
         """What each user's copies and reservations amount to."""
         rows = [*self._index.usage(), *self.directory_usage()]
         rows += [(user, 1, self.partials.get(v, 0)) for v, user in list(self.requesters.items())]
-        rows += [(each.user, count, size) for each, (size, count) in list(self.batches.items())]
+        rows += [(batch.user, count, size) for batch, (size, count) in list(self.batches.items())]
         charges: Counter[str] = Counter()
         for user, count, size_bytes in rows:
             if user:
@@ -324,7 +327,10 @@ class SpaceAccount:
         return charges
 
     def shares(self, demand: Demand | None, missing: int, measure: Measure) -> Shares:
-        """The shares at a shortfall. Without a request no user is above them. Raises LocalError."""
+        """The users' fair shares when ``demand`` lacks the amount ``missing``.
+
+        Without a user's demand, nobody counts as above the share. Raises LocalError.
+        """
         if demand is None or not demand.user:
             return Shares(0, {})
         with self.lock, disk_errors("query free space"):

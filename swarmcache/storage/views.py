@@ -1,5 +1,7 @@
 """The daemon's part in the views of jobs (``base/views.py``): their hard links, and their removal.
 
+A *view* is one job's private directory in the user's cache.
+
 A job cannot make or remove those links itself. The files may be root's, and a change of links
 changes a replica's ctime, by which the daemon recognises a modified one.
 """
@@ -99,6 +101,7 @@ class Views:
         return any(directory in words for directory in link_directories)
 
     def _empty(self, files: UserFiles, view: bytes) -> None:
+        """Remove everything in a view, but not the view itself."""
         directories = []
         for path, is_directory in files.walk(view, lambda _: True):
             if is_directory:

@@ -88,6 +88,7 @@ class FileBatch:
         return [file.version_id for file in files]
 
     def _install_some(self, files: Sequence[SmallFile], users: Sequence[User]) -> None:
+        """Stage, commit and link one slice of files; remove the staged files on failure."""
         with disk_errors("store small files"):
             try:
                 replicas = [self._write(file) for file in files]
@@ -114,9 +115,9 @@ class FileBatch:
                 raise
 
     def _write_manifests(self, files: Sequence[SmallFile]) -> list[bytes]:
-        """Stage the manifests; returns the version ids that share one pack.
+        """Stage the manifests; returns the version ids whose manifests share one file.
 
-        The pack is named after the first of them, any other manifest after its own file.
+        That file is named after the first of them, and any other manifest after its own version id.
         """
         packed: list[tuple[bytes, bytes]] = []
         for file in files:

@@ -1,4 +1,8 @@
-"""A group (see ``core/groups.py``) on the disk: stores its files, and serves them as chunks."""
+"""A group (see ``core/groups.py``) on the disk: stores its files, and serves them as chunks.
+
+The files are the group's *members*. A ``Span`` is the part of one member within some of the group's
+chunks. A member's *own* digests are those of its chunks as a single replica.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,10 @@ class GroupFiles:
     def of_replicas(
         cls, member_ids: Sequence[bytes], manifest_of: Callable[[bytes], Manifest | None]
     ) -> GroupFiles | None:
-        """None if a file is gone, or was stored with a chunk size that gives other digests."""
+        """Describe a group whose files are all cached, from their manifests.
+
+        None if a file is gone, or was stored with a chunk size that gives other digests.
+        """
         sizes_bytes, own_digests = [], []
         for member_id in member_ids:
             manifest = manifest_of(member_id)
@@ -138,7 +145,10 @@ class GroupWriter:
 
 
 class GroupSource(BufferedSource):
-    """Opens each file when its chunk is first asked for. Calls ``on_missing`` if one is gone."""
+    """Serves the chunks of a group from its replicas and buffers.
+
+    Opens each file when its chunk is first asked for. Calls ``on_missing`` if one is gone.
+    """
 
     def __init__(
         self,
@@ -154,6 +164,7 @@ class GroupSource(BufferedSource):
         self._parts: dict[int, memoryview] = {}  # of incomplete files, by chunk
 
     def view(self, offset_bytes: int) -> memoryview | None:
+        """The bytes from an offset to the end of its chunk, if that chunk is in memory."""
         layout = self._files.layout
         chunk = layout.chunk_at(offset_bytes)
         part = self._parts.get(chunk)
@@ -170,6 +181,7 @@ class GroupSource(BufferedSource):
             self._opened.popitem()[1].close()
 
     def _open_chunk(self, chunk: int) -> bool:
+        """Find the buffer or open the replicas that make up a chunk; whether it can be served."""
         if chunk not in self._files.digests:
             return False
         spans = self._files.layout.spans(chunk)

@@ -1,4 +1,6 @@
-"""Reassembles the members of a split group in memory, and serves their parts meanwhile.
+"""Reassembles the files or packs of a group (its *members*) that arrive in several chunks.
+
+A member stays in memory until it is complete, and its parts are served from there meanwhile.
 
 ``core/node/swarming/open_members.py`` limits how many there are.
 """
@@ -54,7 +56,7 @@ class MemberBuffers:
             return buffer.data[span.in_member]
 
     def release(self, member: int) -> None:
-        """A member is served from elsewhere now."""
+        """Free the buffer of a member that is served from elsewhere now."""
         with self._lock:
             self._buffers.pop(member, None)
 

@@ -149,7 +149,7 @@ class Partial:
 
     @property
     def data_bytes(self) -> int | None:
-        """The data written to a sparse file, at most; None for any other file."""
+        """An upper bound of the data written to a sparse file; None for any other file."""
         return None if self._sparse is None else self._sparse.charged_bytes
 
     def has(self, chunk: int) -> bool:
@@ -345,6 +345,7 @@ class Partial:
             return True
 
     def _end_use(self) -> None:
+        """End one thread's I/O. The last thread releases the file if the download has ended."""
         with self._lock:
             self._writers -= 1
             if self._writers == 0:

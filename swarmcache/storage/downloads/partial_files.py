@@ -205,6 +205,7 @@ class PartialFiles:
                 self.remove(version_id)
 
     def remove(self, version_id: bytes) -> None:
+        """Delete a partial file with its journal, manifest and links, and release its space."""
         with self.account.lock:
             self.half_removed.add(version_id)
             self.hide(version_id.hex())
@@ -214,6 +215,7 @@ class PartialFiles:
             self.half_removed.discard(version_id)
 
     def forget(self, version_id: bytes) -> None:
+        """Drop a partial file from the table and the space account, without touching the disk."""
         with self.account.lock:
             self.open.pop(version_id, None)
             self.account.partials.pop(version_id, None)
@@ -221,6 +223,7 @@ class PartialFiles:
             self.account.unallocated.pop(version_id, None)
 
     def hide(self, name: str) -> list[User]:
+        """Remove the users' links to a partial file that was a replica; return those users."""
         try:
             status = self._stat(name)
             if status.st_nlink == 1:
@@ -233,6 +236,7 @@ class PartialFiles:
         return self._tree.unlink_all(decoded[0].path, Stamp.of(status).inode) if decoded else []
 
     def written_s(self, version_id: bytes) -> float:
+        """When a partial file or its journal was last written."""
         names = (version_id.hex(), version_id.hex() + JOURNAL_SUFFIX)
         with suppress(FileNotFoundError):
             return max(self._stat(name).st_mtime for name in names)
@@ -243,6 +247,7 @@ class PartialFiles:
             raise DiskFailed("the disk of this cache directory is lost")
 
     def _scan(self) -> None:
+        """Account for each recent file that has a journal, and delete everything else."""
         names = set(os.listdir(self.fd))
         oldest_s = time.time() - PARTIAL_AGE_MAX_S
         kept: set[str] = set()
@@ -268,4 +273,5 @@ def _sizes_bytes(version: FileVersion, layout: ChunkLayout, *, packed: bool) -> 
 
 
 def _in_blocks(block: int, *sizes: int) -> int:
+    """The sum of the sizes in bytes, each rounded up to whole blocks."""
     return sum(-(-size // block) * block for size in sizes)

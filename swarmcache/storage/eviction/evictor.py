@@ -49,7 +49,11 @@ STREAM_REQUEST_MAX_S = 60.0  # from a streaming request to its hold, with a wide
 
 @dataclass(slots=True)
 class EvictionHooks:
-    """The daemon's part in eviction; see ``Cache.tell_before_evicting`` and the method after it."""
+    """The daemon's callbacks and the state that the evictors of all disks share.
+
+    ``notify`` is told of replicas that are about to be evicted. ``count_elsewhere`` returns how
+    many other nodes have each candidate.
+    """
 
     notify: Callable[[Sequence[bytes]], Future[None]] | None = None
     count_elsewhere: CountElsewhere | None = None
@@ -64,7 +68,9 @@ class EvictionHooks:
 
 @dataclass(frozen=True, slots=True)
 class _Goal:
-    """What an eviction is for. ``limited``: the user whose charge must fall, if not the usage.
+    """What an eviction is for.
+
+    ``limited``: the user whose charge must fall; empty if the disk's total usage must.
 
     ``for_space``: the disk is short of room, so the victims count in the ``EvictionLog``.
     """
@@ -119,7 +125,7 @@ class Evictor:
         return f"were used within cache.min_age ({self._min_age_s:g} s)"
 
     def admit_unrequested(self, version: FileVersion) -> None:
-        """Before caching a file that a job has written. Raises NoSpace, LocalError.
+        """Check that a file which a job has written may be cached. Raises NoSpace, LocalError.
 
         A job's cache may fill the disk. Such files leave half of that to the job's own output, and
         may be evicted until the job asks for them.
@@ -149,15 +155,15 @@ class Evictor:
         return self._search().young_excess(self._account.shares(demand, 0, Measure.DISK_BYTES))
 
     def spare_bytes(self, version_id: bytes | None = None) -> int:
-        """The evictable bytes of all replicas, or of one. Slow. Raises LocalError.
+        """The evictable bytes of the whole disk, or of one replica. Slow. Raises LocalError.
 
         An upper bound, because open files are not checked for.
         """
         newest_s = self.newest_s()
         if version_id is None:
-            held_bytes = sum(self._old_bytes(each, newest_s) for each in self._uses.all_held())
+            held_bytes = sum(self._old_bytes(key, newest_s) for key in self._uses.all_held())
             packs = self._registry.packs.spare.sizes()
-            pack_bytes = sum(size - self._old_bytes(each, newest_s) for each, size in packs)
+            pack_bytes = sum(size - self._old_bytes(key, newest_s) for key, size in packs)
             return self._unprotected()[0] - held_bytes + pack_bytes
         return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
 
@@ -172,21 +178,21 @@ class Evictor:
         """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
         newest_s = self.newest_s()
         _, _, size_bytes, count = self._index.kept(newest_s)
-        for left in (each.left for each in self._registry.trash.bins()):
+        for left in (trash_bin.left for trash_bin in self._registry.trash.bins()):
             size_bytes, count = size_bytes + left.size_bytes, count + copies_for(left.inodes)
-        for each in self.directories.summaries():
-            if each.may_go(newest_s):
-                size_bytes, count = size_bytes + each.stored_bytes, count + each.copies
+        for summary in self.directories.summaries():
+            if summary.may_go(newest_s):
+                size_bytes, count = size_bytes + summary.stored_bytes, count + summary.copies
         return size_bytes, count
 
     def kept(self) -> Kept:
-        """What protects the copies. Slow. Raises LocalError."""
+        """The bytes that are young, pinned or in use, and so must stay. Slow. Raises LocalError."""
         return self._search().kept()
 
     def pinned_bytes(self) -> int:
         """The size of all that is pinned. Slow. Raises LocalError."""
         directories_bytes = sum(
-            each.stored_bytes for each in self.directories.summaries() if each.pinned
+            copy.stored_bytes for copy in self.directories.summaries() if copy.pinned
         )
         _, replicas_bytes, _, _ = self._index.kept(self.newest_s())
         return replicas_bytes + directories_bytes
@@ -202,7 +208,7 @@ class Evictor:
             self.hooks.count_elsewhere(version_ids)
 
     def victims_for(self, demand: Demand) -> list[Candidate]:
-        """The copies that would be evicted for ``demand``, without those of the last resort.
+        """The copies that would be evicted for ``demand``, apart from ``_last_resort``.
 
         Evicts nothing. Slow. Raises NoSpace if they are not enough, LocalError.
         """
@@ -277,11 +283,11 @@ class Evictor:
 
     def _consumed(self, wanted: int, goal: _Goal) -> Iterator[bytes]:
         """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
-        for some in in_slices(list(self.hooks.streamed)):
-            self._forget_streamed(set(some) - self._index.find_all(some).keys())
-            replicas = self._not_kept(some, goal.limited)
+        for batch in in_slices(list(self.hooks.streamed)):
+            self._forget_streamed(set(batch) - self._index.find_all(batch).keys())
+            replicas = self._not_kept(batch, goal.limited)
             with self._store.unused(list(replicas)) as unused:
-                idle = [each for each in some if each in unused]
+                idle = [key for key in batch if key in unused]
             for version_id in idle:
                 yield version_id
                 wanted -= goal.measure.of(replicas[version_id].stored_bytes)
@@ -309,39 +315,49 @@ class Evictor:
     def outdated_bytes(self, outdated: Sequence[bytes]) -> int:
         """What ``outdated`` replicas could free beyond ``spare_bytes``. Raises LocalError."""
         replicas = self._not_kept(outdated).values()
-        return sum(each.stored_bytes - self.spare_bytes(each.version_id) for each in replicas)
+        return sum(row.stored_bytes - self.spare_bytes(row.version_id) for row in replicas)
 
     def _not_kept(self, version_ids: Sequence[bytes], user: str = "") -> dict[bytes, Replica]:
-        """The replicas among these that are neither pinned nor held; with ``user``, only those
-        that this user is charged for."""
+        """The replicas among these that are neither pinned nor held.
+
+        With ``user``, only the replicas that this user is charged for.
+        """
         if user:
             charged = self._index.charged(version_ids)
-            version_ids = [each for each in version_ids if user in charged.get(each, ())]
+            version_ids = [key for key in version_ids if user in charged.get(key, ())]
         return {
             version_id: replica
-            for some in in_slices(version_ids)
-            for version_id, replica in self._index.find_all(some).items()
+            for batch in in_slices(version_ids)
+            for version_id, replica in self._index.find_all(batch).items()
             if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
         }
 
     def _evict_outdated(self, outdated: Sequence[bytes], wanted: int, goal: _Goal) -> int:
-        """Evict those that are not in use; returns what it freed. Raises NoSpace, and evicts
-        none, if they and the ordinary candidates together are not enough."""
+        """Evict the ``outdated`` replicas that are not in use, and return the amount freed.
+
+        Raises NoSpace, and evicts none, if they and the ordinary candidates together are not
+        enough.
+        """
         replicas = self._not_kept(outdated, goal.limited)
         going: set[bytes] = set()
-        for some in in_slices(replicas):
-            with self._store.unused(some) as unused:
+        for batch in in_slices(replicas):
+            with self._store.unused(batch) as unused:
                 going |= unused
-        rest = wanted - _amount((replicas[each] for each in going), goal)
+
+        rest = wanted - _amount((replicas[version_id] for version_id in going), goal)
         rest -= self._registry.trash.amount(goal.measure, goal.limited)
         if going and rest > 0:
+            # A dry run, which raises NoSpace if the rest cannot be freed.
             self._choose(self._search(None, goal.measure), rest, goal, going)
         taken = self._take_from(goal.limited, list(going), math.inf)
         self._log_replicas(taken, goal)
         return _amount(taken, goal)
 
     def _log_replicas(self, evicted: Iterable[Replica], goal: _Goal, used_s: float = 0.0) -> None:
-        """``used_s``: the last use of the directory that held them."""
+        """Count replicas in the eviction log, if they were evicted for space.
+
+        ``used_s``: the last use of the directory that held them.
+        """
         for replica in evicted if goal.for_space else ():
             self.hooks.evictions.replica_evicted(replica, max(replica.last_used_s, used_s))
 
@@ -355,12 +371,12 @@ class Evictor:
             since_s = min(since_s, self.hooks.job_start_s)
         search = self._search(since_s)
         dropped = examined = 0
-        old = [each.version_id for each in search.directories()]
+        old = [copy.version_id for copy in search.directories()]
         dropped += len(self.take_directories_away(old, since_s))
-        candidates = (each.version_id for each in search.replicas())
-        for some in in_slices(islice(candidates, files_max)):
-            examined += len(some)
-            dropped += len(self.take_away(some, since_s, now_s))
+        candidates = (copy.version_id for copy in search.replicas())
+        for batch in in_slices(islice(candidates, files_max)):
+            examined += len(batch)
+            dropped += len(self.take_away(batch, since_s, now_s))
         return dropped, examined
 
     def take_away(
@@ -376,12 +392,12 @@ class Evictor:
         Those in use are marked as used at ``now_s``. Slow. Raises LocalError.
         """
         removed: list[Replica] = []
-        for some in in_slices(version_ids):
+        for batch in in_slices(version_ids):
             with self._pass_lock:  # per slice, so that a download that needs space can get in
-                with self._store.unused(some) as unused:
-                    in_use = set(some) - unused
+                with self._store.unused(batch) as unused:
+                    in_use = set(batch) - unused
                 self._search().note_use(dict.fromkeys(in_use, now_s))
-                going = [version_id for version_id in some if version_id not in in_use]
+                going = [version_id for version_id in batch if version_id not in in_use]
                 removed += self._evict(going, newest_s, even_pinned=even_pinned)
         return removed
 
@@ -397,9 +413,9 @@ class Evictor:
         idle = self.directories.without_used(directory_ids)
         with self._pass_lock:
             gone = [
-                each
-                for each in idle
-                if self._evict_directory(each, newest_s, _Goal(), even_pinned=even_pinned)
+                key
+                for key in idle
+                if self._evict_directory(key, newest_s, _Goal(), even_pinned=even_pinned)
             ]
         self._registry.trash.empty()
         return gone
@@ -446,7 +462,7 @@ class Evictor:
         if cached is None or freed is None:
             return 0
         if not goal.limited:  # a link frees no space
-            taken = [each for each in taken if self._index.find(each.version_id) is None]
+            taken = [row for row in taken if self._index.find(row.version_id) is None]
         record = cached.record
         if goal.for_space and record.used_s and not record.superseded:  # a job could have used it
             self.hooks.evictions.evicted(ghost_keys(record), freed.size_bytes, record.used_s)
@@ -454,6 +470,7 @@ class Evictor:
         return goal.measure.of(freed.size_bytes, copies_for(freed.inodes)) + _amount(taken, goal)
 
     def _make_room(self, wanted: int, goal: _Goal) -> None:
+        """Choose and evict victims in rounds until ``wanted`` is freed. Raises NoSpace."""
         spared: set[bytes] = set()  # not chosen twice, so that the loop ends
         trash = self._registry.trash
         wanted -= trash.amount(goal.measure, goal.limited)
@@ -461,21 +478,25 @@ class Evictor:
             began_s = time.monotonic()
             search = self._search(None, goal.measure)
             victims = self._choose(search, wanted, goal, spared)
-            spared.update(each.version_id for each in victims)
+            spared.update(victim.version_id for victim in victims)
+
             freed = 0
+            # Young victims were chosen for a user's share or limit, and need only be idle.
             for young, newest_s in ((False, search.newest_s), (True, search.idle_s)):
-                ids = [each.version_id for each in victims if each.young == young]
-                cached_dirs = {each for each in ids if self._registry.get(each) is not None}
+                ids = [victim.version_id for victim in victims if victim.young == young]
+                cached_dirs = {key for key in ids if self._registry.get(key) is not None}
                 own_only = young or bool(goal.limited)
                 for directory_id in cached_dirs:
                     freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
-                replicas = [each for each in ids if each not in cached_dirs]
+                replicas = [key for key in ids if key not in cached_dirs]
                 taken = self._take_from(goal.limited, replicas, newest_s)
                 self._log_replicas(taken, goal)
                 freed += _amount(taken, goal)
             wanted -= freed
             # Only for debugging: a full cache does it for every new file.
             log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
+
+        # ``wanted`` is now zero or negative. What was freed beyond it may stay in the trash.
         trash.shrink_to(-wanted, goal.measure, goal.limited)
 
     def _choose(
@@ -494,11 +515,11 @@ class Evictor:
         replicas go regardless of their users.
         """
         taken: list[Replica] = []
-        for some in in_slices(version_ids):
-            charged = self._index.charged(some) if user else {}
-            shared = [each for each in some if set(charged.get(each, ())) - {user}]
-            taken += self._evict([each for each in some if each not in shared], newest_s)
-            taken += filter(None, (self._unlink(user, each, newest_s) for each in shared))
+        for batch in in_slices(version_ids):
+            charged = self._index.charged(batch) if user else {}
+            shared = [key for key in batch if set(charged.get(key, ())) - {user}]
+            taken += self._evict([key for key in batch if key not in shared], newest_s)
+            taken += filter(None, (self._unlink(user, key, newest_s) for key in shared))
         return taken
 
     def _unlink(self, name: str, version_id: bytes, newest_s: float) -> Replica | None:
@@ -531,9 +552,11 @@ class Evictor:
                     for version_id in version_ids
                     if version_id in unused and self._uses.leave(version_id, newest_s)
                 ]
-                wanted = self._index.wanted(leaving, newest_s, pins=not even_pinned)
-                going = [version_id for version_id in leaving if version_id not in wanted]
-                lost = [each for each in going if self._registry.packs.find(each) is None]
+                protected = self._index.wanted(leaving, newest_s, pins=not even_pinned)
+                going = [version_id for version_id in leaving if version_id not in protected]
+
+                # A pack that a copy can still assemble is not lost to the peers.
+                lost = [key for key in going if self._registry.packs.find(key) is None]
                 if lost and self.hooks.notify:
                     wait([self.hooks.notify(lost)], NOTIFY_MAX_S)
                 for version_id in going:
@@ -551,4 +574,4 @@ class Evictor:
 
 
 def _amount(replicas: Iterable[Replica], goal: _Goal) -> int:
-    return sum(goal.measure.of(each.stored_bytes) for each in replicas)
+    return sum(goal.measure.of(replica.stored_bytes) for replica in replicas)

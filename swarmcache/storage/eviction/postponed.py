@@ -42,6 +42,10 @@ def finish_removals(disk: Registry, evictor: Evictor) -> None:
 
 
 def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
+    """Carry out one copy's postponed removal: first the small files, then the replicas.
+
+    Stops if the copy is held or has been requested again.
+    """
     began_s = time.time()  # a copy that is handed out after this stays
     with disk.lock:
         record = cached.record
@@ -68,7 +72,10 @@ def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
 def _remove_small_files(
     evictor: Evictor, cached: CachedDirectory, paths: list[bytes], newest_s: float
 ) -> list[bytes] | None:
-    """Return the version ids of the packs that had them, or None if the copy is protected."""
+    """Evict these paths of a copy, or all of it if they include its root.
+
+    Returns the version ids of the packs that had the files, or None if the copy is protected.
+    """
     record = cached.record
     if not paths:
         return []

@@ -28,7 +28,9 @@ PASS_S = 3600.0
 
 
 class Retention:
-    """Call ``check_clock`` every few seconds and ``drop_unused`` periodically. Thread-safe.
+    """Expires the unused copies of one disk.
+
+    Call ``check_clock`` every few seconds and ``drop_unused`` periodically. Thread-safe.
 
     ``max_age_s`` is infinite if nothing expires.
     """
@@ -46,7 +48,10 @@ class Retention:
         self._noted: ClockReading | None = None  # the reading saved in the index
 
     def check_clock(self, wall_s: float, up_s: float) -> ClockReading:
-        """``wall_s``: since the epoch; ``up_s``: since the boot. Raises LocalError."""
+        """Record a reading of the clocks, and restart all ages if the wall clock was set.
+
+        ``wall_s``: since the epoch; ``up_s``: since the boot. Raises LocalError.
+        """
         with self._lock:
             former = self._reading or self._index.clock()
             reading = read_clock(former, wall_s, up_s, self._boot_id, self._max_age_s)

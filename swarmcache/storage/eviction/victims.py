@@ -37,12 +37,12 @@ CHOICE_MIN = 256
 CHOICE_PER_USER_MIN = 32
 
 Item = TypeVar("Item")
-Page = list[tuple[float, bytes, int]]
+Page = list[tuple[float, bytes, int]]  # time of last use, version id, bytes on the disk
 CountElsewhere = Callable[[Sequence[bytes]], Mapping[bytes, int]]
 
 
 class _Reason(IntEnum):
-    """What protects a copy. Of several, the highest is told."""
+    """What protects a copy. If several reasons apply, the highest is reported."""
 
     NONE = 0
     YOUTH = 1
@@ -71,7 +71,7 @@ class Kept:
 
 @dataclass(slots=True)
 class _Queue:
-    """Candidates, oldest first, of which ``wanted`` and ``count_min`` are to be offered."""
+    """Reads candidates lazily, oldest first, from ``rest`` into ``offered`` for the policy."""
 
     rest: Iterator[Candidate]
     wanted: int
@@ -79,11 +79,12 @@ class _Queue:
     offered: dict[bytes, Candidate] = field(default_factory=dict)
 
     def fill(self, skip: Collection[bytes]) -> None:
-        missing = self.wanted - sum(each.freed_bytes for each in self.offered.values())
-        for each in self.rest:
-            if each.version_id not in skip and each.version_id not in self.offered:
-                self.offered[each.version_id] = each
-                missing -= each.freed_bytes
+        """Add candidates until they would free ``wanted`` and number at least ``count_min``."""
+        missing = self.wanted - sum(candidate.freed_bytes for candidate in self.offered.values())
+        for candidate in self.rest:
+            if candidate.version_id not in skip and candidate.version_id not in self.offered:
+                self.offered[candidate.version_id] = candidate
+                missing -= candidate.freed_bytes
                 if missing <= 0 and len(self.offered) >= self.count_min:
                     break
 
@@ -119,7 +120,7 @@ class Search:
         """Victims that free ``wanted``. Raises NoSpace, which says what protects the rest."""
         cached_dirs = self.directories()
         _, _, old_bytes, old_count = self._index.kept(self.newest_s)
-        old = self._measure.of(old_bytes, old_count) + sum(e.freed_bytes for e in cached_dirs)
+        old = self._measure.of(old_bytes, old_count) + sum(copy.freed_bytes for copy in cached_dirs)
         victims: list[Candidate] = []
         # If all of them together are not enough, skip the scan.
         if self._may_yield(wanted - old, shares):
@@ -153,9 +154,13 @@ class Search:
         return victims
 
     def kept(self) -> Kept:
-        """What protects the copies. A large file has the reason of its directories, or its own."""
+        """Add up the protected bytes by reason.
+
+        A large file counts under the reason of the directories that hold it, or else under its own.
+        """
         young_bytes, pinned_bytes, _, _ = self._index.kept(self.newest_s)
         sizes = Counter({_Reason.YOUTH: young_bytes, _Reason.PIN: pinned_bytes})
+
         reasons: dict[bytes, _Reason] = {}
         for cached in self._directories.summaries():
             reason = _Reason.YOUTH if cached.used_s > self.newest_s else _Reason.NONE
@@ -166,13 +171,17 @@ class Search:
             sizes[reason] += cached.own_bytes
             for version_id in self._directories.replicas_of(cached.directory_id):
                 reasons[version_id] = max(reason, reasons.get(version_id, reason))
+
+        # Other replicas are in use if they were found open, or if only a hold protects them.
         reasons = dict.fromkeys(self._in_use, _Reason.USE) | reasons
-        for some in in_slices(set(self._store.uses.all_held()) - reasons.keys()):
-            old = set(some) - self._index.wanted(some, self.newest_s)
+        for batch in in_slices(set(self._store.uses.all_held()) - reasons.keys()):
+            old = set(batch) - self._index.wanted(batch, self.newest_s)
             reasons |= dict.fromkeys(old, _Reason.USE)
-        for some in in_slices(key for key, reason in reasons.items() if reason):
-            pinned = self._index.wanted(some, math.inf)
-            for version_id, replica in self._index.find_all(some).items():
+
+        # Count each unpinned replica under its reason, and no longer as young too.
+        for batch in in_slices(key for key, reason in reasons.items() if reason):
+            pinned = self._index.wanted(batch, math.inf)
+            for version_id, replica in self._index.find_all(batch).items():
                 if version_id not in pinned:
                     sizes[reasons[version_id]] += replica.stored_bytes
                     if replica.last_used_s > self.newest_s:
@@ -184,7 +193,7 @@ class Search:
         total = 0
         for user in shares.above:
             count, all_bytes, max_bytes = self._index.used_between(user, self.newest_s, self.idle_s)
-            cached_dirs = [each.freed_bytes for each in self.directories(user) if each.young]
+            cached_dirs = [copy.freed_bytes for copy in self.directories(user) if copy.young]
             idle = self._measure.of(all_bytes, count) + sum(cached_dirs)
             largest = max([self._measure.of(max_bytes), *cached_dirs])
             total += min(idle, shares.excess_bytes(user) + largest)
@@ -202,7 +211,10 @@ class Search:
         choose: Callable[[list[Candidate]], list[Candidate]],
         skip: Collection[bytes],
     ) -> list[Candidate]:
-        """Choose again until no victim is in use. Empty if there are not enough."""
+        """Let the policy ``choose`` from the queues, repeatedly until no victim is in use.
+
+        Returns no victims if there are not enough.
+        """
         unused: set[bytes] = set()
         skip = set(skip)
         look: Look = {}
@@ -215,18 +227,20 @@ class Search:
             elsewhere = count(list(candidates)) if count else {}
             victims = choose(
                 [
-                    replace(each, replicas_elsewhere=elsewhere.get(version_id, 0))
-                    for version_id, each in candidates.items()
+                    replace(candidate, replicas_elsewhere=elsewhere.get(version_id, 0))
+                    for version_id, candidate in candidates.items()
                 ]
             )
-            asked = [each.version_id for each in victims if each.version_id not in unused]
-            for some in in_slices(asked):
-                with self._store.unused(some) as found:
+
+            asked = [victim.version_id for victim in victims if victim.version_id not in unused]
+            for batch in in_slices(asked):
+                with self._store.unused(batch) as found:
                     unused |= found
             unused -= set(asked).difference(self._directories.without_used(asked, look))
             in_use = [version_id for version_id in asked if version_id not in unused]
             if not in_use:
                 return victims
+
             skip.update(in_use)
             self._in_use.update(in_use)
             for version_id in in_use:
@@ -240,7 +254,7 @@ class Search:
     def directories(self, user: str | None = None) -> list[Candidate]:
         """The old cached directories, or a user's idle ones."""
         found, newest_s = [], self.newest_s if user is None else self.idle_s
-        for cached in sorted(self._directories.summaries(), key=lambda each: each.used_s):
+        for cached in sorted(self._directories.summaries(), key=lambda copy: copy.used_s):
             if user in (None, cached.user) and cached.may_go(newest_s):
                 freed = self._measure.of(cached.stored_bytes, cached.copies)
                 found.append(
@@ -288,7 +302,7 @@ class Search:
                 freed = self._measure.of(stored_bytes)
                 here.append(self._candidate(version_id, freed, used_s, users.get(version_id, ())))
         self.note_use(read_s)
-        return sorted(here, key=lambda each: each.last_used_s)
+        return sorted(here, key=lambda candidate: candidate.last_used_s)
 
     def _candidate(
         self, key: bytes, freed: int, used_s: float, users: tuple[str, ...]
@@ -306,11 +320,11 @@ class Search:
 
 
 def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
-    return iter(heapq.merge(*sources, key=lambda each: each.last_used_s))
+    return iter(heapq.merge(*sources, key=lambda candidate: candidate.last_used_s))
 
 
 def in_slices(items: Iterable[Item]) -> Iterator[list[Item]]:
     """Slices that ``ReplicaStore.unused`` can check at once."""
     rest = iter(items)
-    while some := list(islice(rest, FILES_MAX)):
-        yield some
+    while batch := list(islice(rest, FILES_MAX)):
+        yield batch

@@ -132,6 +132,7 @@ def punch_hole(fd: int, offset_bytes: int, size_bytes: int) -> bool:
 
 
 def _try_fallocate(fd: int, mode: int, offset_bytes: int, size_bytes: int) -> bool:
+    """Call fallocate; False if the file system does not support it. Raises OSError."""
     while _fallocate(fd, mode, offset_bytes, size_bytes) != 0:
         code = ctypes.get_errno()
         if code in _CANNOT_RESERVE:
@@ -161,7 +162,10 @@ def open_within(name: bytes, flags: int, dir_fd: int) -> int:
 
 
 def _open_by_components(name: bytes, flags: int, dir_fd: int) -> int:
-    """``O_NOFOLLOW`` covers only the last component of a path."""
+    """Open a path one component at a time, following no symbolic link.
+
+    ``O_NOFOLLOW`` covers only the last component of a path.
+    """
     *directories, last = name.split(b"/")
     passing = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     with ExitStack() as stack:

@@ -58,7 +58,7 @@ class DiskGate:
         self._why = ""
 
     def enter(self, visit: Visit) -> None:
-        """For ``Visit``. Raises DiskHangs."""
+        """Register a call in progress. Raises DiskHangs if it is refused."""
         self._inside[visit] = None
         if self._why:  # checked after registering, so that ``shut_out`` misses no call
             del self._inside[visit]
@@ -68,7 +68,7 @@ class DiskGate:
             raise DiskHangs("the call was abandoned because a disk hung")
 
     def leave(self, visit: Visit) -> None:
-        """For ``Visit``."""
+        """Register the end of a call."""
         del self._inside[visit]
 
 

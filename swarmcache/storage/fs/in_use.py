@@ -80,6 +80,7 @@ class UseCheck:
                 yield self._unseen(names, directory_fd)
 
     def _unseen(self, names: Sequence[str], directory_fd: int) -> set[str]:
+        """The names whose files a scan of /proc shows as neither open nor mapped."""
         files: dict[str, FileId] = {}
         for name in names:
             with suppress(FileNotFoundError):
@@ -133,8 +134,11 @@ class OpenFiles:
 
 
 def _is_seen(file: FileId, scan: Scan) -> bool:
-    """Mappings are compared by inode alone, because Btrfs reports another device there than in
-    ``stat``. A false match only spares a file."""
+    """Whether a scan found the file open or mapped.
+
+    Mappings are compared by inode alone, because Btrfs reports another device there than in
+    ``stat``. A false match only spares a file.
+    """
     return file in scan.opened or file[1] in scan.mapped
 
 
@@ -151,7 +155,10 @@ def _leased(stack: ExitStack, name: str, directory_fd: int) -> bool:
 
 
 def _take_lease(fd: int, kind: int = fcntl.F_WRLCK) -> bool:
-    """``F_RDLCK`` is granted where others have the file open for reading only."""
+    """Try to take a kernel lease, and return whether it was granted.
+
+    ``F_RDLCK`` is granted where others have the file open for reading only.
+    """
     fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
     try:
         fcntl.fcntl(fd, fcntl.F_SETLEASE, kind)

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 # EINVAL: the mountinfo of a zombie process. ENAMETOOLONG: a root directory that is very deep.
 _GONE = (errno.ENOENT, errno.ESRCH, errno.EINVAL, errno.EACCES, errno.EPERM, errno.ENAMETOOLONG)
 
-# Another process can rename a file that one at rest has open.
+# How long the paths of a process that has not run are reused; others may rename its open files.
 AT_REST_MAX_S = 60.0
 
 FileId = tuple[int, int]  # device and inode
@@ -55,7 +55,10 @@ class Scan:
 
 @dataclass(frozen=True, slots=True)
 class _Files:
-    """What a process has open or mapped. ``mark``: its ``procfs.rest_mark`` before that."""
+    """What a process has open or mapped.
+
+    ``mark``: its ``procfs.rest_mark`` from before the reading, which changes when the process runs.
+    """
 
     mark: list[bytes] | None
     read_s: float
@@ -118,7 +121,10 @@ def _scan_roots(processes: list[str], file_systems: Set[FileSystem]) -> Scan:
 
 
 def _files_of(process: str, *, descriptors: bool) -> _Files:
-    """Without ``descriptors``, it may have only the mappings. Raises OSError."""
+    """Read what a process has open or mapped, or reuse the result if it has not run since.
+
+    Without ``descriptors``, the result may have only the mappings. Raises OSError.
+    """
     mark, now_s = procfs.rest_mark(process), time.monotonic()
     known = _at_rest.get(process)
     if known is not None and known.mark == mark and now_s < known.read_s + AT_REST_MAX_S:
@@ -140,16 +146,17 @@ def mounts_of(process: str, file_systems: Set[FileSystem], chroot: bytes = b"") 
     """The mounts of these file systems that a process sees. Raises OSError."""
     return [
         Mount(
-            each.mount_id,
-            (chroot.rstrip(b"/") + procfs.unescaped(each.point)).rstrip(b"/"),
-            procfs.unescaped(each.root).rstrip(b"/"),
+            mount.mount_id,
+            (chroot.rstrip(b"/") + procfs.unescaped(mount.point)).rstrip(b"/"),
+            procfs.unescaped(mount.root).rstrip(b"/"),
         )
-        for each in procfs.read_mountinfo(process)
-        if each.device in file_systems
+        for mount in procfs.read_mountinfo(process)
+        if mount.device in file_systems
     ]
 
 
 def _open_files(process: str, mount_ids: Set[int]) -> Iterator[FileId]:
+    """Yield the device and inode of the regular files that a process has open on these mounts."""
     for name in os.listdir(f"{process}/fd"):
         try:
             if procfs.mount_id_of(name, process) not in mount_ids:

@@ -112,12 +112,13 @@ def _absent_pages(fd: int, offset_bytes: int, length_bytes: int) -> list[tuple[i
             raise last_error()
     finally:
         _munmap(address, span)
+
     runs: list[tuple[int, int]] = []
     for page, state in enumerate(pages.raw):
         at = begin + page * mmap.PAGESIZE
-        if state & 1:
+        if state & 1:  # the page is cached
             continue
-        if runs and sum(runs[-1]) == at:
+        if runs and sum(runs[-1]) == at:  # the last run ends here
             runs[-1] = (runs[-1][0], runs[-1][1] + mmap.PAGESIZE)
         else:
             runs.append((at, mmap.PAGESIZE))

@@ -53,8 +53,11 @@ class SparseWriter:
         reserved_bytes: int,
         extend: Callable[[int], None],
     ) -> None:
-        """``charged_bytes``: the data that a resumed file has already. ``extend`` raises the
-        reservation to the given total, or raises NoSpace."""
+        """Begin with a reservation of ``reserved_bytes``, the estimate of the file's data.
+
+        ``charged_bytes``: the data that a resumed file has already. ``extend`` raises the
+        reservation to the given total, or raises NoSpace.
+        """
         self.charged_bytes = charged_bytes  # an upper bound: a block written twice counts twice
         self._size_bytes = size_bytes
         self._zeros = bytes(block_bytes)
@@ -74,12 +77,14 @@ class SparseWriter:
             at = offset_bytes + start
             if not (is_zero and punch_hole(fd, at, end - start)):
                 parts.append((data[start:end], at))
+                # Every block that the run touches counts in full.
                 cost_bytes += -(-(at % block + end - start) // block) * block + EXTENT_BYTES
         if parts:
             self._charge(cost_bytes)
         return parts
 
     def _charge(self, cost_bytes: int) -> None:
+        """Count data that is about to be written, extending the reservation if necessary."""
         with self._lock:
             needed_bytes = min(self.charged_bytes + cost_bytes, self._size_bytes)
             if needed_bytes > self._reserved_bytes:

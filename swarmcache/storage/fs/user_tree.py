@@ -132,6 +132,7 @@ class UserTree:
         shown = os.fsdecode(self.path(user, real_path))
         above, _, name = real_path.rpartition(b"/")
         with self._lock, ExitStack() as stack:
+            # Try the parent in one call, and walk down to it only if it is missing or foreign.
             above_fd = -1
             try:
                 above_fd = open_within(
@@ -178,6 +179,7 @@ class UserTree:
                 return
             except FileExistsError:
                 there = _status(name, parent_fd, shown)
+
             wanted = os.stat(object_at[0], dir_fd=object_at[1], follow_symlinks=False)
             if (there.st_dev, there.st_ino) == (wanted.st_dev, wanted.st_ino):
                 return
@@ -208,6 +210,7 @@ class UserTree:
                 failed[path] = error
             else:
                 by_directory.setdefault(os.path.dirname(path), []).append(path)
+
         for directory, paths in by_directory.items():
             shown = os.fsdecode(directory)
             try:
@@ -239,6 +242,7 @@ class UserTree:
             if Stamp.of(there).inode != inode or there.st_uid != self._daemon_uid:
                 return
             os.unlink(name, dir_fd=parent_fd)
+
             for above_fd, directory in reversed(steps[1:-1]):  # the user's top directory stays
                 real_path = os.path.dirname(real_path)
                 if self.is_listed(user, real_path):
@@ -378,6 +382,7 @@ class UserTree:
         return steps
 
     def _check_reachable(self, user: User) -> None:
+        """Raise CacheDirUnusable if the user cannot pass through the cache directory."""
         if user.uid == self._daemon_uid:
             return
         if not os.fstat(self._root_fd).st_mode & stat.S_IXOTH:
@@ -386,6 +391,11 @@ class UserTree:
             )
 
     def _enter(self, above_fd: int, name: bytes, user: User, shown: str, *, make: bool) -> int:
+        """Open one directory on the way to a copy, and make sure that it is the user's.
+
+        ``make``: create it if it is missing, or in place of a symbolic link. The caller closes the
+        descriptor.
+        """
         made = False
         if make:
             try:
@@ -420,11 +430,13 @@ class UserTree:
                 raise CacheDirUnusable(f"{shown} was not made by swarmcache: move it away")
             os.fchown(fd, self._daemon_uid, os.getegid())
             made = True  # whatever its ACL is, it is this user's
+
         wanted = None if user.uid == self._daemon_uid else acl_for(user.uid)
         mode = 0o1700 if wanted is None else 0o1770  # with an ACL, these group bits are its mask
         present = _read_acl(fd)
         if present == wanted and stat.S_IMODE(status.st_mode) == mode:
             return
+
         # An empty directory without an ACL was left by a crash during its creation. Any other may
         # hold files that only a different user has proved access to.
         unfinished = made or (present is None and (wanted is None or not os.listdir(fd)))
@@ -513,6 +525,7 @@ def _remove_if_no_files(
         if error.errno in _NOT_OURS:
             return False
         raise
+
     left = left or iter(range(FORMER_MAX))
     try:
         with os.scandir(fd) as entries:

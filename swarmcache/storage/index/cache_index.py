@@ -1,5 +1,8 @@
 """The SQLite index of a cache directory: its replicas, their users and their pins.
 
+The queries spell ``Trust`` as numbers: 0 is DOUBTFUL, 1 WRITTEN and 2 DURABLE. A WRITTEN row is
+trusted only if its ``boot_id`` column has the id of this run of the daemon.
+
 Opening takes the same time for ten replicas or a million, because triggers maintain the totals.
 Everything but the pins can be rebuilt from the objects and their manifests (``index_rebuild``), so
 an unreadable index is replaced by an empty one that is not ``complete``.
@@ -35,6 +38,7 @@ _COLUMNS = (
     " r.verified_s"
 )
 
+# One page of replicas, each with its links as "uid:name/uid:name" and its pins as "uid,uid".
 # User names contain no "/", being directory names, and uids no ":".
 _ENTRIES = (
     f"SELECT r.rowid, {_COLUMNS},"  # noqa: S608 (constants)
@@ -148,6 +152,9 @@ class CacheIndex:
     def adoption(self, version_id: bytes) -> tuple[float, bytes | None] | None:
         """When a replica was stored, and the version id that it was adopted as; None if absent.
 
+        A replica from an older release has an id without the source's identity. Adoption lets it
+        stand for the current id; see ``daemon/sources/adoption.py``.
+
         The time is 0 for one stored after the upgrade: a repaired copy has older bytes than that.
         """
         rows = self._rows(
@@ -197,14 +204,14 @@ class CacheIndex:
                 after = (found[-1].replica.path, rows[-1][0])
 
     def _charged_to(self, name: str, entries: list[Entry]) -> list[Entry]:
-        """Those of a page that have a link, or for which a user is charged without one."""
-        ids = [each.replica.version_id for each in entries if not each.links]
+        """The entries of a page that have a link, or that the user is charged for without one."""
+        ids = [entry.replica.version_id for entry in entries if not entry.links]
         query = (
             "SELECT version_id FROM requester"  # noqa: S608 (marks)
             f" WHERE name = ? AND version_id IN ({', '.join('?' * len(ids))})"
         )
         unlinked = {version_id for (version_id,) in self._rows(query, name, *ids)} if ids else ()
-        return [each for each in entries if each.links or each.replica.version_id in unlinked]
+        return [entry for entry in entries if entry.links or entry.replica.version_id in unlinked]
 
     def survey(self) -> Iterator[list[Surveyed]]:
         """All replicas, a page at a time, in the order of their version ids."""
@@ -238,7 +245,7 @@ class CacheIndex:
         return int(count)
 
     def has_small_below(self, directory: bytes, size_max_bytes: int, without: bytes) -> bool:
-        """Whether a replica of up to this size, whose path lacks ``without``, is below it."""
+        """Whether a directory has a replica of up to this size whose path lacks ``without``."""
         query = (
             "SELECT 1 FROM replica WHERE path > ? AND path < ? AND size_bytes <= ?"
             " AND instr(path, ?) = 0 LIMIT 1"
@@ -298,12 +305,12 @@ class CacheIndex:
         """The users who are charged for each of these replicas, where there are any."""
         found: dict[bytes, tuple[str, ...]] = {}
         for start in range(0, len(version_ids), LISTED_ROWS):
-            some = version_ids[start : start + LISTED_ROWS]
+            batch = version_ids[start : start + LISTED_ROWS]
             query = (
                 "SELECT DISTINCT version_id, name FROM charged"  # noqa: S608 (marks)
-                f" WHERE version_id IN ({', '.join('?' * len(some))})"
+                f" WHERE version_id IN ({', '.join('?' * len(batch))})"
             )
-            for version_id, name in self._rows(query, *some):
+            for version_id, name in self._rows(query, *batch):
                 found[version_id] = (*found.get(version_id, ()), name)
         return found
 
@@ -325,8 +332,10 @@ class CacheIndex:
     def wanted(
         self, version_ids: Sequence[bytes], newest_s: float, *, pins: bool = True
     ) -> set[bytes]:
-        """Those of a few replicas that were used after ``newest_s`` or, with ``pins``, are
-        pinned."""
+        """The replicas among a few that eviction must spare.
+
+        They were used after ``newest_s`` or, with ``pins``, are pinned.
+        """
         marks = ", ".join("?" * len(version_ids))
         rows = self._rows(
             f"SELECT version_id FROM replica WHERE version_id IN ({marks})"  # noqa: S608 (marks)
@@ -384,11 +393,15 @@ class CacheIndex:
             if requester:
                 connection.executemany(
                     "INSERT INTO requester VALUES (?, ?)",
-                    [(each.version_id, requester) for each in replicas],
+                    [(replica.version_id, requester) for replica in replicas],
                 )
             connection.executemany(
                 _LINK,
-                [(each.version_id, user.uid, user.name) for each in replicas for user in users],
+                [
+                    (replica.version_id, user.uid, user.name)
+                    for replica in replicas
+                    for user in users
+                ],
             )
 
     def insert_found(self, found: Iterable[tuple[Replica, Iterable[User]]]) -> None:
@@ -459,7 +472,10 @@ class CacheIndex:
             connection.executemany(
                 "UPDATE replica SET trust = 1, boot_id = ?, size_bytes = ?, mtime_ns = ?,"
                 " ctime_ns = ?, inode = ? WHERE version_id = ?",
-                [(self._run_id, *_stamp_columns(each), version_id) for version_id, each in stamps],
+                [
+                    (self._run_id, *_stamp_columns(stamp), version_id)
+                    for version_id, stamp in stamps
+                ],
             )
 
     def mark_durable(self, inodes: Mapping[bytes, int]) -> None:
@@ -536,12 +552,15 @@ class CacheIndex:
         with self._transaction() as connection:
             connection.executemany(
                 "DELETE FROM replica WHERE version_id = ? AND inode = ? AND created_s = ?",
-                [(each.version_id, each.stamp.inode, each.created_s) for each in replicas],
+                [(row.version_id, row.stamp.inode, row.created_s) for row in replicas],
             )
 
     def _ids(self, *, trusted: bool) -> Iterator[bytes]:
-        """Scans all rows, so that each page takes the same time. An index on ``trust`` would change
-        three times for every new file."""
+        """Yield the version ids of the trusted or of the untrusted replicas.
+
+        Scans all rows, so that each page takes the same time. An index on ``trust`` would change
+        three times for every new file.
+        """
         query = (
             "SELECT rowid, version_id, trust = 2 OR trust = 1 AND boot_id = ?"
             " FROM replica WHERE rowid > ? ORDER BY rowid LIMIT ?"
@@ -552,6 +571,7 @@ class CacheIndex:
             after = rows[-1][0]
 
     def _replica(self, row: tuple[Any, ...]) -> Replica:
+        """Decode a row of ``_COLUMNS``. What an earlier run left as WRITTEN is DOUBTFUL."""
         version_id, path, chunk_size_bytes, stored_bytes, trust, run_id, *rest = row
         if trust == Trust.WRITTEN and run_id != self._run_id:
             trust = Trust.DOUBTFUL
@@ -561,6 +581,7 @@ class CacheIndex:
         )
 
     def _entry(self, row: tuple[Any, ...]) -> Entry:
+        """Decode a row of ``_ENTRIES``."""
         links = [link.partition(":") for link in (row[-2] or "").split("/") if link]
         return Entry(
             self._replica(row[1:-2]),

@@ -26,7 +26,9 @@ _NO_INDEX = (*_DAMAGED, sqlite3.SQLITE_ERROR)  # SQLITE_ERROR: it has foreign ta
 
 
 class Database:
-    """Thread-safe. Every method raises LocalError if the file fails.
+    """Runs queries and transactions on the index.
+
+    Thread-safe. Every method raises LocalError if the file fails.
 
     Reads and writes use separate connections, so a lookup never waits for a write or its fsync.
     """

@@ -88,7 +88,7 @@ class Unusable(Exception):
 
 
 def prepare(connection: sqlite3.Connection) -> bool:
-    """Create the tables that are missing; whether all were. Raises Unusable."""
+    """Create the missing tables, and return whether the index is new. Raises Unusable."""
     [(version,)] = connection.execute("PRAGMA user_version").fetchall()
     if version == 0:
         connection.executescript(_SCHEMA)

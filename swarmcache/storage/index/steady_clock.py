@@ -44,6 +44,7 @@ def read_clock(
 def _plausible(
     former: ClockReading, wall_s: float, up_s: float, boot_id: bytes, max_age_s: float
 ) -> bool:
+    """Whether the wall clock seems to have run without a step since the ``former`` reading."""
     passed_s = wall_s - former.wall_s
     if boot_id == former.boot_id:
         return abs(passed_s - (up_s - former.up_s)) <= STEP_MAX_S

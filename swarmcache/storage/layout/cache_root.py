@@ -51,7 +51,10 @@ class CacheRoot:
     """
 
     def __init__(self, stack: ExitStack, root: str, *, make: bool) -> None:
-        """``make``: see ``open_cache_root``. Raises DirectoryUnusable, DiskFailed, LocalError."""
+        """Open and lock the directory, creating it if ``make``; see ``open_cache_root``.
+
+        Raises DirectoryUnusable, DiskFailed, LocalError.
+        """
         self.path, self.fd = open_cache_root(root, make=make)
         stack.callback(os.close, self.fd)
         self.own = f"{os.fsdecode(self.path)}/{OWN_DIRECTORY}"
@@ -69,6 +72,7 @@ class CacheRoot:
         self._restoring = threading.Lock()
 
     def _lock(self, stack: ExitStack, own_fd: int) -> int:
+        """Take the lock that keeps other daemons out; health checks use its descriptor too."""
         try:
             fd = os.open("lock", _LOCK, 0o600, dir_fd=own_fd)
         except OSError as error:
@@ -119,6 +123,7 @@ class CacheRoot:
                     self._restore(name, fd)
 
     def _has(self, name: str) -> bool:
+        """Whether a name exists in ``.swarmcache``."""
         try:
             os.stat(name, dir_fd=self._own_fd, follow_symlinks=False)
         except FileNotFoundError:
@@ -201,6 +206,7 @@ class CacheRoot:
         return status if unchanged else None
 
     def _is_it(self, there: os.stat_result) -> bool:
+        """Whether a status belongs to the directory that was opened."""
         return (there.st_dev, there.st_ino) == (self._device, self._inode)
 
 
@@ -264,6 +270,7 @@ def open_cache_root(
 
 
 def _make_root(path: str) -> None:
+    """Create the cache directory durably with mode 0711, or finish an interrupted creation."""
     try:
         os.mkdir(path, 0o700)
     except FileExistsError:

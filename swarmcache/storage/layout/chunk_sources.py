@@ -38,12 +38,14 @@ class ChunkSource:
         self.has = has
 
     def extent(self, offset_bytes: int) -> tuple[int, int, int]:
-        """Where a byte of a chunk that it ``has`` is stored: a file descriptor, the offset in that
-        file, and how many bytes follow there."""
+        """Locate a byte on the disk: (descriptor, offset in that file, bytes that follow there).
+
+        The source must have the chunk of that byte (``has``).
+        """
         return self.fd, offset_bytes, self.layout.size_bytes - offset_bytes
 
     def close(self) -> None:
-        """A second call does nothing."""
+        """Release the file and call ``on_closed``. A second call does nothing."""
         file, self._file = self._file, None
         if file is not None:
             file.release()
@@ -53,10 +55,13 @@ class ChunkSource:
 
 
 class BufferedSource(ChunkSource):
-    """A source that may have chunks in memory. ``extent`` is only for the others."""
+    """A source that may have chunks in memory: try ``view`` first, and then ``extent``."""
 
     def view(self, offset_bytes: int) -> memoryview | None:
-        """A byte of a chunk that it ``has``, and those that follow it in memory."""
+        """The bytes in memory from an offset on; None if the chunk there is not in memory.
+
+        The source must have that chunk (``has``).
+        """
         raise NotImplementedError
 
 

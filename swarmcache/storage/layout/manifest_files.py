@@ -106,6 +106,8 @@ def manifest_in(data: bytes, version_id: bytes) -> bytes:
     _, count = _PACK.unpack_from(data)
     lengths_at = _PACK.size + count * DIGEST_BYTES
     texts_at = lengths_at + count * _LENGTH_BYTES
+
+    # Find the id's index in the table. A match that is not aligned to an id does not count.
     place, odd = divmod(data.find(version_id, _PACK.size, lengths_at) - _PACK.size, DIGEST_BYTES)
     if odd or place < 0 or texts_at > len(data):
         return b""

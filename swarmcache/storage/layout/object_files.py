@@ -46,7 +46,8 @@ class ObjectFiles:
         self.fd = fd
         # Set for the cache of one job, whose copies are writable: when that job began.
         self.editable_since_ns: int | None = None
-        self.keeps_replaced = False  # the files of jobs, which ``run`` saves
+        # Whether a job's file is set aside before it is replaced, so that ``run`` can save it.
+        self.keeps_replaced = False
         self.modes = CopyModes()
 
     # --- metadata ---------------------------------------------------------------------------------
@@ -81,8 +82,8 @@ class ObjectFiles:
 
     def ids(self, version_ids: Iterable[bytes]) -> dict[bytes, FileId]:
         """Device and inode of each object that is here."""
-        found = {each: self.status(each) for each in version_ids}
-        return {each: (s.st_dev, s.st_ino) for each, s in found.items() if s is not None}
+        found = {key: self.status(key) for key in version_ids}
+        return {key: (s.st_dev, s.st_ino) for key, s in found.items() if s is not None}
 
     def read_s(self, version_id: bytes) -> float:
         """The object's atime, which the mount may not maintain; 0 if it is missing."""
@@ -174,8 +175,8 @@ class ObjectFiles:
         """
         name = object_name(version_id)
         fds = []
-        for each in (name, name + SUFFIX, name[:2]):
-            fds.append(open_quietly(each, self.fd))
+        for path in (name, name + SUFFIX, name[:2]):
+            fds.append(open_quietly(path, self.fd))
             stack.callback(os.close, fds[-1])
         return [*fds, self.fd]
 

@@ -107,6 +107,7 @@ class IndexRebuild:
     # --- pairs without a row ------------------------------------------------------------------
 
     def _enter(self, version_ids: Sequence[bytes]) -> None:
+        """Add rows for objects that the index lacks, and remove those with a bad manifest."""
         found = {version_id: self._inspect(version_id) for version_id in version_ids}
         with self._store.lock:
             same = []
@@ -119,7 +120,10 @@ class IndexRebuild:
         self.found_count += len(same)
 
     def _inspect(self, version_id: bytes) -> Found | None:
-        """None if object and manifest do not match, or one of them has gone meanwhile."""
+        """Make the row for an object from its status and the header of its manifest.
+
+        None if object and manifest do not match, or one of them has gone meanwhile.
+        """
         status = self._objects.status(version_id)
         if status is None:
             return None
@@ -136,6 +140,7 @@ class IndexRebuild:
                 data = read_if_sound(manifest_fd, manifest_status.st_size)
         finally:
             os.close(manifest_fd)
+
         decoded = decode_header(MANIFEST_MAGIC, manifest_in(data, version_id))
         if decoded is None:
             return None
@@ -143,6 +148,7 @@ class IndexRebuild:
         stamp = Stamp.of(status)
         if version.version_id != version_id or version.size_bytes != stamp.size_bytes:
             return None
+
         users: Sequence[User] = ()
         if status.st_nlink > 1:
             users = self._tree.linked_users(self._users, version.path, stamp.inode)
@@ -165,6 +171,7 @@ class IndexRebuild:
     # --- what can never be served -------------------------------------------------------------
 
     def _remove_halves(self, version_ids: Sequence[bytes]) -> None:
+        """Remove what is left of replicas that lack their object, their manifest or both."""
         with self._store.lock:
             for version_id in version_ids:
                 object_there = self._objects.status(version_id) is not None
@@ -184,6 +191,7 @@ class IndexRebuild:
             self.removed_count += 1
 
     def _remove(self, version_id: bytes) -> None:
+        """Remove an object, or note it as an *orphan* if users' links to it must go first."""
         status = self._objects.status(version_id)
         if status is not None and status.st_nlink > 1:
             # Without a manifest the links' path is unknown, so all trees must be searched.

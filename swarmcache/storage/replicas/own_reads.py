@@ -1,7 +1,7 @@
-"""Makes the daemon's own checks of a replica give way to the question whether it is in use.
+"""Interrupts the daemon's own reads of a replica while eviction tests whether it is in use.
 
-The kernel counts their descriptors like those of a job. Eviction would then spare the replica, and
-treat it as just used.
+The kernel counts the descriptor of a scrub or recovery like that of a job. Eviction would then
+spare the replica, and treat it as just used.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _Interrupted(BaseException):
 
 
 class OwnReads:
-    """Thread-safe."""
+    """Tracks which replicas the daemon is hashing. Thread-safe."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -30,8 +30,10 @@ class OwnReads:
         self._suspended: Counter[bytes] = Counter()
 
     def run(self, version_id: bytes, read: Callable[[Callable[[], None]], Result]) -> Result:
-        """Call ``read``, again if it was interrupted. It must call its argument after each piece,
-        and close the replica when that raises."""
+        """Call ``read(give_way)``, and call it again if ``suspended`` has interrupted it.
+
+        ``read`` must call ``give_way`` after each piece, and close the replica when that raises.
+        """
 
         def give_way() -> None:
             if version_id in self._suspended:
@@ -52,7 +54,10 @@ class OwnReads:
 
     @contextmanager
     def suspended(self, version_ids: Sequence[bytes]) -> Iterator[None]:
-        """No check has these replicas open in the block, unless it is stuck."""
+        """Interrupt the reads of these replicas, and keep them closed during the block.
+
+        A read that is stuck is awaited only for ``GIVE_WAY_MAX_S``.
+        """
         counts = Counter(version_ids)
         with self._changed:
             self._suspended += counts

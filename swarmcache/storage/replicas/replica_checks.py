@@ -86,6 +86,7 @@ class ReplicaChecks:
     def _make_all_durable(
         self, version_ids: Sequence[bytes], failed: Callable[[bytes], None]
     ) -> None:
+        """Sync the file system and mark the replicas durable; on error call ``failed`` for each."""
         inodes = {version_id: self._objects.inode(version_id) for version_id in version_ids}
         version_ids = [version_id for version_id in version_ids if inodes[version_id]]
         if not version_ids:
@@ -100,9 +101,9 @@ class ReplicaChecks:
                     failed(version_id)
             raise
         for start in range(0, len(version_ids), SLICE_FILES):
-            some = version_ids[start : start + SLICE_FILES]
+            batch = version_ids[start : start + SLICE_FILES]
             with self._store.lock:
-                self._index.mark_durable({each: inodes[each] for each in some})
+                self._index.mark_durable({key: inodes[key] for key in batch})
         self._index.database.sync()
 
     # --- verification -----------------------------------------------------------------------------

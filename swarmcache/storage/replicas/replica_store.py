@@ -80,6 +80,8 @@ class ReplicaStore:
         stamp = self.objects.stamp(version_id)
         if stamp == replica.stamp:
             return replica
+
+        # In a job's cache with writable copies, an edit by that job is not corruption.
         since_ns = self.objects.editable_since_ns
         changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
         if stamp and changed and since_ns is not None and stamp.ctime_ns >= since_ns:
@@ -204,6 +206,7 @@ class ReplicaStore:
                 return None
             if may_be_written(name, self.objects.fd):
                 return None  # a writer could change chunks after they are verified
+
             version, manifest = decoded
             version = dataclasses.replace(version, data_bytes=sparse_data_bytes(status))
             self.index.doubt(version_id)

@@ -38,11 +38,12 @@ class UserLinks:
         self.newest_evictable_s: Callable[[], float] = time.time  # ``Evictor`` sets it
         self.on_outdated: Callable[[bytes], None] = lambda version_id: None
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
+        # Prepares cached directories for a link, and returns the inodes that the link may replace.
         # See ``single_files.make_way``.
         self.displace: Callable[[User, Replica, Seen | None], list[int]] = lambda *_: []
 
     def make_directories(self, path: bytes, user: User) -> None:
-        """See ``UserTree.make_directories``."""
+        """Create the parent directories of a user's path, unlinking obsolete copies in the way."""
         self._put(path, user, lambda: self._tree.make_directories(user, path))
 
     def link(
@@ -64,6 +65,7 @@ class UserLinks:
         displaced = self._doubt_displaced(replica, users)
         former_users = [self._index.links(other.version_id) for other in displaced]
         self._index.doubt(version_id, users)
+
         if seen is not None:
             self._objects.correct_mode(seen[0])
         for user in users:
@@ -71,6 +73,7 @@ class UserLinks:
                 paths[user.uid] = self._link_one(replica, user, seen)
             except LocalError as error:
                 failed[user.uid] = error
+
         self._settle(replica, [user for user in users if user.uid in paths])
         for other, former in zip(displaced, former_users, strict=True):
             if former and not self._index.links(other.version_id):
@@ -155,6 +158,7 @@ class UserLinks:
         self.on_outdated(replica.version_id)
 
     def _link_one(self, replica: Replica, user: User, seen: Seen | None) -> str:
+        """Create one user's link, in place of any other version, and return its path."""
         path = self._tree.path(user, replica.path)
         scratch = replica.version_id.hex() + ".link"
         self.clear_scratch()
