@@ -127,6 +127,7 @@ class Daemon:
                 )
                 if misplaced := misplaced_cache(directory.path):
                     log.warning("%s", misplaced)
+
             threads = Threads()
             stack.push_async_callback(asyncio.to_thread, threads.close)
             self._session = await stack.enter_async_context(client_session())
@@ -135,6 +136,7 @@ class Daemon:
             bound = HostPort(*listener.getsockname()[:2])
             data_port = await self._start_chunk_server(cache, bound.port, stack)
             self.address = node_address(config, bound, data_port)
+
             self._build_context(cache, examiner, threads)
             self._build_parts(reader, stack)
             await self._serve(listener, udp_socket, stack)
@@ -152,11 +154,11 @@ class Daemon:
 
     @property
     def transferred_bytes(self) -> int:
-        """All that it has read, received and sent."""
+        """The bytes that the daemon has read, received and sent."""
         return self._traffic.total_bytes
 
     def free_memory(self) -> None:
-        """Give back what it keeps only to speed up further transfers."""
+        """Release the memory that the daemon keeps only to speed up further transfers."""
         self._context.packs.drop_recent()
         unmap_free_buffers()
         drop_idle_buffers()
@@ -170,6 +172,7 @@ class Daemon:
     # --- building -------------------------------------------------------------------------------
 
     async def _start_chunk_server(self, cache: Cache, port: int, stack: AsyncExitStack) -> int:
+        """Start the server that uploads chunks, and return its port. ``port``: the control port."""
         listen, transfer = self._config.daemon.listen, self._config.transfer
         loop = asyncio.get_running_loop()
 
@@ -177,8 +180,8 @@ class Daemon:
             self._traffic.uploaded_bytes += size_bytes
 
         def on_unreadable(version_id: bytes) -> None:
-            for each in self._groups.member_ids(version_id):
-                loop.call_soon_threadsafe(self._maintenance.check_unreadable, each)
+            for member_id in self._groups.member_ids(version_id):
+                loop.call_soon_threadsafe(self._maintenance.check_unreadable, member_id)
 
         def on_slot_free(peer: bytes, version_id: bytes) -> None:
             self._context.submit(events.UploadSlotFree(version_id, peer.decode(errors="replace")))
@@ -198,6 +201,7 @@ class Daemon:
         return data_port
 
     def _build_context(self, cache: Cache, examiner: SourceExaminer, threads: Threads) -> None:
+        """Create the node's state machine, its driver, and the ``Context`` that all parts share."""
         config, spawn = self._config, self._background.spawn
         state = NodeState(
             self.address,
@@ -230,6 +234,7 @@ class Daemon:
         )
 
     def _build_parts(self, reader: SourceReader, stack: AsyncExitStack) -> None:
+        """Create the transfers, the maintenance, and the links to peers and the tracker."""
         context = self._context
         io = ChunkIO(context, reader)
         self._files = FileTransfers(context, io)
@@ -241,6 +246,7 @@ class Daemon:
         stack.push_async_callback(asyncio.to_thread, io.close)
         stack.callback(context.state.leases.expire)
         stack.callback(self._driver.stop)
+
         self._peers = PeerLinks(context)
         self._rejection = RejectionFile(self._state_directories(), self._config)
         stack.push_async_callback(asyncio.to_thread, self._rejection.close)
@@ -257,6 +263,7 @@ class Daemon:
         )
 
     def _build_tracker_client(self) -> TrackerClient:
+        """Create the client for an elected tracker (``--share``), or for the configured one."""
         config, rng = self._config, random.Random(os.urandom(16))
         common = (config, self._session, self._keyring, self.address)
         spawn, on_event = self._context.spawn, self._on_tracker_event
@@ -281,6 +288,7 @@ class Daemon:
     async def _serve(
         self, listener: socket.socket, udp_socket: socket.socket | None, stack: AsyncExitStack
     ) -> None:
+        """Start answering peers and clients, then the gossip, tracker session and maintenance."""
         context = self._context
         snapshots = SnapshotTransfers(context, self._files)
         directories = Directories(context, snapshots, self._packs, self._pack_groups)
@@ -291,12 +299,14 @@ class Daemon:
         stack.push_async_callback(self._peers.close)
         stack.push_async_callback(self._background.end)
         stack.push_async_callback(self._tracker.stop)
+
         path, queued = self._config.daemon.socket, context.threads.examine.pending
         local_server = LocalServer(
             path, dispatcher.dispatch, queued, self._passed, context.outcomes.answered
         )
         stack.callback(local_server.close)
         stack.callback(redirect_waiting_clients, local_server)
+
         if udp_socket is not None:
             await self._start_gossip(udp_socket, stack)
         self._tracker.start()
@@ -337,9 +347,9 @@ class Daemon:
 
     def _failover_candidates(self) -> list[Candidate]:
         return [
-            Candidate(each.profile.address.node, bool(each.status and each.status.standing_in))
-            for each in ([] if self.gossip is None else self.gossip.members.live())
-            if each.profile is not None
+            Candidate(peer.profile.address.node, bool(peer.status and peer.status.standing_in))
+            for peer in ([] if self.gossip is None else self.gossip.members.live())
+            if peer.profile is not None
         ]
 
     def _on_tracker_event(
@@ -353,6 +363,7 @@ class Daemon:
         self._context.submit(event)
 
     def _carry_out(self, effect: events.NodeEffect) -> None:
+        """Pass an effect of the state machine to the part that performs it."""
         match effect:
             case events.WarnUnreachable(lost=True) if self.shared is not None:
                 pass  # the peer's job has ended
@@ -410,6 +421,7 @@ async def run_daemon(
     os.umask(0o022)  # root's umask may lock users out of the socket and their copies
     if passed is not None:
         check_passed(passed, config.daemon.socket)
+
     terminated = lifecycle.stop_on_signal()
     keyring = lifecycle.cluster_keyring(config)
     if config.cluster.secret_file is None and os.geteuid() == 0:

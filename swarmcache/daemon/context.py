@@ -113,7 +113,7 @@ class Context:
         self.packs = PackMemory(self.cache, self.submit)
 
     def count_hits(self, count: int, size_bytes: int) -> None:
-        """Thread-safe."""
+        """Add cache hits to the node's statistics. Thread-safe."""
         with self._hits_lock:
             self.state.session.count_hits(count, size_bytes)
 

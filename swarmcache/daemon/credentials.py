@@ -49,6 +49,8 @@ class ClientFile(SharedFile):
 
 
 class _Acting(threading.local):
+    """For each thread: the client that it acts as, and the daemon's credentials to return to."""
+
     client: Credentials | None = None
     own: Credentials
 
@@ -65,6 +67,7 @@ def acting_as(client: Credentials | None) -> Iterator[None]:
     ``subtree_check`` answers squashed root's ``fstat`` with ESTALE, and the client's kernel then
     takes the file for deleted, also for its owner.
     """
+    # A client that is root needs no switch, and counts as the daemon itself.
     former, client = _acting.client, client if client and client.uid else None
     if client == former or os.geteuid() != 0:
         yield
@@ -92,6 +95,7 @@ def is_acting_as(client: Credentials) -> bool:
 
 
 def _switch(to: Credentials) -> None:
+    """Set the groups, fsgid and fsuid of the calling thread only."""
     uid, gid, groups = to.uid, to.gid, to.groups
     if _SYS_SETGROUPS is not None:
         array = (ctypes.c_uint32 * len(groups))(*groups)
@@ -101,7 +105,10 @@ def _switch(to: Credentials) -> None:
 
 
 def _peer_groups(sock: socket.socket, count_max: int = _GROUPS_USUAL_MAX) -> tuple[int, ...]:
-    """Calls the C library because ``socket.getsockopt`` returns at most 256 groups."""
+    """The supplementary groups of a UNIX socket's other end; none if they are unavailable.
+
+    Calls the C library because ``socket.getsockopt`` returns at most 256 groups.
+    """
     array = (ctypes.c_uint32 * count_max)()
     size_bytes = ctypes.c_uint32(ctypes.sizeof(array))
     failed = libc.getsockopt(

@@ -36,11 +36,13 @@ class DirectoryDownload:
     arrived: Arrived = field(default_factory=Arrived)
 
     def plan(self, large: Iterable[Entry]) -> None:
+        """Start counting anew, with these large files still to come."""
         self.missing, self.arrived = Counter(), Arrived()
         for entry in large:
             self.missing[entry.real_path(self.root)] += entry.size_bytes
 
     def count(self, path: bytes, from_peers_bytes: int = 0, from_server_bytes: int = 0) -> None:
+        """Count a large file as arrived, if this request was waiting for it."""
         if path in self.missing:
             self.arrived.done_bytes += self.missing.pop(path)
             self.arrived.from_peers_bytes += from_peers_bytes
@@ -57,7 +59,7 @@ class DirectoryDownload:
 
 
 class DirectoryDownloads:
-    """Used only in the event loop."""
+    """The running directory requests of a daemon. Used only in the event loop."""
 
     def __init__(self) -> None:
         self._running: dict[DirectoryDownload, None] = {}
@@ -71,13 +73,16 @@ class DirectoryDownloads:
             del self._running[download]
 
     def count(self, path: bytes, from_peers_bytes: int, from_server_bytes: int) -> None:
-        """A large file has been cached."""
-        for each in self._running:
-            each.count(path, from_peers_bytes, from_server_bytes)
+        """Report a newly cached large file to all running requests."""
+        for download in self._running:
+            download.count(path, from_peers_bytes, from_server_bytes)
 
     def distinct(self) -> list[DirectoryDownload]:
-        """One per user and directory. The tasks of a job all ask, and one of them builds."""
-        copying = (each for each in self._running if each.request.goal.copy)
-        by_size = sorted(copying, key=lambda each: each.request.progress.size_bytes)
-        found = {(each.root, each.user): each for each in by_size}
+        """One request per user and directory: the one that reports the largest size.
+
+        The tasks of a job all ask, but only one of them builds.
+        """
+        copying = (download for download in self._running if download.request.goal.copy)
+        by_size = sorted(copying, key=lambda download: download.request.progress.size_bytes)
+        found = {(download.root, download.user): download for download in by_size}
         return [found[key] for key in sorted(found)]

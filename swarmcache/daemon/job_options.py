@@ -9,10 +9,11 @@ from swarmcache.storage.meeting_place import MeetingPlace
 
 
 class JobOptions(NamedTuple):
-    """``keeps_used``: evict no copy that the job has used, and any other at once.
+    """The options that ``run`` gives its daemon. The defaults are those of a permanent daemon.
 
-    ``modes``: those of the copies. ``meeting_place``: where the tracker is found.
-    ``start_s``: when the oldest job of the cache began, since the epoch; by default, now.
+    ``keeps_used``: never evict a copy that the job has used; any other may go at once. ``modes``:
+    the permissions that copies get. ``meeting_place``: where jobs that share a swarm find their
+    tracker. ``start_s``: when the oldest job of the cache began, since the epoch; by default, now.
     """
 
     keeps_used: bool = False

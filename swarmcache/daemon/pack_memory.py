@@ -1,7 +1,7 @@
 """The packs that a daemon has in memory. A pack is never written to the disk.
 
 A request *holds* a pack from before its download until it is unpacked. After that it is *recent*:
-the peers of a crowd are about to ask for it, and it need not be assembled from the copy for them.
+it stays briefly, so that it need not be assembled from the copy for peers that ask for it next.
 
 Invariant: the tracker hears of each pack that leaves the memory while no copy serves it.
 """
@@ -25,7 +25,10 @@ RECENT_S = 5.0
 
 
 class PackMemory:
-    """For the event loop; ``find`` and ``is_in_a_copy`` are thread-safe."""
+    """The held and the recent packs, by version id.
+
+    Use it in the event loop; ``find`` and ``is_in_a_copy`` are thread-safe.
+    """
 
     def __init__(self, cache: Cache, submit: Callable[[NodeEvent], None]) -> None:
         self._cache = cache
@@ -55,7 +58,7 @@ class PackMemory:
             self._let_age(version_id)
 
     def manifest(self, version_id: bytes) -> Manifest | None:
-        """That of a pack in memory or in a copy. Does not block."""
+        """The manifest of a pack that is in memory or in a copy. Does not block."""
         pack = self.find(version_id)
         if pack is not None:
             return Manifest(pack.layout, (pack.digest,))
@@ -83,7 +86,10 @@ class PackMemory:
             self.release(version_id)
 
     def dropped(self, version_id: bytes) -> None:
-        """A replica or a pack is gone. Tell the tracker, unless a request or a copy has it."""
+        """Report a replica or pack as gone, unless a request or a copy still has it.
+
+        A recent pack also leaves the memory.
+        """
         if self._end_recent(version_id):
             del self._packs[version_id]
         if not self.is_on_this_node(version_id):
@@ -95,18 +101,21 @@ class PackMemory:
             self.dropped(version_id)
 
     def _end_recent(self, version_id: bytes) -> bool:
+        """Take a pack off the list of recent ones; return whether it was on it."""
         if self._recent.pop(version_id, None) is None:
             return False
         self._recent_bytes -= len(self._packs[version_id].data)
         return True
 
     def _let_age(self, version_id: bytes) -> None:
+        """Make a pack recent, unless it is held or has not arrived."""
         if version_id in self._packs and version_id not in self._holds:
             self._recent[version_id] = now_s()
             self._recent_bytes += len(self._packs[version_id].data)
             self._expire()
 
     def _expire(self) -> None:
+        """Drop the recent packs that are too old or exceed the limits, and set the timer."""
         if self._timer is not None:
             self._timer.cancel()
         while self._recent:

@@ -67,7 +67,9 @@ class PendingRequests:
 
     async def download(self, wanted: events.FileWanted) -> Any:
         """``ask`` for a file version under a new number. Cancellation ends its download."""
-        return await self.ask(lambda it: self._submit(replace(wanted, request=it)), cancel=True)
+        return await self.ask(
+            lambda number: self._submit(replace(wanted, request=number)), cancel=True
+        )
 
     async def holders(
         self, version_ids: list[bytes], nodes_max: int = 0

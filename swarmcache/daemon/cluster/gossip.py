@@ -153,8 +153,11 @@ class GossipServer:
         return self._gossip.members.all(self._gossip.hangs_since_s(now_s()))
 
     def tracker_said(self, message: Registered | Renewed, *, encrypted: bool) -> None:
-        """Adopt the cluster time and the seeds from a tracker message, and whether some nodes need
-        plain datagrams. ``encrypted``: whether the message was."""
+        """Adopt from a tracker's message the cluster time, the seeds and the need for plain text.
+
+        ``encrypted``: whether the message itself was encrypted. If not, or if the tracker says so,
+        some nodes need unencrypted datagrams.
+        """
         self._tracker_heard_s = now_s()
         if message.time_s:
             self._time.learn(message.time_s, now_s())
@@ -165,7 +168,10 @@ class GossipServer:
             self._shell.handle(SeedsKnown(message.seeds))
 
     def status(self) -> doc.Gossip:
-        """``others``: the number of other live nodes. ``refused``: dropped datagrams by reason."""
+        """The gossip's part of the node status.
+
+        ``others``: the number of other live nodes. ``refused``: dropped datagrams by reason.
+        """
         return {
             "others": self.members.alive_count(self._gossip.hangs_since_s(now_s())),
             "refused": dict(self._auth.refused + self._datagrams.lost()),
@@ -175,7 +181,10 @@ class GossipServer:
     # --- datagrams and connections ----------------------------------------------------------------
 
     async def _receive(self) -> None:
-        """The only task that receives gossip, so an exception must lose just one datagram."""
+        """Pass datagrams to the state machine.
+
+        This is the only task that receives gossip, so an exception must lose just one datagram.
+        """
         while True:
             opened = await self._datagrams.receive()
             try:
@@ -184,6 +193,7 @@ class GossipServer:
                 log.exception("internal error while handling a gossip datagram")
 
     def _open(self, datagram: bytes) -> Opened | None:
+        """Authenticate a datagram; None if it is refused."""
         return self._auth.open(datagram, self._time.us(now_s()))
 
     def _carry_out(self, effect: GossipEffect) -> None:
@@ -242,7 +252,10 @@ class GossipServer:
     # --- periodic tasks ---------------------------------------------------------------------------
 
     async def _measure_periodically(self) -> None:
-        """Survives exceptions, or this node would publish a stale status for ever."""
+        """Report this node's status to the state machine every ``MEASURE_S``.
+
+        Survives exceptions, or this node would publish a stale status for ever.
+        """
         while True:
             await asyncio.sleep(MEASURE_S)
             try:
@@ -256,8 +269,8 @@ class GossipServer:
         while True:
             await asyncio.sleep(ASK_FORMER_S)
             if now_s() - self._tracker_heard_s > SAVE_PEERS_S and self._file.peers:
-                some = random.sample(self._file.peers, min(FORMER_ASKED, len(self._file.peers)))
-                self._shell.handle(SeedsKnown(some))
+                seeds = random.sample(self._file.peers, min(FORMER_ASKED, len(self._file.peers)))
+                self._shell.handle(SeedsKnown(seeds))
             if now_s() - written_s >= SAVE_PEERS_S:
                 written_s = now_s()
                 try:
@@ -278,8 +291,8 @@ class GossipServer:
         """A sample of the live members, filled up with previously saved ones."""
         known = [each.profile.address.node for each in self._gossip.members.live() if each.profile]
         nodes = [node for node in known if node != self._profile.address.node]
-        some = random.sample(nodes, min(PEERS_MAX, len(nodes)))
-        return list(dict.fromkeys([*some, *self._file.peers]))[:PEERS_MAX]
+        sample = random.sample(nodes, min(PEERS_MAX, len(nodes)))
+        return list(dict.fromkeys([*sample, *self._file.peers]))[:PEERS_MAX]
 
     def _leave(self) -> None:
         self._shell.handle(Leaving())

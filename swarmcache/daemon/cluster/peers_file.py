@@ -24,7 +24,9 @@ _NAME, _NEXT_NAME = "peers", "peers.next"
 
 
 class PeersFile:
-    """Accesses the file through a directory file descriptor, so that nothing is written below the
+    """Reads and writes the peers file.
+
+    Accesses the file through a directory file descriptor, so that nothing is written below the
     mount point of a lost disk. May be used from any thread, but not concurrently.
 
     ``offset_s``: see ``ClusterTime``; None if the tracker has not sent its time since boot. A new
@@ -32,7 +34,7 @@ class PeersFile:
     """
 
     def __init__(self, directory: str | None) -> None:
-        """With ``directory`` None, nothing is stored. Raises OSError."""
+        """Read the file. With ``directory`` None, nothing is stored. Raises OSError."""
         self._directory_fd = None if directory is None else os.open(directory, OPEN_DIRECTORY)
         self._directory = directory
         self._boot = boot_id().hex()
@@ -57,6 +59,7 @@ class PeersFile:
             fd = os.open(self._directory, OPEN_DIRECTORY)  # a cleaner has removed the former one
             os.close(self._directory_fd)
             self._directory_fd = fd
+
         lines = [f"epoch {self.epoch}", *self.peers]
         if self.offset_s is not None:
             lines.insert(1, f"time {self._boot} {round(self.offset_s * 1000)}")
@@ -82,6 +85,7 @@ class PeersFile:
             lines = os.read(fd, BYTES_MAX).decode(errors="replace").splitlines()
         finally:
             os.close(fd)
+
         word, _, number = (lines or [""])[0].partition(" ")
         if word != "epoch" or not _is_number(number):
             return 0, None, []

@@ -28,7 +28,11 @@ _NAME, _NEXT_NAME = "rejected", "rejected.next"
 
 
 class RejectionFile:
-    """``rejected``: whether the tracker's last reply to these settings was such a rejection."""
+    """Keeps the rejection files of all cache directories up to date.
+
+    ``rejected``: whether the tracker last rejected this node, with these settings, for its
+    encryption.
+    """
 
     def __init__(self, directories: Sequence[str], config: Config) -> None:
         """Reads the files, and removes those of other settings."""
@@ -45,10 +49,10 @@ class RejectionFile:
     def store(self, rejected: bool) -> None:
         """Update the files in the background. The next call repeats an update that has failed."""
         self.rejected = rejected
-        for each in self._directories:
-            if self._threads.pending(each) < 2:  # a waiting call will see the new value
+        for path in self._directories:
+            if self._threads.pending(path) < 2:  # a waiting call will see the new value
                 with suppress(NoThread):  # the pool logs it
-                    self._updates[each] = self._threads.submit(each, None, self._update, each)
+                    self._updates[path] = self._threads.submit(path, None, self._update, path)
 
     def close(self) -> None:
         """Wait up to ``CLOSE_S`` for the updates."""
@@ -56,6 +60,7 @@ class RejectionFile:
         self._threads.close(0.0)
 
     def _update(self, directory: str) -> None:
+        """Make one directory's file match ``rejected``. Repeated failures are logged once."""
         line = self._line if self.rejected else b""
         try:
             if _read(directory) != line:
@@ -69,7 +74,7 @@ class RejectionFile:
 
 
 def _read(directory: str) -> bytes:
-    """Empty if the file is missing or unreadable."""
+    """The content of a directory's rejection file; empty if it is missing or unreadable."""
     with suppress(OSError), ExitStack() as stack:
         fd = os.open(f"{directory}/{_NAME}", OPEN_READ | os.O_NONBLOCK)
         stack.callback(os.close, fd)

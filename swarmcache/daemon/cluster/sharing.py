@@ -1,4 +1,8 @@
-"""A daemon's session in a swarm that jobs share: the I/O driver of ``Sharing``."""
+"""A daemon's session in a swarm that jobs share: the I/O driver of ``Sharing``.
+
+Such jobs elect one daemon as their tracker through the *meeting place*, a directory on the file
+server. A *visit* reads the latest term there, or bids for the next one.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +43,16 @@ from swarmcache.storage.meeting_place import MeetingPlace
 
 log = logging.getLogger(__name__)
 
-# How long the end of a job waits for the place. Without the mark, the next job reads 3 s later.
+# How long an ending job waits to record its departure in the meeting place. Without that record,
+# the next job starts to read 3 s later.
 LEAVE_MAX_S = 0.5
 
 
 class SharedTrackerClient(TrackerClient):
-    """Call ``meet`` after ``start``, and ``leave`` before the process exits."""
+    """A ``TrackerClient`` whose tracker is elected through the meeting place.
+
+    Call ``meet`` after ``start``, and ``leave`` before the process exits.
+    """
 
     _ask_s = sharing.ASK_S
     _change_level = logging.INFO  # the tracker changes whenever its job ends
@@ -67,7 +75,7 @@ class SharedTrackerClient(TrackerClient):
         super().__init__(config, session, keyring, address, self._sharing, spawn, handle)
 
     def meet(self, delegate: str) -> None:
-        """Find the tracker. ``delegate``: as in ``Started``."""
+        """Start to look for the tracker. ``delegate``: the node that visits for this job."""
         self._handle(TrackerLost(f"no tracker has been found through {self._place.path} yet"))
         self._shell.handle(Started(delegate))
 
@@ -84,7 +92,10 @@ class SharedTrackerClient(TrackerClient):
         self._threads.shutdown(wait=False)
 
     def status(self) -> TrackerSession:
-        """The elected node counts as the tracker, since there is no other."""
+        """The state of the session.
+
+        The elected node counts as the tracker, since there is no other.
+        """
         tracker = self._sharing.session
         return {
             **super().status(),
@@ -123,6 +134,7 @@ class SharedTrackerClient(TrackerClient):
                 super()._carry_out(effect)
 
     def _claim(self, term: Term) -> Term:
+        """Bid for a term, and return the latest one. The winner of term 1 prunes unused names."""
         latest = self._place.claim(term)
         if latest == term and term.number == 1:
             if self._place.has_twin():
@@ -135,6 +147,7 @@ class SharedTrackerClient(TrackerClient):
         return latest
 
     def _visit(self, function: Callable[[], Term]) -> None:
+        """Access the meeting place in a thread; the result goes to the state machine."""
         loop = asyncio.get_running_loop()
         try:
             self._last_visit = loop.run_in_executor(self._threads, function)

@@ -18,7 +18,10 @@ FULL_BYTES = 1 << 20  # or less than this, however small max_usage is
 
 
 class StatusMeter:
-    """The callbacks return the current transfer counts, and whether this is the acting tracker."""
+    """Makes the ``NodeStatus`` of this node.
+
+    The callbacks return the current transfer counts, and whether this is the acting tracker.
+    """
 
     def __init__(
         self,
@@ -38,17 +41,18 @@ class StatusMeter:
         self._held_digest = bytes(DIGEST_BYTES)
 
     def measure(self) -> NodeStatus:
-        """Call it in a thread, never concurrently."""
+        """Return the current status. Call it in a thread, never concurrently."""
         try:
             directories = self._cache.directories()
-            if all(each.lost for each in directories):
+            if all(directory.lost for directory in directories):
                 return self._failing()
             disk = self._cache.status()
             self._scan_replicas((disk.file_count, disk.used_bytes))
         except LocalError:  # logged by the code that uses the disk
             return self._failing()
-        limits = (each.account.limits for each in self._cache.all_directories)
-        max_bytes = sum(each.max_usage(disk.capacity_bytes) for each in limits)
+
+        limits = (directory.account.limits for directory in self._cache.all_directories)
+        max_bytes = sum(limit.max_usage(disk.capacity_bytes) for limit in limits)
         least_bytes = max(FULL_BYTES, FULL_PART * min(max_bytes, disk.capacity_bytes))
         full = self._attainable_bytes < least_bytes
         return NodeStatus(
@@ -66,7 +70,11 @@ class StatusMeter:
         return NodeStatus(disk=DiskHealth.SICK, standing_in=self._standing_in())
 
     def _scan_replicas(self, seen: tuple[int, int]) -> None:
-        """Rate-limited. The hash is recomputed only if the totals changed. Raises LocalError."""
+        """Refresh the figures that need a scan of the index, at most every ``SLOW_S``.
+
+        ``seen``: the file count and the used bytes. The hash of the replicas, an XOR of their ids,
+        is recomputed only if these have changed. Raises LocalError.
+        """
         now_s = time.monotonic()
         if now_s < self._scanned_s + SLOW_S and self._scanned_totals[0] >= 0:
             return

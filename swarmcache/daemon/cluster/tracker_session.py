@@ -1,7 +1,7 @@
 """A daemon's session with the tracker or acting tracker: the I/O driver of ``Failover``.
 
 When this daemon is the acting tracker, it also runs the tracker server and connects to it like any
-other node.
+other node. Names in the code call an acting tracker a *stand-in*.
 """
 
 from __future__ import annotations
@@ -89,7 +89,10 @@ SessionHandler: TypeAlias = Callable[[TrackerConnected | TrackerLost | TrackerMe
 
 
 class TrackerClient:
-    """One per daemon. It accepts connections from construction on; call ``start`` and ``stop``."""
+    """Keeps a daemon connected to whichever node is the tracker.
+
+    One per daemon. It accepts connections from construction on; call ``start`` and ``stop``.
+    """
 
     _ask_s = CONNECT_S  # the timeout of ``AskNode``
     _change_level = logging.WARNING  # of the log messages about a change of tracker
@@ -120,7 +123,7 @@ class TrackerClient:
         self._offered: dict[str, Link] = {}  # connections that may become the session, by node
         self._reached: Link | None = None
         self._slots = config.slots_table()  # as last sent by the tracker
-        self._plain_nodes: list[str] = []  # those that the tracker rejects; likewise
+        self._plain_nodes: list[str] = []  # the nodes that the tracker last listed as rejected
         self._server: TrackerServer | None = None
         # Why the tracker is unavailable (None while it is connected), and the remedy.
         self._reason: str | None = ""
@@ -174,9 +177,12 @@ class TrackerClient:
         return self._machine.with_tracker
 
     def status(self) -> TrackerSession:
-        """``stand_in``: the acting tracker in use, or None. ``tracker_mend``: the remedy if the
+        """The session's part of the node status.
+
+        ``stand_in``: the acting tracker in use, or None. ``tracker_mend``: the remedy if the
         tracker is unavailable. ``other_settings``: the file servers whose slot limit differs on the
-        tracker. ``rejected_nodes``: as the tracker last listed them in ``Registered.rejected``."""
+        tracker. ``rejected_nodes``: as the tracker last listed them in ``Registered.rejected``.
+        """
         config = self._config
         known = config.slots_table().keys() | self._slots.keys()
         others = [name for name in known if config.slots_max(name) != self._slots_max(name)]
@@ -241,13 +247,14 @@ class TrackerClient:
         self._handle(event)
 
     def _end_session(self, link: Link, reason: str) -> None:
-        """Does nothing if ``link`` is no longer the session."""
+        """Report the session as lost. Does nothing if ``link`` is no longer the session."""
         if self.link is link:
             self.link = None
             self._barrier_passed.set()
             self._report_lost(reason)
 
     def _begin_standing_in(self, grants_from_s: float) -> None:
+        """Start a tracker in this process, which grants no lease before ``grants_from_s``."""
         log.log(self._change_level, "failover: this node is the acting tracker")
         collect_garbage_rarely()
         state = TrackerState(
@@ -268,6 +275,7 @@ class TrackerClient:
     # --- connections ----------------------------------------------------------------------------
 
     async def _try_tracker(self) -> None:
+        """Connect to the configured tracker, and receive from it until the connection ends."""
         address = self._config.cluster.tracker
         try:
             link = await connect(self._http, address, self._keyring, "tracker", self._identity)
@@ -281,6 +289,7 @@ class TrackerClient:
                 hangs = isinstance(error, PeerHangs)
                 self._shell.handle(TrackerHangs() if hangs else TrackerUnreachable())
             return
+
         self._reached = link
         self._shell.handle(TrackerReached())
         why = await _receive(link, lambda data: self._take(link, data))
@@ -313,23 +322,24 @@ class TrackerClient:
             log.info("failover query to %s failed: %s", node, error)
             self._shell.handle(NodeUnreachable(node, gone=_is_gone(node, error)))
             return
-        late = asyncio.get_running_loop().call_later(self._ask_s, link.close)
+        timeout = asyncio.get_running_loop().call_later(self._ask_s, link.close)
         answered = False
 
         def take(data: bytes) -> None:
+            """Handle the reply to the query, and any later message as one of a tracker."""
             nonlocal answered
             if answered:
                 self._take(link, data)
                 return
             answer = decode_stands_in(data)
             answered = True
-            late.cancel()
+            timeout.cancel()
             if answer.by == node and not answer.tracker:
                 self._offered[node] = link
             self._shell.handle(NodeReplied(node, answer))
 
         why = await _receive(link, take)
-        late.cancel()
+        timeout.cancel()
         if not answered:
             self._shell.handle(NodeUnreachable(node))
         elif self.link is link:
@@ -338,6 +348,7 @@ class TrackerClient:
         await link.wait_closed()
 
     def _take(self, link: Link, data: bytes) -> None:
+        """Handle a tracker's message, and pass it to the daemon if ``link`` is the session."""
         message = decode_from_tracker(data)
         if self.link is not link:
             return
@@ -346,6 +357,7 @@ class TrackerClient:
             return
         if isinstance(message, Refused) and not message.version_id:
             raise TurnedAway.from_wire(message.reason, message.remedy)
+
         if isinstance(message, Registered):
             if self.with_tracker:
                 if self._reason is not None:  # Registered also follows a change of secrets.

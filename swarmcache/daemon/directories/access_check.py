@@ -1,5 +1,7 @@
 """Asks the file server whether a user may read the small files of some segments.
 
+The user may then share those files with a site copy, which root has cached.
+
 Each file is opened with the user's rights. ``docs/internals/security.md`` says why each step is
 needed.
 
@@ -58,6 +60,7 @@ class AccessCheck:
         return segments.keys() - self._refused
 
     async def _work(self, batches: Iterator[Batch]) -> None:
+        """Check batches from an iterator that all workers share, skipping refused segments."""
         threads = self._context.threads.examine
         for index, files in batches:
             while files and index not in self._refused:
@@ -67,7 +70,7 @@ class AccessCheck:
                 self._slot.note_progress()
 
     def _check(self, files: deque[Entry]) -> bool:
-        """Take files while the slot lasts. Returns False at one that is refused. Blocks."""
+        """Pop and check files while the slot is valid; False if one is refused. Blocks."""
         with acting_as(self._client):
             if not is_acting_as(self._client):
                 raise SourceFailed("the daemon cannot act with the user's rights")
@@ -78,6 +81,7 @@ class AccessCheck:
         return True
 
     def _may_read(self, entry: Entry) -> bool:
+        """Whether a file is on the directory's mount, can be opened, and matches its entry."""
         path = entry.real_path(self._root)
         if self._mount is None or self._context.examiner.mount_point(path) != self._mount:
             return False

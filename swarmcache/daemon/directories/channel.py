@@ -1,4 +1,8 @@
-"""The daemon's end of a session: frames and tasks. It drives ``core/directories/grants.py``.
+"""The daemon's end of the session with a client that caches a directory.
+
+The daemon sends *tasks*, such as a scan or the read of a pack, and periodic *ticks* with its
+progress. This module drives ``core/directories/grants.py``, which decides how long the client may
+read.
 
 The client is not trusted: every size is bounded, and no payload is accepted that was not asked for.
 """
@@ -43,7 +47,10 @@ ERROR_CHARACTERS_MAX = 512  # it may go to the tracker
 
 @dataclass(slots=True)
 class _Pending:
-    """A task without a reply. ``segment``: that of a ``ReadPack``, whose end ``Grants`` decides."""
+    """A task that awaits its reply.
+
+    ``segment``: the encoded segment if the task is a ``ReadPack``, whose end ``Grants`` decides.
+    """
 
     payload_max_bytes: int
     ended: asyncio.Future[Exception | None]
@@ -56,10 +63,13 @@ class _Pending:
 
 
 class Channel:
-    """Call ``open``, run ``serve`` beside the request, and ``close`` in the end.
+    """Exchanges frames with one client.
 
-    ``threads``: see ``Task``. ``progress`` makes each tick. ``on_advance`` is called, and
-    ``advanced_s`` set, when ``Alive.steps`` grows.
+    Call ``open``, run ``serve`` beside the request, and ``close`` in the end.
+
+    The request sets ``threads``, the number of threads for the client's tasks, and ``progress``,
+    which makes each tick. When the client reports further steps of work, ``advanced_s`` is set and
+    ``on_advance`` is called.
     """
 
     def __init__(self, sock: socket.socket, state: NodeState) -> None:
@@ -79,7 +89,7 @@ class Channel:
         self._ended = False
 
     async def open(self) -> Open:
-        """Raises BadMessage, OSError."""
+        """Receive the client's opening message. Raises BadMessage, OSError."""
         async with asyncio.timeout(SILENCE_MAX_S):
             message, payload_bytes = await self._receive()
         if not isinstance(message, Open) or payload_bytes:
@@ -112,7 +122,7 @@ class Channel:
         await self._outbox.join()
 
     def close(self) -> None:
-        """Call it when ``serve`` has ended."""
+        """Close the socket. Call it when ``serve`` has ended."""
         self._end()
         with self._socket:
             self._socket.shutdown(socket.SHUT_RDWR)
@@ -162,6 +172,7 @@ class Channel:
                 self._silent.set()
 
     def _end(self) -> None:
+        """Mark the session as ended, and fail the open tasks; ``Grants`` ends the reads."""
         self._ended = True
         self._submit(grants.SessionEnded(self._client_left))
         for pending in self._pending.values():
@@ -191,7 +202,10 @@ class Channel:
                 self._submit(grants.ClientAlive(message.clock_s, message.steps))
 
     async def _take_reply(self, reply: Reply, payload_bytes: int) -> None:
-        """A reply that comes too late is read and dropped."""
+        """Read a reply's payload and end its task.
+
+        A reply that comes too late is read and dropped.
+        """
         pending = self._pending[reply.task]
         if payload_bytes > pending.payload_max_bytes:
             raise BadMessage("the client sent more data than was requested")
@@ -200,6 +214,7 @@ class Channel:
         self._pending.pop(reply.task).end(None)
 
     async def _receive(self) -> tuple[FromClient, int]:
+        """Read the next message; return it with the size of its payload, which is still unread."""
         message_bytes, payload_bytes = HEADER.unpack(await self._read(HEADER.size))
         if message_bytes > FROM_CLIENT_MAX_BYTES:
             raise BadMessage("the client's message is too long")
@@ -223,6 +238,7 @@ class Channel:
 
 
 async def _result(pending: _Pending) -> tuple[Reply, memoryview]:
+    """Wait for a task; return its reply and payload, or raise the error that it ended with."""
     if (error := await pending.ended) is not None:
         raise error
     assert pending.result is not None, "a task has ended without a reply"

@@ -58,14 +58,19 @@ from swarmcache.storage.directories.store import Build, FinishedCopy
 
 log = logging.getLogger(__name__)
 
-# At a time; each has its snapshot in memory. A job often has a venv, its base Python and a dataset.
+# Concurrent builds; each has its snapshot in memory.
+# A job often has a venv, its base Python and a dataset.
 BUILDS_PER_USER_MAX = 3
 
 Result = TypeVar("Result")
 
 
 class Directories:
-    """What the requests of one daemon share."""
+    """What the directory requests of one daemon share.
+
+    ``copies`` has a lock for each uid and root. ``scans`` and ``builds`` limit how many of these
+    each uid runs at once.
+    """
 
     def __init__(
         self,
@@ -105,7 +110,10 @@ class Subject:
 
 
 class RequestDriver:
-    """One request; a prefetch has no ``channel``. ``run`` sets ``copy``."""
+    """Runs one request for a directory.
+
+    ``channel`` leads to the client; a prefetch has none. ``run`` leaves the result in ``copy``.
+    """
 
     def __init__(
         self, shared: Directories, subject: Subject, goal: Goal, channel: Channel | None = None
@@ -115,9 +123,11 @@ class RequestDriver:
         self.copy: FinishedCopy | None = None
         self.downloading: set[bytes] = set()  # the version ids of packs and of their groups
         self._listing = b""
+
         oldest_age_s = now_s() - goal.called_s + goal.stale_s
         asked_s = time.monotonic()
         self._times = {"asked_s": asked_s, "oldest_s": asked_s - oldest_age_s}
+
         self._shared = shared
         self._store = self._context.cache.trees
         self._subject = subject
@@ -128,6 +138,7 @@ class RequestDriver:
         self._driver: Driver[ev.RequestEvent, ev.RequestEffect] = Driver(
             self.machine, self._carry_out, ev.TimePassed()
         )
+
         self._answer: asyncio.Future[Exception | None] = asyncio.Future()
         self._operations: set[asyncio.Task[None]] = set()
         self._releasing: asyncio.Task[None] | None = None
@@ -138,7 +149,7 @@ class RequestDriver:
         self._filler: Filler | None = None
 
     async def run(self) -> bytes:
-        """Return the snapshot if it is wanted. Raises SwarmcacheError.
+        """Run the request; return the encoded snapshot if it is wanted. Raises SwarmcacheError.
 
         If this is cancelled, it waits until nothing is held.
         """
@@ -178,6 +189,7 @@ class RequestDriver:
                 task.add_done_callback(self._operations.discard)
 
     async def _operate(self, operation: ev.Operation) -> None:
+        """Perform an operation; submit its result or failure unless the request is releasing."""
         try:
             event = await self._perform(operation)
         except Exception as error:
@@ -191,6 +203,7 @@ class RequestDriver:
             self._submit(event)
 
     async def _release(self) -> None:
+        """Await the cancelled operations, abort an unfinished build, and release all holds."""
         try:
             await asyncio.gather(*self._operations, return_exceptions=True)
             async with self._held:
@@ -246,6 +259,7 @@ class RequestDriver:
     # --- the snapshot ---------------------------------------------------------------------------
 
     async def _find_snapshot(self, oldest_s: float) -> ev.SnapshotFound | ev.TurnGranted:
+        """Ask the tracker for a scan that began at ``oldest_s`` or later, or the turn to scan."""
         snapshots = self._shared.snapshots
         answer = await snapshots.want_scan(self._source.key, now_s() - oldest_s)
         if (named := answer.snapshot) is not None:
@@ -255,6 +269,7 @@ class RequestDriver:
         return ev.TurnGranted(answer.tracker)
 
     async def _scan(self, effect: ev.ScanSource) -> ev.SnapshotFound:
+        """Have the client scan the source directory."""
         async with self._shared.scans[self._user.uid]:
             began_s, client = now_s(), self._client
             task = Scan(
@@ -274,13 +289,17 @@ class RequestDriver:
             return await self._in_thread(_found, data, began_s)
 
     def _hold_snapshot(self, scanned: ev.Scanned) -> FileVersion:
-        """A snapshot's replica is evicted first unless a request or a copy holds it."""
+        """Hold a snapshot's replica until ``Release``, and return its version.
+
+        A snapshot's replica is evicted first unless a request or a copy holds it.
+        """
         version = self._source.snapshot_version(scanned.digest, scanned.size_bytes)
         self._context.cache.hold(version.version_id)
         self._held.callback(self._context.cache.release, version.version_id)
         return version
 
     async def _publish(self, scanned: ev.Scanned) -> ev.SnapshotPublished:
+        """Store this node's snapshot as a replica, so that other nodes can fetch it."""
         assert scanned.data is not None, "only this node's scan is published"
         version = self._hold_snapshot(scanned)
         if not await self._shared.snapshots.publish(version, scanned.data, self._user.name):
@@ -289,6 +308,7 @@ class RequestDriver:
         return ev.SnapshotPublished(named)
 
     async def _load(self, effect: ev.LoadSnapshot) -> ev.SnapshotLoaded:
+        """Fetch the snapshot if necessary, decode it, and look for site copies with its files."""
         scanned, for_copy = effect.scanned, self.machine.goal.copy
         if for_copy:
             await self._held.enter_async_context(self._shared.builds[self._user.uid])
@@ -329,6 +349,7 @@ class RequestDriver:
     # --- the build ------------------------------------------------------------------------------
 
     async def _begin(self, effect: ev.BeginBuild) -> ev.Planned:
+        """Start the build, and report the segments and large files that it needs."""
         self._copy_source = replace(self._source, is_portion=effect.is_portion)
         site = None if self._permit is None else self._permit.files
 
@@ -364,6 +385,7 @@ class RequestDriver:
     # --- the copy; these run in a thread --------------------------------------------------------
 
     def _recall(self, oldest_s: float) -> ev.CopyReady | ev.CopyMissing | ev.SnapshotFound:
+        """Look on this node for a copy, or else its snapshot, scanned at ``oldest_s`` or later."""
         if ready := self._find(scanned_after_s=_wall_s(oldest_s)):
             return ready
         stored = self._store.snapshot_of(self._source, self._user)
@@ -372,12 +394,14 @@ class RequestDriver:
         return _found(stored[0], now_s() - (time.time() - stored[1]))
 
     def _look_up(self, scanned: ev.Scanned) -> ev.CopyReady | ev.CopyMissing:
+        """Look for an intact copy that has this snapshot or a later one."""
         # A prefetch has not cost a scan, so it is not worth a check of every file.
         when = "scanned_after_s" if self._channel is None else "scanned_s"
         ready = self._find(digest=scanned.digest, **{when: _wall_s(scanned.began_s)})
         return ready or ev.CopyMissing()
 
     def _find(self, **conditions: float | bytes) -> ev.CopyReady | None:
+        """Call ``DirectoryStore.lookup`` with these keyword arguments."""
         arguments = (self._source, self._user, self._subject.writable)
         conditions |= self._times
         copy = self._store.lookup(*arguments, **conditions)  # type: ignore[arg-type]
@@ -391,6 +415,7 @@ class RequestDriver:
         return self._ready(self._build.commit(), self._copy_source)
 
     def _ready(self, copy: FinishedCopy, source: DirectorySource) -> ev.CopyReady:
+        """Record the result of the request, with the copy's snapshot if that is wanted."""
         self.copy = copy
         if self._subject.listing:
             stored = self._store.snapshot_of(source, self._user)

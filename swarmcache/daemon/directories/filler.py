@@ -1,8 +1,8 @@
 """Gets the packs of one build, and unpacks them.
 
-A pack whose files are all on this node is assembled. Any other goes through a swarm, so that the
-file server is read once for a crowd whose nodes each have another part. The node that gets the
-lease reads only the files that it lacks.
+A pack whose files are all on this node is assembled locally. Any other is downloaded in a torrent,
+so that the file server is read once even if the nodes lack different files of it. The node that
+gets the lease reads only the files that it lacks.
 """
 
 from __future__ import annotations
@@ -30,14 +30,19 @@ from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
 from swarmcache.storage.directories.store import Build
 
-# A request unpacks one pack at a time of those whose files are smaller than this on average. Their
+# Packs whose files are smaller than this on average are unpacked one at a time per request. Their
 # system calls are so short that a second thread mostly contends for the GIL.
 PARALLEL_FILE_MIN_BYTES = 32 << 10
 
 
 @dataclass
 class Filler:
-    """``versions``: of the packs, by segment. ``downloading``: gets the ids of those under way."""
+    """Fills the segments of one build.
+
+    ``versions``: the file version of each segment's pack. ``channel``: the client, which reads from
+    the file server; None for a prefetch. ``downloading``: the caller's set, in which this keeps the
+    ids of the running downloads.
+    """
 
     packs: PackTransfers
     groups: PackGroupTransfers
@@ -63,6 +68,7 @@ class Filler:
         ]
 
     async def find_groups(self, indexes: Sequence[int]) -> GroupsFound:
+        """Divide the packs of these segments into groups that are downloaded together."""
         answer = await self.groups.divide([self.versions[index].version_id for index in indexes])
         return GroupsFound(answer.groups, answer.later)
 
@@ -111,6 +117,7 @@ class Filler:
 
     @contextmanager
     def _showing(self, version: FileVersion) -> Iterator[None]:
+        """List a download in ``downloading`` during the block, for progress reports."""
         self.downloading.add(version.version_id)
         try:
             yield
@@ -118,11 +125,12 @@ class Filler:
             self.downloading.discard(version.version_id)
 
     def _turn(self, segment: Segment) -> AbstractAsyncContextManager[None]:
+        """The lock to hold while a segment is unpacked; none if its files are large enough."""
         parallel = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
         return nullcontext() if parallel else self._unpacking
 
     async def _unpack(self, index: int, segment: Segment, received: Received) -> list[bytes]:
-        """The result of ``Build.unpack``."""
+        """Write a received pack into the copy; return the ids under which it can be served."""
         pack = received.pack
         async with self._turn(segment):
             served: list[bytes] = await self.in_thread(
@@ -131,14 +139,17 @@ class Filler:
         return served
 
     def _assemble(self, index: int, segment: Segment) -> list[bytes] | None:
-        """The result of ``Build.unpack``; None if files are missing. Blocks."""
+        """Write a segment from files that this node has already. Blocks.
+
+        Returns the ids under which its pack can be served, or None if files are missing.
+        """
         assembly = self.local.whole(segment, self.build.is_replica)
         if assembly is None:
             return None
         return self.build.unpack(index, assembly.data, serve=assembly.verified)
 
     async def _read(self, segment: Segment, lease_id: int) -> tuple[memoryview, int]:
-        """The pack, and how much of it came from the file server."""
+        """Make a pack from local files and the client's reads; return it and the bytes read."""
         assert self.channel is not None, "a prefetch reads nothing"
         part: Assembly | None = None
         if self.local.may_exist:

@@ -1,5 +1,7 @@
 """Gets the permit with which one request may link to the files of site copies.
 
+A *permit* lists the segments whose files the user has been shown to be allowed to read.
+
 To the tracker, a check of access is a scan: it gives one node the turn, and names the result to the
 others. The permit then travels like a snapshot.
 

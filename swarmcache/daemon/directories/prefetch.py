@@ -21,7 +21,7 @@ from swarmcache.protocol.control import PlacedTree
 
 
 class DirectoryPlacer:
-    """Both ends of the prefetch of a directory."""
+    """Both ends of a directory's prefetch: the sender calls ``offer``, each target ``place``."""
 
     def __init__(self, shared: Directories) -> None:
         self._shared = shared
@@ -30,7 +30,7 @@ class DirectoryPlacer:
         self._running: dict[bytes, DirectoryRequest] = {}  # by the version id of the snapshot
 
     def done_bytes(self, version_id: bytes) -> int:
-        """The packs that have arrived for the directory with this snapshot."""
+        """The bytes that peers have sent so far for the directory with this snapshot."""
         request = self._running.get(version_id)
         return 0 if request is None else request.progress.from_peers_bytes
 
@@ -46,20 +46,27 @@ class DirectoryPlacer:
             return None
         snapshot = Snapshot(stored[0])
         version = source.snapshot_version(snapshot.digest, len(snapshot.data))
-        packs = [source.pack_version(each) for each in snapshot.segments if each.pack_bytes]
-        if not all(self._context.cache.renew(each.version_id) for each in (version, *packs)):
+        packs = [
+            source.pack_version(segment) for segment in snapshot.segments if segment.pack_bytes
+        ]
+        if not all(self._context.cache.renew(file.version_id) for file in (version, *packs)):
             return None
+
         age_s = max(0.0, time.time() - stored[1])
         tree = PlacedTree(source.root, user.uid, source.identity, snapshot.digest, age_s)
-        return version, tree, sum(each.size_bytes for each in packs)
+        return version, tree, sum(pack.size_bytes for pack in packs)
 
     async def place(self, version: FileVersion, tree: PlacedTree, file_server: str) -> bool:
-        """Returns whether the small files were here already. Raises LocalError."""
+        """Fetch and unpack the small files of an offered directory.
+
+        Returns whether the small files were here already. Raises LocalError.
+        """
         scanned = Scanned(tree.digest, version.size_bytes, now_s() - tree.age_s)
         source = DirectorySource(tree.root, tree.uid, "", tree.identity)
         expected = source.snapshot_version(tree.digest, version.size_bytes)
         if version != expected or version.size_bytes > SNAPSHOT_MAX_BYTES:
             raise NotCached("the request does not name a snapshot of this directory")
+
         user = User(tree.uid, await self._context.on_disk(user_name, tree.uid))
         subject = Subject(source, user, file_server, self._store.writable_of(source, user))
         driver = RequestDriver(self._shared, subject, Goal(now_s(), offered=scanned))

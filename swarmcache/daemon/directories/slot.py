@@ -19,7 +19,10 @@ from swarmcache.daemon.context import Context
 
 
 class DaemonSlot:
-    """A context manager for the event loop. Other threads may call ``is_valid``."""
+    """Requests a slot on entry, keeps it renewed, and returns it on exit.
+
+    Use it in the event loop; other threads may call ``is_valid``.
+    """
 
     def __init__(
         self,
@@ -70,11 +73,15 @@ class DaemonSlot:
             self._waiters -= 1
 
     def note_progress(self) -> None:
-        """The file server has answered. A slot without progress is given to another node."""
+        """Record that the file server has answered.
+
+        A slot without progress goes to another node.
+        """
         self._progress_s = now_s()
         self._on_progress()
 
     def _on_reply(self, reply: AnswerSlot | AnswerNoSlot) -> None:
+        """Take a grant or renewal, and wake the waiters. Waiting counts as progress."""
         if self._waiters:
             self.note_progress()
 

@@ -44,7 +44,10 @@ class SnapshotTransfers:
     # --- scans ----------------------------------------------------------------------------------
 
     async def want_scan(self, key: bytes, max_age_s: float) -> AnswerScan:
-        """If the answer names no snapshot, the caller scans and then calls ``end_scan``."""
+        """Ask the tracker for a snapshot of at most this age, or for the turn to scan.
+
+        If the answer names no snapshot, the caller scans and then calls ``end_scan``.
+        """
         numbers: list[int] = []
 
         def send(number: int) -> None:
@@ -59,6 +62,7 @@ class SnapshotTransfers:
         return answer
 
     def end_scan(self, request: int, snapshot: SnapshotId | None) -> None:
+        """Give the turn back, naming the resulting snapshot if there is one."""
         self._submit(ScanEnded(request, snapshot))
 
     async def publish(self, version: FileVersion, data: bytes, user: str) -> bool:
@@ -86,6 +90,7 @@ class SnapshotTransfers:
         return await asyncio.shield(available)
 
     def _store(self, version: FileVersion, data: bytes, user: str) -> None:
+        """Write bytes from memory into the cache, as a replica without links. Blocks."""
         partial = self._cache.begin(version, choose_chunk_size(len(data)), user)
         try:
             for chunk in range(partial.layout.chunk_count):
@@ -123,6 +128,7 @@ class SnapshotTransfers:
             return None
 
     def _read_replica(self, version_id: bytes) -> bytes | None:
+        """Read a whole replica; None if it is absent. Raises _Corrupt on a wrong digest."""
         manifest = self._cache.manifest(version_id) if self._cache.renew(version_id) else None
         source = None if manifest is None else self._cache.open_source(version_id)
         if manifest is None or source is None:

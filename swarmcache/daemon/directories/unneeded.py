@@ -1,6 +1,6 @@
 """Decides which entries of a directory a request leaves out of its copy.
 
-They are those that it excludes, and those for which its quota has no room.
+A request leaves out the entries that it excludes, and the entries that exceed its quota.
 Such an entry becomes a link to the original. All of a user's jobs share the copy, and in a
 directory that another job has mounted, that link would lead to itself.
 
@@ -85,7 +85,10 @@ class Unneeded:
             request.ended.set()
 
     async def ration_of(self, opened: Open, user: User, root: bytes) -> Ration | None:
-        """The quota of a request within ``left_out``, with what it must keep. Raises LocalError."""
+        """A request's quota, with the cached names that its copy must keep; None without a quota.
+
+        Call it inside ``left_out``. Raises LocalError.
+        """
         if opened.quota is None or opened.selection:
             return None
         if not _may_be_portion(opened):
@@ -97,6 +100,7 @@ class Unneeded:
 
 
 def _may_be_portion(opened: Open) -> bool:
+    """Whether a request accepts a copy of just a part of a directory that does not fit."""
     return opened.quota is not None and opened.quota.portion_bytes > 0
 
 

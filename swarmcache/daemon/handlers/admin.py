@@ -74,6 +74,7 @@ class AdminHandler:
         return remote_pages(self._context.rpc, query, node)
 
     async def _serve(self, channel: Channel[FromAdmin]) -> None:
+        """Answer another node's query, one page at a time."""
         query = await channel.receive()
         if isinstance(query, GoOn):
             raise BadMessage("expected a query about replicas")
@@ -88,7 +89,7 @@ class AdminHandler:
             channel.send(ReplicasForgotten(last=True) if forgets else ReplicasSurveyed(last=True))
 
     async def _own_pages(self, query: Query) -> AsyncIterator[Page]:
-        """What this node holds, or has removed. Raises LocalError."""
+        """List or remove this node's matching replicas, a page at a time. Raises LocalError."""
         cache, matches = self._context.cache, PathMatcher(query.paths).matches
         pages: Iterator[Page] = (
             cache.forget(matches, query.unused_s, force=query.force is True)
@@ -102,22 +103,23 @@ class AdminHandler:
 def _message(page: Page) -> ReplicasSurveyed | ReplicasForgotten:
     """A page for another node. It contains no paths."""
     if isinstance(page, Forgotten):
-        kept = [KeptReplica(each.version_id, why) for each, why in page.kept]
+        kept = [KeptReplica(file.version_id, why) for file, why in page.kept]
         return ReplicasForgotten(page.dropped, page.dropped_bytes, kept)
     return ReplicasSurveyed(
-        [HeldReplica(each.version_id, each.size_bytes, _idle_s(each)) for each in page]
+        [HeldReplica(file.version_id, file.size_bytes, _idle_s(file)) for file in page]
     )
 
 
 def _own_answer(node: str, page: Page) -> NodeReply:
+    """Turn one of this node's pages into a reply for the local client, with paths."""
     if isinstance(page, Forgotten):
-        kept = [NotForgotten(each.version_id.hex(), why, each.path) for each, why in page.kept]
+        kept = [NotForgotten(file.version_id.hex(), why, file.path) for file, why in page.kept]
         return NodeForgot(node, page.dropped, page.dropped_bytes, kept)
     return NodeReplicas(
         node,
         [
-            KnownReplica(each.version_id.hex(), each.size_bytes, _idle_s(each), each.path)
-            for each in page
+            KnownReplica(file.version_id.hex(), file.size_bytes, _idle_s(file), file.path)
+            for file in page
         ],
     )
 

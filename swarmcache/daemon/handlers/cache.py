@@ -124,25 +124,29 @@ class CacheHandler:
         return fetched if found or fetched else [Outcome(path, False, "not cached")]
 
     def _fetched_for(self, user: User) -> list[FileVersion]:
-        """The files on their way that this user may see."""
+        """The files that are being downloaded and that this user may see."""
         found: dict[bytes, FileVersion] = {}
         for fetching in self._state.downloads():
             version = fetching.version
             grouped = isinstance(version, Group) and user.name in fetching.users
             if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):
-                for each in version.members if isinstance(version, Group) else [version]:
-                    if self._state.small_files.awaited(each.version_id) is not None:
-                        found[each.version_id] = each
+                for file in version.members if isinstance(version, Group) else [version]:
+                    if self._state.small_files.awaited(file.version_id) is not None:
+                        found[file.version_id] = file
         return list(found.values())
 
     def _unlink_outdated(self, path: bytes, inodes: list[int], user: User) -> bool:
-        """See ``Rm.inodes``; True if there is a replica at the path. Runs in a thread."""
+        """Replace the user's copy by a link to its source, if it has one of these inodes.
+
+        Returns whether there is a replica at the path. Runs in a thread.
+        """
         self._cache.trees.unlink_outdated(path, inodes, user)
         return any(self._cache.entries(path, None if is_admin(user) else user))
 
     async def _change_pins(
         self, items: Sequence[Stored], request: Pin | Unpin, user: User, access: ReadAccess
     ) -> Outcomes:
+        """Pin or unpin the items, and yield the outcomes in pages. Pinning needs read access."""
         if isinstance(request, Pin):
             denied = await access.denied([path for item in items for path in item.sources])
             refusals = await self._context.on_disk(self._pin, items, user, denied)
@@ -151,15 +155,15 @@ class CacheHandler:
             refusals = await self._context.on_disk(_unpin, items, uid)
         outcomes: list[Outcome] = []
         for item, refusal in zip(items, refusals, strict=True):
-            async for some in item.outcomes(refusal):
-                outcomes += some
+            async for page in item.outcomes(refusal):
+                outcomes += page
                 if len(outcomes) >= OUTCOMES_MAX:
                     yield outcomes
                     outcomes = []
         yield outcomes
 
     def _pin(self, items: Sequence[Stored], user: User, denied: set[bytes]) -> list[str]:
-        """For each item, why it was not pinned, or "". Runs in a thread."""
+        """Pin the items; return for each why it was refused, or "". Runs in a thread."""
         refusals = []
         pinnable_bytes = math.inf if is_admin(user) else self._cache.pinnable_bytes()
         for item in items:
@@ -176,7 +180,7 @@ class CacheHandler:
 
 
 def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
-    """As ``_pin``, but it refuses nothing."""
+    """Remove a user's pins, or (None) all pins; return an empty refusal for each item."""
     for item in items:
         item.unpin(uid)
     return [""] * len(items)

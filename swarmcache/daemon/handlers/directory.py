@@ -49,6 +49,7 @@ class DirectoryHandler:
     async def _serve(
         self, connection: LocalConnection, channel: Channel, directory_fd: int, session_fd: int
     ) -> None:
+        """Run a session from the client's opening message to the answer, and close it."""
         directory = connection.share(directory_fd)
         answer: Done | Fallback | None = None
         try:
@@ -78,6 +79,10 @@ class DirectoryHandler:
         opened: Open,
         file: SharedFile,
     ) -> tuple[Done | Fallback, bytes]:
+        """Identify and cache the directory; return the answer and its payload.
+
+        Every error becomes a ``Fallback``.
+        """
         user = connection.user
         try:
             file.retain()
@@ -97,12 +102,14 @@ class DirectoryHandler:
                     directory = await asyncio.wrap_future(examining)
             except TimeoutError:
                 raise failure() from None
+
             root = directory.source.root
             if self._context.cache.contains(root + b"/"):
                 return Fallback("it is in the cache", per_file=True), b""
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
+
             async with self._unneeded.left_out(opened, user, directory) as needed:
                 ration = await self._unneeded.ration_of(opened, user, root)
                 get = DirectoryGet(self._shared, channel, opened, connection, needed, ration)
@@ -129,7 +136,10 @@ def _session_socket(fd: int) -> socket.socket | None:
 
 
 class _NeverBlocks(socket.socket):
-    """The client shares the ``O_NONBLOCK`` flag, and could clear it to block the event loop."""
+    """A socket that passes ``MSG_DONTWAIT`` when it sends or receives.
+
+    The client shares the ``O_NONBLOCK`` flag, and could clear it to block the event loop.
+    """
 
     def recv_into(self, buffer: memoryview) -> int:  # type: ignore[override]
         return super().recv_into(buffer, 0, socket.MSG_DONTWAIT)

@@ -28,7 +28,7 @@ from swarmcache.protocol.local import (
 )
 from swarmcache.storage.directories.extraction import ExtractionBuild, Extractions
 
-WATCH_S = 1.0  # a client that runs sends several pulses in this time
+WATCH_S = 1.0  # a running client sends several keep-alive messages (pulses) in this time
 
 Result = TypeVar("Result")
 _Key = tuple[int, bytes]  # a uid and the name of an archive
@@ -47,6 +47,8 @@ class _Session:
 
 
 class ExtractionHandler:
+    """A client calls ``open``. If it has to unpack, it may ``grow``, and ends with ``commit``."""
+
     def __init__(self, context: Context) -> None:
         self._context = context
         self._extractions = Extractions(context.cache.trees)
@@ -58,6 +60,10 @@ class ExtractionHandler:
     async def open(
         self, connection: LocalConnection, request: OpenExtraction, _: list[int]
     ) -> list[ExtractionAt]:
+        """Answer with a finished extraction, or with an empty directory for the client to fill.
+
+        If another client is unpacking the archive, this waits until it ends or falls silent.
+        """
         if connection in self._sessions:
             raise UsageError("this connection already has an extraction open")
         extractions, user, name = self._extractions, connection.user, request.name
@@ -77,6 +83,7 @@ class ExtractionHandler:
     async def _begin(
         self, connection: LocalConnection, key: _Key, request: OpenExtraction
     ) -> ExtractionAt:
+        """Create the directory and its session, which ends if the client disconnects."""
         arguments = (connection.user, request.name, request.size_bytes, 1, request.source or b"")
         build = await self._run(connection, self._extractions.begin, *arguments)
         session = _Session(connection, key, build, request.size_bytes)
@@ -109,6 +116,7 @@ class ExtractionHandler:
     async def grow(
         self, connection: LocalConnection, request: GrowExtraction, _: list[int]
     ) -> list[ExtractionAt]:
+        """Raise the session's reservation to the totals that the client names."""
         session = self._session(connection)
         more_bytes = max(0, request.size_bytes - session.size_bytes)
         more_inodes = max(0, request.inodes - session.inodes)
@@ -120,6 +128,7 @@ class ExtractionHandler:
     async def commit(
         self, connection: LocalConnection, request: CommitExtraction, _: list[int]
     ) -> list[ExtractionAt]:
+        """End the session, keeping the extraction unless the client aborts."""
         build = self._session(connection).build
         try:
             if not request.abort:

@@ -89,11 +89,13 @@ class GetHandler:
         self._cache = context.cache
 
     def release(self, connection: LocalConnection, request: Release, _: list[int]) -> None:
+        """End one of the client's holds."""
         self.holds.release(connection, request.hold)
 
     def hold_directory(
         self, connection: LocalConnection, request: HoldDirectory, _: list[int]
     ) -> None:
+        """Protect the copy of a directory from eviction for a client, if it is cached."""
         answer: Answer = Original("it is not cached")
         if (found := self._cache.trees.cached_at(request.path, connection.user)) is not None:
             disk, cached = found
@@ -105,6 +107,7 @@ class GetHandler:
         connection.finish(answer)
 
     def handle(self, connection: LocalConnection, get: Get, fds: list[int]) -> None:
+        """Start a ``get``: examine its descriptor in a thread, under a timeout."""
         (fd,) = fds
         examine = partial(self._examine, connection, get, fd)
         then = partial(self._examined, connection, get, fd)
@@ -119,12 +122,13 @@ class GetHandler:
             _fall_back(connection, fd, error)
 
     def _examine(self, connection: LocalConnection, get: Get, fd: int) -> Hit | Miss:
-        """Runs in a thread."""
+        """Identify the source and look for the user's copy. Runs in a thread."""
         user, streamed = connection.user, get.stream is True
         source = self._source(connection, fd)
         if streamed:
             self._cache.stream(source.version.version_id)
         path = self._look_up(source, user, streamed)[1] if get.hold is None else None
+
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
         if not stored and not is_current(fd, source.version, connection.credentials):
             # The attribute cache was stale.
@@ -134,6 +138,7 @@ class GetHandler:
             path = self._look_up(source, user, streamed)[1] if get.hold is None else None
         if path is not None:
             return Hit(path, source.version.size_bytes)
+
         if get.tree is not None:
             self._cache.keep_together(get.tree, source.version.path)
         pages = self._cache.entries(source.version.path, user)
@@ -141,6 +146,7 @@ class GetHandler:
         return Miss(source, linked or self._cache.trees.has_other_version(source.version, user))
 
     def _source(self, connection: LocalConnection, fd: int) -> SourceFile:
+        """Identify the file behind a descriptor. A cached copy stands for its source."""
         source = self.context.examiner.examine(fd, connection.credentials)
         if self._cache.contains(source.version.path):  # a script passed on the path of a copy
             shared = replace(source.version, path=behind_view(source.version.path))
@@ -187,6 +193,7 @@ class GetHandler:
     async def _look_up_again(
         self, connection: LocalConnection, get: Get, fd: int, miss: Miss
     ) -> None:
+        """Repeat the lookup with the file held; answer a hit, or else start the download."""
         version, user = miss.source.version, connection.user
         candidates = (version.version_id, version.without_identity.version_id)
         held = False
@@ -221,6 +228,7 @@ class GetHandler:
 
 
 def _original(error: SwarmcacheError) -> Original:
+    """The answer that sends the client to the original path. It may retry a changed source."""
     return Original(str(error), isinstance(error, SourceChanged), error.reason_code)
 
 
@@ -269,6 +277,7 @@ class WaitingGet:
         return self._number not in self._context.pending
 
     def _time_out(self, wait_s: float) -> None:
+        """End the request at the client's deadline, naming what it was waiting for."""
         state = self._context.state
         fetching = state.small_files.awaited(self._source.version.version_id)
         cause = "" if fetching is None else waiting_for(state, fetching)
@@ -287,6 +296,7 @@ class WaitingGet:
             self._timers.pop("check").cancel()
 
     def _want(self) -> None:
+        """Start or join the download, and lend it the client's descriptor."""
         user, source = self._connection.user, self._source
         chunk_size_bytes = self._context.chunk_size_bytes(source.version.size_bytes)
         link = not self._rereads  # an unconfirmed copy gets no links
@@ -304,6 +314,7 @@ class WaitingGet:
         self._connection.send(progress)
 
     def _end(self, *answer: Answer) -> None:
+        """Release what the request holds and send the answer, unless it has ended already."""
         if self._ended():
             return
         self._context.pending.remove(self._number)
@@ -315,6 +326,7 @@ class WaitingGet:
         self._connection.finish(*answer)
 
     def _abandon(self, *answer: Answer) -> None:
+        """End the request early, and withdraw it from the state machine."""
         self._end(*answer)
         self._context.submit(RequestGone(self._number))
 
@@ -331,6 +343,7 @@ class WaitingGet:
             self._end(Original(reply.reason, reply.source_changed, reply.reason_code))
 
     async def _hand_out(self, transfer: FileTransfer) -> None:
+        """Answer with the finished copy, after checking that the source is still the same."""
         if self._ended():
             return
         version = self._source.version
@@ -395,6 +408,7 @@ class WaitingGet:
             return
         finally:
             self._file.release()
+
         if self._rereads:  # the unconfirmed copy: ``reread`` has its checksum
             self._context.spawn(self._discard(version.version_id))
         if len(self._rereads) >= REREADS_MAX:
@@ -402,6 +416,7 @@ class WaitingGet:
             self._end(Original(reason, reason_code=ReasonCode.SOURCE_CHANGED))
         if self._ended():
             return
+
         latest, state = history.latest, self._context.state
         if latest and latest.began_s > since_s and state.fetching(latest.version.version_id):
             reread = latest  # requests on this node share a read that began after them
@@ -413,6 +428,7 @@ class WaitingGet:
         self._want()
 
     async def _discard(self, version_id: bytes) -> None:
+        """Remove the copy from a reread that was not confirmed."""
         self._context.submit(ReplicaDropped(version_id))
         try:
             await self._in_thread(lambda cache: cache.drop(version_id))
@@ -431,7 +447,10 @@ class Holds:
         self._held: dict[LocalConnection, dict[int, bytes]] = {}
 
     def add(self, connection: LocalConnection, number: int, version_id: bytes) -> bool:
-        """False if the client has disconnected, holds too many copies, or has used the number."""
+        """Hold a copy under the client's number.
+
+        False if the client has disconnected, holds too many copies, or has used the number.
+        """
         held = self._held.get(connection, {})
         if held.get(number) == version_id:
             return True
@@ -445,7 +464,7 @@ class Holds:
         return True
 
     def release(self, connection: LocalConnection, number: int) -> None:
-        """An unknown number is ignored."""
+        """End a hold. An unknown number is ignored."""
         version_id = self._held.get(connection, {}).pop(number, None)
         if version_id is not None:
             self._cache.release(version_id)

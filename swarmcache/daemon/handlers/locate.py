@@ -74,7 +74,7 @@ from swarmcache.runtime.driver import Driver
 
 log = logging.getLogger(__name__)
 
-# Further work of that user waits. ``get`` needs the same threads.
+# A user's work beyond these limits waits, because ``get`` needs the same threads.
 SURVEYS_PER_USER_MAX = 4
 THREADS_PER_USER_MAX = 4
 # Extra candidates, because the tracker may name nodes that have since lost their replica.
@@ -119,6 +119,7 @@ class LocateHandler:
     async def _about_directory(
         self, connection: LocalConnection, request: PackLocationsOf | DirectoryPathOf, fd: int
     ) -> list[Answer]:
+        """Answer where a directory's copy is on this node, or which nodes have its packs."""
         context, user = self._context, connection.user
         try:
             async with self._threads[user.uid]:
@@ -160,6 +161,7 @@ class LocateHandler:
         sources: Sequence[SourceFile | str],
         user: User,
     ) -> list[Answer]:
+        """Answer a request about files. A string in ``sources`` is why one was not identified."""
         if isinstance(request, LocationsOf):
             async with self._surveys[user.uid]:
                 return [*await self._locate_any(sources, user, request.limit), End()]
@@ -174,7 +176,7 @@ class LocateHandler:
         return [CopyPath(os.fsencode(path))]
 
     async def _space(self, sources: Sequence[SourceFile | str], user: User) -> Room:
-        """Files that cannot be cached need no space."""
+        """The room that these files need and could get. Files that cannot be cached need none."""
         versions = [source.version for source in sources if isinstance(source, SourceFile)]
         files = [
             (version, self._context.chunk_size_bytes(version.size_bytes)) for version in versions
@@ -186,27 +188,31 @@ class LocateHandler:
     async def _locate_any(
         self, sources: Sequence[SourceFile | str], user: User, limit: int | None
     ) -> list[Answer]:
-        """``_locate``, and for a file without holders its pack or a copy of the first release."""
+        """Like ``_locate``, with a second attempt for each file that no node has as a replica.
+
+        That attempt looks for the pack that contains the file, or else for its version id from the
+        first release.
+        """
         sought = [each if isinstance(each, str) else Sought.of(each.version) for each in sources]
         answers = await self._locate(sought, user, limit)
-        first = len(answers) - len(sources)
-        old: dict[int, Sought] = {}
-        for index, source in enumerate(sources, first):
+        notice_count = len(answers) - len(sources)
+        alternatives: dict[int, Sought] = {}
+        for index, source in enumerate(sources, notice_count):
             if isinstance(source, SourceFile) and not _has_holder(answers[index]):
                 version = source.version
                 if pack_id := await self._in_thread(user, self._cache.trees.pack_of, version, user):
-                    old[index] = Sought.of(version, pack_id)
+                    alternatives[index] = Sought.of(version, pack_id)
                 elif released := await self._old_version(version, user):
-                    old[index] = Sought.of(released)
-        if old:
-            found = await self._locate(list(old.values()), user, limit)
-            for index, answer in zip(old, found[-len(old) :], strict=True):
+                    alternatives[index] = Sought.of(released)
+        if alternatives:
+            found = await self._locate(list(alternatives.values()), user, limit)
+            for index, answer in zip(alternatives, found[-len(alternatives) :], strict=True):
                 if _has_holder(answer):
                     answers[index] = answer
         return answers
 
     async def _old_version(self, version: FileVersion, user: User) -> FileVersion | None:
-        """The version of the first release, if copies of it have the content of this one."""
+        """A file's version as the first release named it, if such copies are still valid."""
         if version.ctime_ns is None:
             return None
         if version.untouched:
@@ -218,11 +224,15 @@ class LocateHandler:
     async def _locate(
         self, sources: Sequence[Sought | str], user: User, limit: int | None
     ) -> list[Answer]:
-        """Notices about unresponsive nodes, then one ``Locations`` per source, in order."""
+        """Ask the tracker for holders, and confirm with the nodes, for up to ``limit`` per file.
+
+        Returns notices about unresponsive nodes, then one ``Locations`` per source, in order.
+        """
         # Several files may be sought by the id of one pack.
         version_ids = list({each.version_id: None for each in sources if isinstance(each, Sought)})
         here = await self.own_places(user.name, version_ids)
         holders, fault = await self._holders(version_ids, limit)
+        # A replica on this node counts towards the limit.
         wanted = [None if limit is None else limit - (place is not None) for place in here]
         survey = HolderSurvey(holders, wanted)
         await run_survey(
@@ -230,12 +240,14 @@ class LocateHandler:
             lambda address: self.remote_places(address, user.name, version_ids),
             self._context.spawn,
         )
+
         found: dict[bytes, tuple[list[tuple[NodeAddress, ReplicaPlace]], int]] = {}
         for number, version_id in enumerate(version_ids):
             own = here[number]
             places = [(self._context.address, own)] if own is not None else []
             places += survey.found(number)
             found[version_id] = (places, survey.more(number))
+
         answers: list[Answer] = [
             Notice(f"{_name(address)} ({address.node}): {reason}; what it holds is not listed")
             for address, reason in survey.silent()
@@ -286,6 +298,7 @@ class LocateHandler:
         return reply.places
 
     async def _serve(self, channel: Channel[AboutReplicas]) -> None:
+        """Answer another node's one query, and wait for it to close the connection."""
         query = await channel.receive()
         if isinstance(query, FindReplicas):
             channel.send(ReplicasFound(await self.own_places(query.user, query.version_ids)))

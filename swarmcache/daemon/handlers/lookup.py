@@ -49,7 +49,11 @@ Batches = dict[str, list[FileVersion]]  # by ``FilesWanted.file_server``
 
 
 class Lookup:
-    """One request. Files are identified by their index in ``fds``."""
+    """One request. Files are identified by their index in ``fds``.
+
+    The steps are ``_examine`` in a thread, ``_fetch`` in the event loop if files are missing,
+    ``_find_fetched`` in a thread again, and ``_reply``.
+    """
 
     def __init__(
         self,
@@ -65,7 +69,8 @@ class Lookup:
         self._connection = connection
         self._request = request
         self._fds = fds
-        self._closer: int | None = None  # the thread that may close them itself
+        self._closer: int | None = None  # the thread that may block to close ``fds``
+        # One reference count for all of ``fds``.
         self._files = ClientFile(-1, lambda _: self._close(), connection.credentials)
         self._hits: dict[int, bytes] = {}  # the paths of the copies that were already there
         self._hit_bytes = 0
@@ -81,7 +86,10 @@ class Lookup:
     def _in_thread(
         self, function: Callable[[], Result], then: Callable[[Result], None], wait_s: float | None
     ) -> None:
-        """Call both in one thread. If ``function`` fails or hangs, end the request."""
+        """Call ``then(function())`` in a thread.
+
+        If ``function`` fails or hangs, end the request.
+        """
 
         def on_done(done: Future[Result]) -> None:
             if done.cancelled():
@@ -117,8 +125,9 @@ class Lookup:
             }
             versions = {index: source.version for index, source in sources.items()}
             self._hits = hits = self._find(versions, seen_s)
+
             others = [version for index, version in versions.items() if index not in hits]
-            new = {each.version_id for each in cache.new_among(others)} if others else set()
+            new = {version.version_id for version in cache.new_among(others)} if others else set()
             adopted = {
                 index: old
                 for index, version in versions.items()
@@ -127,6 +136,7 @@ class Lookup:
             }
             hits |= self._find(adopted, seen_s) if adopted else {}
             self._hit_bytes = sum(versions[index].size_bytes for index in hits)
+
             missing = {
                 index: source
                 for index, source in sources.items()
@@ -138,16 +148,16 @@ class Lookup:
             return {}
 
     def _batches(self, missing: Mapping[int, SourceFile]) -> Batches:
-        """Divide the files of which this node has no version."""
+        """Divide files of which this node has no version into batches, and set ``_missing``."""
         grouped = self._request.group is True
         batches: Batches = {}
         for source in missing.values():
             batches.setdefault(source.file_server if grouped else "", []).append(source.version)
-        batches = {name: batchable(each, grouped=grouped) for name, each in batches.items()}
-        batches = {name: each for name, each in batches.items() if len(each) >= BATCH_FILES_MIN}
-        ids = {version.version_id for each in batches.values() for version in each}
+        batches = {name: batchable(batch, grouped=grouped) for name, batch in batches.items()}
+        batches = {name: batch for name, batch in batches.items() if len(batch) >= BATCH_FILES_MIN}
+        ids = {version.version_id for batch in batches.values() for version in batch}
         self._missing = {
-            at: it.version for at, it in missing.items() if it.version.version_id in ids
+            index: file.version for index, file in missing.items() if file.version.version_id in ids
         }
         if self._request.tree is not None:
             for version in self._missing.values():
@@ -190,16 +200,20 @@ class Lookup:
     # --- waiting for the batches ------------------------------------------------------------------
 
     def _fetch(self, batches: Batches) -> None:
+        """Hold the missing files, start their batches, and set the timers."""
         context, connection = self._context, self._connection
         if not connection.is_open:
             context.count_hits(len(self._hits), self._hit_bytes)
             self._end_without_batch()
             return
         context.source_waits.forget(connection)
-        self._lent.fds = {it.version_id: self._fds[at] for at, it in self._missing.items()}
+        self._lent.fds = {
+            version.version_id: self._fds[index] for index, version in self._missing.items()
+        }
         self._held = list(self._lent.fds)
         for version_id in self._held:
             self._cache.hold(version_id)
+
         connection.on_closed[self] = self._stop_waiting
         wait_s = self._request.wait_s
         if self._request.group is True:
@@ -210,7 +224,7 @@ class Lookup:
             self._after(wait_s, "deadline", partial(self._stop_waiting, late=True))
 
         def answered(answer: AnswerFiles) -> None:
-            if self._timers:
+            if self._timers:  # none is left after ``_stop_waiting``
                 self._answers.append(answer)
                 if len(self._answers) == len(batches):
                     self._stop_waiting()
@@ -227,7 +241,7 @@ class Lookup:
         """Report each file that has arrived, and what the first of the others waits for."""
         self._after(PROGRESS_S, "progress", partial(self._send_progress, unreported))
         lines, arrived = [], self._lent.arrived
-        for index in [index for index, each in unreported.items() if each.version_id in arrived]:
+        for index in [index for index, file in unreported.items() if file.version_id in arrived]:
             version = unreported.pop(index)
             size_bytes = version.size_bytes
             read_bytes = arrived[version.version_id]
@@ -240,6 +254,7 @@ class Lookup:
         self._connection.send(*lines)
 
     def _stop_waiting(self, *, late: bool = False) -> None:
+        """Reply with what has arrived. ``late``: the client's deadline has passed."""
         self._connection.on_closed.pop(self, None)
         while self._timers:
             self._timers.popitem()[1].cancel()
@@ -249,13 +264,14 @@ class Lookup:
             self._end_without_batch()
 
     def _timed_out(self) -> set[int]:
+        """The indexes of the files whose batch reported a timeout for them."""
         ids = {version_id for answer in self._answers for version_id in answer.timed_out}
         return {index for index, version in self._missing.items() if version.version_id in ids}
 
     # --- replying ---------------------------------------------------------------------------------
 
     def _end(self, fetched: dict[int, bytes]) -> None:
-        """Runs in the user's thread, since closing files may block."""
+        """Release the files and reply. Runs in the user's thread, since closing files may block."""
         self._context.count_hits(len(self._hits), self._hit_bytes)
         self._closer = threading.get_ident()
         self._release()
@@ -263,7 +279,7 @@ class Lookup:
         self._reply(fetched)
 
     def _end_without_batch(self) -> None:
-        """Never blocks. Thread-safe."""
+        """Release the files and reply with the hits alone. Never blocks. Thread-safe."""
         self._release()
         self._reply({})
 
@@ -279,9 +295,12 @@ class Lookup:
             self._connection.close_files(self._fds)
 
     def _reply(self, fetched: dict[int, bytes]) -> None:
+        """Send each file's copy or None, and say which were fetched, read here, or timed out."""
         copies = self._hits | fetched
         found = Found([copies.get(index) for index in range(len(self._fds))], list(fetched))
-        found.read = [it for it in fetched if self._lent.arrived.get(self._missing[it].version_id)]
+        found.read = [
+            index for index in fetched if self._lent.arrived.get(self._missing[index].version_id)
+        ]
         read = [self._missing[index] for index in found.read]
         read_bytes = [self._lent.arrived[version.version_id] for version in read]
         if read_bytes != [version.size_bytes for version in read]:

@@ -39,6 +39,7 @@ class MountProbes:
                 self._context.spawn(self._probe(point, file_server))
 
     async def _probe(self, point: bytes, file_server: str) -> None:
+        """Call ``statfs`` on a mount. After ``HUNG_S`` report it as hung, until it answers."""
         began_s = now_s()
         try:
             call = self._context.threads.examine.submit(point, None, _statfs, point)

@@ -148,7 +148,10 @@ class PrefetchHandler:
     async def _examine_trees(
         self, connection: LocalConnection, files: Sequence[ClientFile]
     ) -> list[WantedFile]:
-        """``_examine`` for directories. What this node cannot send whole goes file by file."""
+        """The directories that can be prefetched whole.
+
+        The client sends the others file by file.
+        """
         context, user = self._context, connection.user
         wanted: list[WantedFile] = []
         for number, file in enumerate(files):
@@ -218,6 +221,7 @@ class PrefetchHandler:
     # --- as a target ----------------------------------------------------------------------------
 
     async def _serve(self, channel: Channel[PlaceReplica]) -> None:
+        """Accept another node's requests to fetch files, each in a task of its own."""
         tasks: set[asyncio.Task[None]] = set()
         try:
             while True:
@@ -232,6 +236,7 @@ class PrefetchHandler:
                 task.cancel()
 
     async def _place(self, channel: Channel[PlaceReplica], wanted: PlaceReplica) -> None:
+        """Get one file or directory for the calling node, and always send it the result."""
         version = FileVersion(
             wanted.path,
             wanted.size_bytes,
@@ -259,7 +264,10 @@ class PrefetchHandler:
     async def _fetch(
         self, channel: Channel[PlaceReplica], wanted: PlaceReplica, version: FileVersion
     ) -> bool:
-        """Returns whether it was here already. Raises LocalError."""
+        """Fetch a file or directory from peers, and report the progress to the caller.
+
+        Returns whether it was here already. Raises LocalError.
+        """
         progress = self._context.spawn(self._send_progress(channel, version.version_id))
         try:
             if wanted.tree is not None:
@@ -301,17 +309,19 @@ class Prefetch:
         self._unreadable: dict[int, str] = {}  # by file: why this node's read failed
 
     async def run(self) -> None:
-        """Returns when the client has the result for every chosen node."""
+        """Choose the nodes and prefetch to them, until the client has the result for each."""
         nodes, reason = await self._known_nodes()
         if reason:
             self._connection.send(Notice(f"the list of nodes may be incomplete: {reason}"))
-        if all(each.node != self._own for each in nodes):
+        if all(peer.node != self._own for peer in nodes):
             nodes.append(KnownNode(self._own, self._context.address.name))
-        self._names = {each.node: each.name for each in nodes}
+        self._names = {peer.node: peer.name for peer in nodes}
+
         held = await self._holders()
         ranked = self._rank(nodes, held)
-        placement = Placement([each.node for each in ranked], self._request.copies)
+        placement = Placement([peer.node for peer in ranked], self._request.copies)
         self._copies = min(len(ranked), self._request.copies or len(ranked))
+
         helpers = [self._context.spawn(self._send_progress())]
         helpers += [
             self._context.spawn(self._read_for_others(file))
@@ -346,12 +356,12 @@ class Prefetch:
         """
         context = self._context
         nodes = [] if context.gossip is None else known_nodes(context.gossip.known())
-        known = {name for each in nodes for name in (each.node, each.name)}
+        known = {name for node in nodes for name in (node.node, node.name)}
         settled = context.gossip is not None and now_s() - context.started_s > SETTLED_S
         if settled and known.issuperset(self._request.nodes):
             return nodes, ""
         cluster, reason = await context.pending.cluster_status()
-        nodes += [each for each in nodes_of_status(cluster or {}) if each.node not in known]
+        nodes += [node for node in nodes_of_status(cluster or {}) if node.node not in known]
         return nodes, reason
 
     async def _holders(self) -> Counter[str]:
@@ -365,6 +375,7 @@ class Prefetch:
         for (version_id, file), known in zip(self._files.items(), holders or [], strict=False):
             file.needs_read = not known.count
             nodes[version_id].update(address.node for address in known.nodes)
+
         packs: dict[bytes, bytes] = {}
         for version_id, file in self._files.items():
             version = file.source.version
@@ -381,7 +392,7 @@ class Prefetch:
             holders, _ = await context.pending.holders(list(packs.values()), LOCATED_NODES_MAX)
             for version_id, known in zip(packs, holders or [], strict=False):
                 nodes[version_id].update(address.node for address in known.nodes)
-        return Counter(node for each in nodes.values() for node in each)
+        return Counter(node for of_file in nodes.values() for node in of_file)
 
     def _rank(self, nodes: Sequence[KnownNode], held: Counter[str]) -> list[KnownNode]:
         """The candidates, best first.
@@ -391,29 +402,30 @@ class Prefetch:
         request = self._request
         if request.copies is None and request.nodes:
             named = set(request.nodes)
-            known = {name for each in nodes for name in (each.node, each.name)}
+            known = {name for node in nodes for name in (node.node, node.name)}
             for name in dict.fromkeys(request.nodes):
                 if name not in known:
                     self._connection.send(NodeSilent(name, "no node of this name is known"))
-            nodes = [each for each in nodes if {each.node, each.name} & named]
+            nodes = [node for node in nodes if {node.node, node.name} & named]
+
         total_bytes = sum(
-            f.source.version.stored_bytes + f.pack_bytes for f in self._files.values()
+            file.source.version.stored_bytes + file.pack_bytes for file in self._files.values()
         )
         nodes = [
-            each if held[each.node] == len(self._files) else each.lacking_room(total_bytes)
-            for each in nodes
+            node if held[node.node] == len(self._files) else node.lacking_room(total_bytes)
+            for node in nodes
         ]
         ranked = rank(nodes, request.nodes, held)
         if request.copies is None or len(ranked) < request.copies:
-            for each in nodes:
-                if each.trouble:
-                    self._connection.send(NodeSilent(each.node, each.trouble))
+            for node in nodes:
+                if node.trouble:
+                    self._connection.send(NodeSilent(node.node, node.trouble))
         return ranked
 
     # --- one node -------------------------------------------------------------------------------
 
     async def _prefetch_to(self, node: str) -> bool:
-        """Report each file's result to the client; True if the node now holds them all."""
+        """Prefetch to one node and report each file's result; True if the node now has all."""
         if node == self._own:
             async with asyncio.TaskGroup() as group:
                 tasks = [
@@ -438,7 +450,10 @@ class Prefetch:
         return True
 
     async def _obtain(self, file: WantedFile) -> bool:
-        """Raises LocalError."""
+        """Get a file onto this node, lending the client's descriptor; True if it was here.
+
+        Raises LocalError.
+        """
         user = self._connection.user
         reader: tuple[User, ClientFile] = (user, file.file)
         return await self._handler.obtain(file.source, user.name, file.chunk_size_bytes, reader)
@@ -446,7 +461,7 @@ class Prefetch:
     async def _read_for_others(self, file: WantedFile) -> None:
         """Seed the swarm: no other node holds the file or has a descriptor to read it."""
         if _is_small(file.source.version):
-            await file.fetched.wait()  # all of them may have it in a directory
+            await file.fetched.wait()  # every target may have it in a cached directory
         try:
             await self._obtain(file)
         except LocalError as error:
@@ -457,8 +472,8 @@ class Prefetch:
         waiting = dict(self._files)
         succeeded = True
         async with self._context.rpc.call(node, "prefetch", decode_from_placed) as channel:
-            for each in self._files.values():
-                channel.send(self._message(each))
+            for wanted in self._files.values():
+                channel.send(self._message(wanted))
             while waiting:
                 message = await channel.receive(SILENCE_MAX_S)
                 if message.version_id not in self._files:
@@ -495,6 +510,7 @@ class Prefetch:
         )
 
     def _report(self, file: WantedFile, node: str, *, hit: bool = False, reason: str = "") -> None:
+        """Tell the client a file's result on one node. A ``reason`` means that it failed."""
         file.done_bytes[node] = 0 if reason else file.size_bytes
         unreadable = self._unreadable.get(file.number)
         if reason and unreadable and node != self._own:

@@ -34,12 +34,13 @@ class ReadAccess:
         """The real paths among these that the user may not read. Raises NoThread."""
         denied: set[bytes] = set()
         for start in range(0, len(paths) if self._credentials.uid else 0, OPENS_MAX):
-            some = paths[start : start + OPENS_MAX]
-            answers = await asyncio.gather(*map(self._is_denied, some))
-            denied.update(path for path, answer in zip(some, answers, strict=True) if answer)
+            batch = paths[start : start + OPENS_MAX]
+            answers = await asyncio.gather(*map(self._is_denied, batch))
+            denied.update(path for path, answer in zip(batch, answers, strict=True) if answer)
         return denied
 
     async def _is_denied(self, path: bytes) -> bool:
+        """Try to open one path. A mount that times out is not tried again."""
         mount, credentials = self._context.examiner.mount_point(path), self._credentials
         if mount in self._hung:
             return False
@@ -53,7 +54,10 @@ class ReadAccess:
 
 
 def _refuses(path: bytes, credentials: Credentials) -> bool:
-    """Runs in a thread. The type is checked first, because opening a device has side effects."""
+    """Whether opening a path as this user fails with EACCES.
+
+    Runs in a thread. The type is checked first, because opening a device has side effects.
+    """
     try:
         with acting_as(credentials), ExitStack() as stack:
             fd = os.open(path, os.O_PATH | os.O_CLOEXEC)

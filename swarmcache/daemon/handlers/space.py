@@ -1,4 +1,8 @@
-"""Answers ``SpaceAt``: how much a user could cache on this node."""
+"""Answers ``SpaceAt``: how much a user could cache on this node.
+
+The answer has two parts. The *free* room is what is available after evicting all that may go. The
+*held* room is what protected copies of the request's paths occupy already.
+"""
 
 from __future__ import annotations
 

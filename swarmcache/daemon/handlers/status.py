@@ -29,7 +29,10 @@ from swarmcache.protocol.local import Failed, NodeStatus, Progress, StatusOf, en
 
 
 class StatusHandler:
-    """Concurrent requests share one tracker query, and one encoding per set of visible paths."""
+    """Answers ``status`` requests.
+
+    Concurrent requests share one tracker query, and one encoding per set of visible paths.
+    """
 
     def __init__(
         self,
@@ -55,6 +58,7 @@ class StatusHandler:
             self._context.spawn(self._reply_to_all())
 
     async def _reply_to_all(self) -> None:
+        """Build the status once, and send each waiting client the part that it may see."""
         context = self._context
         answer: NodeStatus | Failed = Failed("internal error")
         cluster, reason = await context.pending.cluster_status()
@@ -68,7 +72,7 @@ class StatusHandler:
                 dict(self.node_status()),
                 None if cluster is None else dict(cluster),
                 reason,
-                None if members is None else [dict(each) for each in members],
+                None if members is None else [dict(member) for member in members],
             )
         except LocalError as error:
             answer = Failed(str(error))
@@ -85,11 +89,12 @@ class StatusHandler:
         """The user whose download paths a client may see: None for all users, "" for none."""
         if is_admin(connection.user):
             return None
-        users = {each.user for each in self._context.state.downloads()}
-        users |= {each.user for each in self._context.directory_downloads.distinct()}
+        users = {download.user for download in self._context.state.downloads()}
+        users |= {download.user for download in self._context.directory_downloads.distinct()}
         return connection.user.name if connection.user.name in users else ""
 
     def _redact(self, answer: NodeStatus | Failed, owner: str | None) -> NodeStatus | Failed:
+        """Hide other users' paths and usage, and the settings, unless ``owner`` is None."""
         if owner is None or isinstance(answer, Failed):
             return answer
         node = answer.node | {"downloads": self._downloads(owner), "settings": None}
@@ -138,6 +143,7 @@ class StatusHandler:
         return [self._download(each, owner) for each in self._context.state.downloads()]
 
     def _download(self, fetching: Fetching, owner: str | None) -> doc.Download:
+        """Describe a download. Its path is shown only if ``owner`` is None or its user."""
         download = fetching.download
         path = fetching.version.path if owner in (None, fetching.user) else b""
         return {
@@ -157,10 +163,13 @@ class StatusHandler:
     def _directory_download(
         self, directory: DirectoryDownload, owner: str | None
     ) -> doc.DirectoryDownload:
+        """Sum up a directory's progress: its packs, and its finished and running large files."""
         state, packs, arrived = self._context.state, directory.request.progress, directory.arrived
         parts = list(filter(directory.includes, state.downloads()))
-        large = [self._download(it, None) for it in parts if not is_of_a_directory(it.version)]
-        blocked = [waiting_for(state, each) for each in parts]
+        large = [
+            self._download(part, None) for part in parts if not is_of_a_directory(part.version)
+        ]
+        blocked = [waiting_for(state, part) for part in parts]
         if directory.request.waits_for_scan:
             blocked = ["the scan"]
         total: doc.DirectoryDownload = {
@@ -171,15 +180,16 @@ class StatusHandler:
             "from_peers_bytes": packs.from_peers_bytes + arrived.from_peers_bytes,
             "from_file_server_bytes": packs.from_file_server_bytes + arrived.from_file_server_bytes,
             "waiting_for": blocked[0] if blocked and all(blocked) else "",
-            "version_ids": [each.version.version_id.hex() for each in parts],
+            "version_ids": [part.version.version_id.hex() for part in parts],
         }
         total["done_bytes"] += packs.from_peers_bytes + packs.from_file_server_bytes
         for key in ("done_bytes", "from_peers_bytes", "from_file_server_bytes"):
-            total[key] += sum(each[key] for each in large)
+            total[key] += sum(file[key] for file in large)
         return total
 
 
 def _text(path: bytes) -> str:
+    """A path as valid Unicode; undecodable bytes are replaced."""
     return os.fsdecode(path).encode(errors="replace").decode()
 
 

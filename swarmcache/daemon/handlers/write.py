@@ -102,11 +102,13 @@ class WriteHandler:
         self._context.spawn(self._request_slot(connection, request.scan is True, *fds))
 
     def acknowledge_slot(self, connection: LocalConnection, heard: SlotHeard, _: list[int]) -> None:
+        """Pass the client's acknowledgement of a grant to the state machine."""
         if connection in self._slots:
             busy_s = None if heard.busy_s is UNSET else heard.busy_s
             self._submit(WriterAnswered(self._slots[connection], busy_s))
 
     async def _request_slot(self, connection: LocalConnection, scan: bool, fd: int) -> None:
+        """Find the file server of the client's directory, and request one of its slots."""
         find = self._context.examiner.file_server_of_directory
         # A client that took the silence for a hung daemon would write without a slot.
         waits = self._context.source_waits
@@ -165,6 +167,7 @@ class WriteHandler:
     async def add_replica(
         self, connection: LocalConnection, request: OfferReplica, fds: list[int]
     ) -> None:
+        """Cache a file that the client has written. ``fds``: that file, and its local copy."""
         file, copy = map(connection.share, fds)
         try:
             uid, mount = connection.user.uid, self._context.examiner.mount_of(file.fd)
@@ -204,7 +207,8 @@ class WriteHandler:
             # The replica is of earlier content that has the same version id.
             self._submit(ReplicaDropped(version_id))
             await threads.copy.run(uid, None, cache.drop, version_id)
-        failure: asyncio.Future[str] = asyncio.Future()
+
+        failure: asyncio.Future[str] = asyncio.Future()  # the reason, or "" on success
 
         async def make() -> None:
             reason = "internal error"

@@ -66,6 +66,8 @@ class Dispatcher:
     def _start(
         self, handler: AsyncHandler, connection: LocalConnection, request: object, fds: list[int]
     ) -> None:
+        """Run a coroutine handler in a task, and finish the request with its answers or error."""
+
         async def run() -> None:
             keep_alive = self._spawn(_keep_alive(connection))
             answers: Sequence[Answer] = ()

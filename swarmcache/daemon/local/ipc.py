@@ -107,6 +107,7 @@ class LocalConnection:
         self._resume()
 
     def _end_request(self, answer: Answer | None) -> None:
+        """Mark the connection as free, and report the last answer to the server's observer."""
         request, self.request = self.request, None
         if request is not None and answer is not None and self.is_open:
             self._server.observer(request, answer, now_s() - self.request_began_s)
@@ -127,7 +128,7 @@ class LocalConnection:
         self._send_encoded(answers)
 
     def send_during(self, request: AnyRequest, answer: Answer) -> bool:
-        """Send an answer, unless a thread has just finished the request. Returns whether it was."""
+        """Send an answer unless a thread has just finished the request; True if it was sent."""
         with self._sending:
             if self.request is not request or not self.is_open:
                 return False
@@ -219,6 +220,7 @@ class LocalConnection:
             callback()
 
     def _flush(self) -> None:
+        """Send what the socket takes now, and arrange to send the rest when it is writable."""
         if not self.is_open:
             return
         try:
@@ -247,6 +249,7 @@ class LocalConnection:
             self._drained = None
 
     def _readable(self) -> None:
+        """Receive data and descriptors, enforce the limits, and handle the first request."""
         try:
             data, descriptors, truncated = _receive(self._sock)
         except BlockingIOError:
@@ -262,6 +265,7 @@ class LocalConnection:
             self.client_left = True
             self.close()
             return
+
         *lines, self._received = (self._received + data).split(b"\n")
         self._lines.extend(lines)
         self.lines_heard += len(lines)
@@ -296,6 +300,7 @@ class LocalConnection:
         if self._lines and not self._backlogged and not self._scheduled:
             self._scheduled = True
             self._server.loop.call_soon(self._take_next)
+
         listening = not self._lines and not self._backlogged
         if listening == self._listening:
             return
@@ -315,6 +320,7 @@ class LocalConnection:
             self._timeout = None
 
     def _take(self, line: bytes) -> None:
+        """Decode one request, and pass it to the handler with its descriptors."""
         try:
             request = decode_request(line)
         except BadMessage as error:
@@ -343,8 +349,11 @@ class LocalServer:
         passed: socket.socket | None = None,
         observer: Observer = lambda *_: None,
     ) -> None:
-        """``pending(uid)``: a user's running and queued ``examine`` calls, including those of
-        disconnected clients. ``passed``: the socket at ``path``, if systemd holds it."""
+        """Start listening.
+
+        ``pending(uid)``: a user's running and queued ``examine`` calls, including those of
+        disconnected clients. ``passed``: the socket at ``path``, if systemd holds it.
+        """
         self.handler = handler
         self.observer = observer
         # One thread per user, kept when idle: starting one per small file took an eighth of the
@@ -425,6 +434,7 @@ class LocalServer:
             self.loop.remove_reader(self._listener.fileno())
             self.loop.call_later(0.1, self._accept_again)
             return
+
         sock.setblocking(False)
         pid, uid = process_behind(sock)
         connection = LocalConnection(self, sock, pid, uid)
@@ -445,7 +455,7 @@ class LocalServer:
             self.loop.add_reader(self._listener.fileno(), self._accept)
 
     def _refusal(self, pid: int, uid: int) -> Failed | None:
-        """Why the newest connection, which is from this process, must be rejected, if it must."""
+        """The answer that rejects this process's new connection; None if it is accepted."""
         own = os.getuid()
         if own != 0 and uid not in (0, own):
             return Failed(f"this daemon serves the user with uid {own} only")

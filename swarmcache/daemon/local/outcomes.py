@@ -26,7 +26,10 @@ HIT, MISS, FALLBACK = OUTCOMES = ("hit", "miss", "fallback")
 
 
 class Outcomes:
-    """All methods are thread-safe. ``submit`` passes an event to the state machine."""
+    """Histograms of the durations of hits, misses and fallbacks.
+
+    All methods are thread-safe. ``submit`` passes an event to the state machine.
+    """
 
     def __init__(self, submit: Callable[[NodeEvent], None]) -> None:
         self._submit = submit
@@ -35,7 +38,7 @@ class Outcomes:
         self._sums_s = dict.fromkeys(OUTCOMES, 0.0)
 
     def answered(self, request: AnyRequest, answer: Answer, elapsed_s: float) -> None:
-        """The last answer to a request on the local socket is about to be sent."""
+        """Count a request on the local socket, whose last answer is about to be sent."""
         if isinstance(request, Get):
             if isinstance(answer, Cached):
                 self._observe(HIT if answer.hit else MISS, elapsed_s)
@@ -50,7 +53,7 @@ class Outcomes:
             self._observe(MISS, elapsed_s, len(answer.fetched))
 
     def answered_directory(self, request: Open, answer: Done | Fallback, elapsed_s: float) -> None:
-        """The last message of a directory's session has been sent."""
+        """Count a request for a directory by its final answer."""
         if request.listing and not request.for_job:  # ``locate`` or ``prefetch``
             return
 
@@ -63,7 +66,7 @@ class Outcomes:
             self._fell_back(answer.reason_code, elapsed_s)
 
     def reported(self, _connection: LocalConnection, report: FellBack, _fds: list[int]) -> None:
-        """The handler of ``FellBack``."""
+        """Count the fallbacks that a client has decided itself and reports with ``FellBack``."""
         self._submit(FallbacksCounted(report.counts))
 
     def durations(self) -> dict[str, Histogram]:

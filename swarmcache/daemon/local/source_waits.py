@@ -55,6 +55,8 @@ def examine_limit(wait_s: float | None) -> tuple[float, Callable[[], NotCached]]
 
 @dataclass(slots=True)
 class _Wait:
+    """A watched request: it gets ``keep_alive`` at ``keep_alive_s``, and ``final()`` at the end."""
+
     request: AnyRequest
     give_up_s: float
     final: Callable[[], Answer]
@@ -84,7 +86,7 @@ class SourceWaits:
             self._arm()
 
     def forget(self, connection: LocalConnection) -> None:
-        """The event loop has taken the request over."""
+        """Stop watching a request, for example because the event loop has taken it over."""
         self._waits.pop(connection, None)
 
     def _arm(self) -> None:
@@ -92,6 +94,7 @@ class SourceWaits:
             self._timer = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def _sweep(self) -> None:
+        """Drop the requests that have ended, and send the answers and keepalives that are due."""
         self._timer, at_s = None, now_s()
         for connection, wait in list(self._waits.items()):
             if connection.request is not wait.request or not connection.is_open:

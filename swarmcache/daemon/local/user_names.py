@@ -53,6 +53,7 @@ class UserNames:
         return name
 
     def _found(self, uid: int, name: asyncio.Future[str]) -> None:
+        """Schedule the expiry of a finished lookup."""
         if name.cancelled():
             return
         # A failure is not cached, since the directory service may be back soon.

@@ -33,7 +33,9 @@ def adopted_version(
     stored_s, adopted_as = found
     if adopted_as is not None:
         return old if adopted_as == version.version_id else None
+
     if not version.untouched:
+        # The source's last change must precede the copy, even with clock skew and coarse times.
         skew_ns = 0 if examiner.is_local(version.path) else CLOCKS_APART_NS_MAX
         before_ns = int(stored_s * 1e9) - skew_ns - time_step_ns(version.ctime_ns)
         if version.ctime_ns >= before_ns or _directory_renamed(version.path, before_ns):

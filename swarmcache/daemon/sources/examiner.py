@@ -105,6 +105,7 @@ class SourceExaminer:
         return find_mount(self._mounts.current(), path).fs_type in LOCAL_FILE_SYSTEMS
 
     def _view(self) -> _View:
+        """The current mount table with its caches, which are reset when the mounts change."""
         mounts, view = self._mounts.current(), self._latest
         if view.mounts is not mounts:
             view = self._latest = _View(mounts, Identities(self._config, self._boot_id), {})
@@ -169,6 +170,7 @@ class SourceExaminer:
         check_name(fd, path, status, view.mounts, client)
         file_server, file_system = self._storage_of(path, view)
         identity = view.identities.of_directory(file_system, status)
+
         prefixes = tuple(os.path.join(bytes(each), b"") for each in self._config.get.immutable)
         return SourceDirectory(
             DirectorySource(
@@ -186,7 +188,7 @@ class SourceExaminer:
         )
 
     def kernel_network_mounts(self) -> list[tuple[bytes, str]]:
-        """The mount point and the file server of each. Never blocks.
+        """The mount point and the file server of each network mount. Never blocks.
 
         FUSE is left out, because a thread that waits for it keeps the daemon from exiting.
         """

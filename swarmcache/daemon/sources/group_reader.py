@@ -41,7 +41,7 @@ class ReadFile:
     digests: bytes = b""
     resources: ExitStack = field(default_factory=ExitStack)
     unread: set[int] = field(default_factory=set)  # the offsets of its unfinished pieces
-    finishers: count[int] = field(default_factory=count)
+    finishers: count[int] = field(default_factory=count)  # the thread that draws 0 hashes the file
 
     @property
     def version(self) -> FileVersion:
@@ -58,6 +58,8 @@ class ReadFile:
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
+    """One read in flight. ``is_last``: of its file. ``elapsed_s`` gives the read's duration."""
+
     file: ReadFile
     is_last: bool
     size_bytes: int
@@ -66,7 +68,10 @@ class _Piece:
 
 
 class StoreFence:
-    """Lets a reader store files until it is closed. Thread-safe."""
+    """Lets a reader store files until the fence is closed. Thread-safe.
+
+    So a group can end while its read hangs, and the read stores nothing when it returns.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -75,7 +80,7 @@ class StoreFence:
 
     @contextmanager
     def storing(self) -> Iterator[None]:
-        """Raises LeaseExpired once the fence is closed."""
+        """Wrap one store. Raises LeaseExpired once the fence is closed."""
         with self._lock:
             if self._on_closed is not None:
                 raise LeaseExpired("the group has ended while its read hung")
@@ -88,7 +93,7 @@ class StoreFence:
                 self._notify()
 
     def close(self, on_closed: Callable[[], None]) -> None:
-        """Does not block: ``on_closed`` is called when the running stores have ended."""
+        """Refuse further stores, and call ``on_closed`` when the running ones end. Never blocks."""
         with self._lock:
             self._on_closed = on_closed
             self._notify()
@@ -123,8 +128,11 @@ class GroupReading:
         self._storing: Future[None] | None = None
 
     def run(self, files: Sequence[ReadFile], *, direct: bool) -> None:
-        """Raises SourceChanged, SourceFailed, LeaseExpired, or what ``store`` raises. No thread
-        uses the files after the call has ended."""
+        """Read and store the files, with O_DIRECT if ``direct``.
+
+        Raises SourceChanged, SourceFailed, LeaseExpired, or what ``store`` raises. No thread uses
+        the files after the call has ended.
+        """
         with ExitStack() as flags:
             if direct:
                 for fd in {file.source.fd for file in files}:
@@ -156,6 +164,7 @@ class GroupReading:
         )
         file.data = aligned[:size_bytes]
         os.posix_fadvise(file.source.fd, 0, 0, os.POSIX_FADV_RANDOM)
+
         offsets = range(0, size_bytes, window.piece_bytes)
         file.unread.update(offsets)
         for offset in offsets:
@@ -171,7 +180,10 @@ class GroupReading:
             self._pieces.append(_Piece(file, last, piece_bytes, self._in_flight_bytes, reading))
 
     def _read(self, file: ReadFile, offset: int, size_bytes: int, buffer: memoryview) -> float:
-        """Runs in a stream thread. Returns how long the read took."""
+        """Read one piece; after a file's last piece, check its source and hash it.
+
+        Runs in a stream thread. Returns how long the read took.
+        """
         elapsed_s = self._access.read(file.source, file.start_bytes + offset, size_bytes, buffer)
         file.unread.remove(offset)
         if not file.unread and next(file.finishers) == 0:  # two may see the set empty
@@ -180,6 +192,7 @@ class GroupReading:
         return elapsed_s
 
     def _finish_oldest(self) -> None:
+        """Wait for the oldest read and update the window. Starts a store that is due meanwhile."""
         piece = self._pieces[0]
         if self._storable:
             left_s = self._store_at_s - time.monotonic()
@@ -187,11 +200,13 @@ class GroupReading:
                 wait([piece.elapsed_s], left_s)
             if time.monotonic() >= self._store_at_s or self._finished_bytes >= RUN_MAX_BYTES:
                 self._start_storing()
+
         elapsed_s = piece.elapsed_s.result()
         self._pieces.popleft()
         self._in_flight_bytes -= piece.size_bytes
         self._base_latency_s = min(self._base_latency_s, elapsed_s)
         self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
+
         if piece.is_last:
             self._finished.append(piece.file)
             self._finished_bytes += piece.file.size_bytes
@@ -201,7 +216,11 @@ class GroupReading:
                 self._store_at_s = min(self._store_at_s, due_s)
 
     def _start_storing(self) -> None:
-        """Waits for the previous store, which bounds the memory if the disk is the slower."""
+        """Store the finished chunks in another thread.
+
+        Waits for the previous store first, which bounds the memory if the disk is slower than the
+        reads.
+        """
         if self._storing is not None:
             self._storing.result()
         self._storing = self._access.start(self._store_and_release, self._take_storable())
@@ -221,12 +240,13 @@ class GroupReading:
         for file in files:
             chunk.append(file)
             if file.ends_chunk is not None:
-                sound += chunk if all(each.digests and each.data for each in chunk) else []
+                sound += chunk if all(part.digests and part.data for part in chunk) else []
                 chunk = []
         if sound:
             self._store(sound)
 
     def _take_storable(self) -> list[ReadFile]:
+        """Remove and return the finished files that make up whole chunks."""
         files = self._finished[: self._storable]
         del self._finished[: self._storable]
         self._finished_bytes = sum(file.size_bytes for file in self._finished)
@@ -239,6 +259,7 @@ class GroupReading:
 
 
 def _release(files: Sequence[ReadFile]) -> None:
+    """Return the files' buffers to the pool."""
     for file in files:
         file.resources.close()
         file.data = memoryview(b"")

@@ -38,7 +38,8 @@ _BEEOND = "beegfs_ondemand"
 class FileSystem:
     """The file system of a path.
 
-    ``home``: see ``chunks.origin_of``. ``name``: equal on all nodes that see this file system.
+    ``home``: the only machine or user that sees it; empty if it is shared.
+    ``name``: equal on all nodes that see this file system.
     ``per_node``: only this machine is known to see it. ``stable_inodes``: all nodes that see it see
     the same inode numbers. ``named_by_mount``: ``name`` comes from the mount source, which other
     nodes may spell differently.
@@ -101,6 +102,7 @@ class Identities:
         return f"{file_system.name}{device}:{status.st_ino if file_system.stable_inodes else 0}"
 
     def _device(self, device: int) -> str:
+        """A name for a local device, which differs when the kernel reuses its number."""
         name = self._devices.get(device)
         if name is None:
             number = f"{os.major(device)}:{os.minor(device)}"

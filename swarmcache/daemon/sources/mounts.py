@@ -68,7 +68,7 @@ class Mount:
 
     @property
     def trusted(self) -> bool:
-        """Whether root or the daemon's user has made it, so that ``paths`` may apply to it.
+        """Whether root or the daemon's user made the mount, so ``[file_servers]`` paths apply.
 
         Any other user could imitate a file server's files, with their names and owners.
         """
@@ -97,7 +97,7 @@ class MountTable:
             return self._mounts
 
     def _read(self) -> dict[bytes, Mount]:
-        """By mount point; of several on one point the last, which hides the others."""
+        """Parse the table, by mount point. The last mount on a point hides the earlier ones."""
         self._file.seek(0)
         text = self._file.read()
 

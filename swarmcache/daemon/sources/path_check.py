@@ -55,7 +55,7 @@ def access_denied(what: str) -> SourceFailed:
 
 
 def _look_up(path: bytes) -> os.stat_result | None:
-    """None if permission is denied."""
+    """The ``lstat`` of a path; None if permission is denied."""
     try:
         return os.stat(path, follow_symlinks=False)
     except (FileNotFoundError, NotADirectoryError) as error:

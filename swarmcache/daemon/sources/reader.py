@@ -151,7 +151,10 @@ class SourceAccess:
         return time.monotonic() - began_s
 
     def require_unchanged(self, source: Source) -> None:
-        """Ask the file server. Raises SourceChanged, SourceFailed, LeaseExpired."""
+        """Confirm with the file server that the source is still the same version.
+
+        Raises SourceChanged, SourceFailed, LeaseExpired.
+        """
         with _SOURCE_ERRORS, acting_as(source.client):
             found = server_stat(source.fd)
         self._note_progress()
@@ -168,6 +171,7 @@ class SourceReader:
     def __init__(self, config: Config) -> None:
         self._mounts = MountTable()
         self.threads = stream_threads()
+        # ``window(file_server, version_id)`` returns the same window for all ranges of a file.
         self.window = lru_cache(WINDOWS_MAX)(
             lambda name, _version_id: ReadWindow(config.file_server_settings(name).streams_max)
         )
@@ -312,9 +316,11 @@ class _RangeReading:
                 left_s = self._committed_s + self._window.commit_interval_s - time.monotonic()
                 wait([piece.elapsed_s], max(left_s, 0.0))
             self._commit_in_background()
+
         elapsed_s = piece.elapsed_s.result()
         self._base_latency_s = min(self._base_latency_s, elapsed_s)
         self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
+
         for offset, part in self._split_by_chunk(piece.offset, piece.buffer[: piece.size_bytes]):
             self._hasher.update(part)
             chunk, within = divmod(offset, self._layout.chunk_size_bytes)
@@ -341,13 +347,17 @@ class _RangeReading:
             self._uncommitted, self._committed_s = {}, time.monotonic()
 
     def _commit_rest(self) -> None:
-        """The last check does not wait for the previous one, which would cost a round trip."""
+        """Commit the remaining chunks, and wait for the running commit.
+
+        The last check does not wait for the previous one, which would cost a round trip.
+        """
         if self._uncommitted:
             self._commit(self._uncommitted)
         if self._committing:
             self._committing.result()
 
     def _commit(self, digests: dict[int, bytes]) -> None:
+        """Check that the source is unchanged, and then report these chunks as complete."""
         self._access.require_unchanged(self._source)
         self._sink.on_chunks(digests)
 
@@ -359,6 +369,7 @@ def _require_version(version: FileVersion, size_bytes: int, mtime_ns: int, ctime
 
 
 def _call_now(function: Callable[..., Result], *args: object) -> Future[Result]:
+    """Call a function in this thread, and return its result as a finished future."""
     future: Future[Result] = Future()
     future.set_result(function(*args))
     return future

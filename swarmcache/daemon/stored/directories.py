@@ -29,11 +29,11 @@ _PAGE_MAX = 256
 
 @dataclass(frozen=True)
 class StoredDirectory:
-    """It is also a ``Page`` by itself.
+    """One selected directory for ``ls``, ``rm``, ``pin`` or ``verify``; also a ``Page`` of one.
 
-    ``earlier``: those of the request that have replied for their files. ``answered``: the large
-    files that have been replied for; the rest follow as single files. ``mounted``: the copies
-    whose removal has to wait.
+    ``earlier``: the directories that the request has handled already, whose files are not repeated.
+    ``answered``: the ids of the large files that have had a reply; the rest follow as single files.
+    ``mounted``: the copies that jobs have mounted, whose removal has to wait.
     """
 
     context: Context
@@ -70,17 +70,21 @@ class StoredDirectory:
         self.selected.set_pins(lambda pins: set() if uid is None else pins - {uid})
 
     async def outcomes(self, refusal: str = "") -> Outcomes:
-        """Only the first has a note."""
+        """Yield success or failure for each file.
+
+        A refusal, or a selection of just a part, is explained once in an outcome before those.
+        """
         selected, done = self.selected, not refusal
         if refusal or selected.part:
             note = refusal or f"this applies to all of {os.fsdecode(selected.record.root)!r}"
             yield [Outcome(selected.path, done, note)]
         async for page in self._small_files():
             yield [Outcome(path, done, "", size_bytes) for path, size_bytes in page.files]
+
         large = {
-            each.version_id: Outcome(path, done, "", each.size_bytes)
-            for path, each in selected.large_files().items()
-            if each.version_id not in self.answered
+            file.version_id: Outcome(path, done, "", file.size_bytes)
+            for path, file in selected.large_files().items()
+            if file.version_id not in self.answered
         }
         self.answered.update(large)
         outcomes = list(large.values())
@@ -136,6 +140,7 @@ class StoredDirectory:
             yield [Outcome(path, intact, note, size, int(not intact)) for path, size in page.files]
 
     async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
+        """Yield the lines of ``ls``: one for a ``whole`` directory, or else one per small file."""
         selected, record, now_s = self.selected, self.selected.record, time.time()
         line = CachedFile(
             path=record.source or record.root,
@@ -162,6 +167,7 @@ class StoredDirectory:
             yield [_file(line, page, *file) for file in page.files]
 
     async def _holders(self, version_id: bytes) -> int | None:
+        """How many other nodes have a snapshot or pack; None if the tracker is unavailable."""
         if not version_id:
             return 0
         holders, _ = await self.context.pending.holders([version_id])
@@ -169,6 +175,7 @@ class StoredDirectory:
 
 
 def _file(whole: CachedFile, page: SmallFiles, path: bytes, size_bytes: int) -> CachedFile:
+    """Derive the ``ls`` line of one small file from the line of its ``whole`` directory."""
     copies = [whole.copies[0] + path[len(whole.path) :]]
     changes = {"path": path, "version_id": page.file_id(path).hex(), "size_bytes": size_bytes}
     return structs.replace(whole, copies=copies, **changes)

@@ -41,7 +41,7 @@ class Verifier:
         self._lock = asyncio.Lock()
 
     async def corrupt_chunks(self, version_id: bytes) -> int | None:
-        """None if the file is gone."""
+        """Verify a replica, and return its number of corrupt chunks; None if it is gone."""
         async with self._lock:
             corrupt = await self._maintenance.verify(version_id)
         return None if corrupt is None else len(corrupt)
@@ -60,7 +60,7 @@ class StoredFile:
     entry: Entry
     owners: Iterable[User | None]
     mounted: Sequence[MountedCopy]
-    is_announced: bool  # the reply for one of those directories has said so
+    is_announced: bool  # the reply for one of those directories has reported the postponement
 
     @property
     def version_id(self) -> bytes:
@@ -127,6 +127,10 @@ class StoredFile:
         return self._refused(pinned_by(names if owner is None else [owner.name]))
 
     async def _remove_for(self, owner: User | None, even_pinned: bool) -> Outcome:
+        """Remove one user's link, or (None) all.
+
+        If the file itself goes, tell the tracker first.
+        """
         context, cache, version_id = self.context, self.context.cache, self.version_id
         goes = await context.on_disk(cache.removal, version_id, owner, even_pinned) is Removal.GONE
         in_use = goes and bool(await context.on_disk(cache.in_use, [version_id]))
@@ -156,6 +160,8 @@ class StoredFile:
 
 @dataclass(frozen=True, slots=True)
 class FilePage:
+    """Replicas that ``ls`` describes together, with one query to the tracker."""
+
     context: Context
     items: Sequence[StoredFile]
 
@@ -194,8 +200,11 @@ class FilePage:
 
 
 def _last_used_s(entry: Entry) -> float:
-    """An outdated version is backdated, so that it is evicted first. It was within its users' reach
-    until it lost its last link, which set its ctime."""
+    """The time of last use that ``ls`` shows.
+
+    An outdated version is backdated, so that it is evicted first. It was within its users' reach
+    until it lost its last link, which set its ctime.
+    """
     replica = entry.replica
     if entry.links:
         return replica.last_used_s

@@ -1,6 +1,6 @@
 """Finds what a path of a request stands for: first the directories, then the single files.
 
-The large files of a directory are among the latter, unless the directory has replied for them.
+The large files of a directory count as single files, unless the directory has replied for them.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ class Selection:
         self._verifier = verifier
         self._request = request
         self._path = path
+        # Set if a client removes its user's copies because access to the source was denied.
         self._denied = (request.denied or "") if isinstance(request, Rm) else ""
         # The user whose copies the request is about; None for all.
         self._visible_to = None if is_admin(user) and not self._denied else user
@@ -88,7 +89,10 @@ class Selection:
                 self._pins |= disk.registry.protection.pins()
 
     def _covers(self, source: bytes) -> bool:
-        """Whether the request is about something that its path selects; see ``Rm.denied``."""
+        """Whether the request applies to a source at or below its path.
+
+        It always does, except that ``Rm.denied == "entry"`` is about the path itself only.
+        """
         return self._denied != "entry" or source == self._path
 
     def _files(self) -> Iterator[FilePage]:
@@ -120,6 +124,7 @@ class Selection:
         return FilePage(self._context, files)
 
     def _mounted_with(self, version_id: bytes) -> list[MountedCopy]:
+        """The mounted copies that hold a replica, and so postpone its removal."""
         if version_id not in self._cache.trees.holds.counts:
             return []
         return [copy for copy in self._mounted() if version_id in copy.cached.kept]
@@ -139,6 +144,7 @@ class Selection:
         if not self._covers(replica.path):
             return False
 
+        # Snapshots and packs are hidden, but ``rm`` removes those that belong to no directory.
         if is_synthetic(replica.path) and not entry.links:
             kept = replica.version_id in self._cache.trees.holds.counts
             return isinstance(self._request, Rm) and not (kept or self._selected)
@@ -150,6 +156,7 @@ class Selection:
         return replica.version_id not in self._answered
 
     def _with_pins(self, entry: Entry) -> Entry:
+        """For ``ls``, add to a large file the pins of the directories that hold it."""
         pins = self._pins.get(entry.replica.version_id)
         if not (pins and isinstance(self._request, Ls)):
             return entry

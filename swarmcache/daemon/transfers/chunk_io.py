@@ -85,7 +85,11 @@ class ChunkIO:
         *,
         keeps: bool = False,
     ) -> None:
-        """The other arguments are those of ``ChunkFetcher.fetch``."""
+        """Start to fetch chunks from a peer; the outcome is submitted as an event.
+
+        ``write`` stores the verified bytes, in a thread. ``digest_of`` computes the digests to
+        compare with those of the effect. ``keeps``: ``write`` keeps the buffer after it returns.
+        """
         try:
             future = self._fetcher.fetch(
                 (_host_of(effect.address.node), effect.address.data_port),
@@ -114,6 +118,7 @@ class ChunkIO:
         )
 
     def _chunk_ended(self, effect: events.FetchChunk, future: Future[Timing]) -> None:
+        """Turn the outcome of a fetch into events for the state machine."""
         if future.cancelled():
             return
         node = effect.address.node
@@ -187,7 +192,10 @@ class ChunkIO:
     # --- batches of small files from peers ------------------------------------------------------
 
     def fetch_files(self, effect: events.FetchFiles, stored: OnStored) -> None:
-        """One thread reserves, receives, verifies and publishes a batch, which saves hand-offs."""
+        """Start to fetch small files from a peer; ``stored`` gets the ids of the new replicas.
+
+        One thread reserves, receives, verifies and publishes a batch, which saves hand-offs.
+        """
         users = self._context.pending.users(effect.request)
         try:
             future = self._batch_threads.submit(self._fetch_batch, effect, users)
@@ -225,6 +233,7 @@ class ChunkIO:
     def _batch_ended(
         self, effect: events.FetchFiles, future: Future[events.FilesArrived], stored: OnStored
     ) -> None:
+        """Turn the outcome of a batch into an event for the state machine."""
         if future.cancelled():
             return
         node = effect.address.node

@@ -61,13 +61,13 @@ class FileTransfer:
     files: dict[int, ClientFile] = field(default_factory=dict)  # the source, opened by each uid
     failures: Counter[int] = field(default_factory=Counter)  # failed reads, by uid
     partial: Partial | None = None  # set once space is reserved
-    predecessors: Predecessors | None = None
+    predecessors: Predecessors | None = None  # older copies that may have some of the chunks
     from_peers_bytes: int = 0  # both are set when the download is complete
     from_file_server_bytes: int = 0
     replies: list[Task] = field(default_factory=list)  # hand the finished copy to clients
 
     def borrow_file(self) -> ClientFile:
-        """The source, which the caller must release.
+        """Take a reference to an open descriptor of the source, which the caller must release.
 
         The descriptor with the fewest failures is chosen, since one may be unusable (O_DIRECT).
         """
@@ -222,7 +222,7 @@ class FileTransfers:
         return self._cache.open_source(version_id)
 
     def fetch(self, effect: events.FetchChunk) -> None:
-        """Copy the run from an older local copy if one has it, and else fetch it from a peer."""
+        """Copy the chunks from an older local copy if one has them, or else fetch them."""
         transfer = self._transfers[effect.version_id]
         partial, older = transfer.partial, transfer.predecessors
         assert partial is not None, "fetching a chunk without reserved space"
@@ -234,6 +234,7 @@ class FileTransfers:
     async def _reuse_chunk(
         self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
     ) -> None:
+        """Copy chunks from the older copy ``holder``, and fall back to the peer if that fails."""
         try:
             copy = bind(older.copy_run, holder, effect.chunk, effect.digest, partial)
             if await self._context.on_all_disks(copy):
@@ -261,7 +262,11 @@ class FileTransfers:
     def _read(
         self, effect: events.ReadRange, source: ClientFile, fetching: Fetching
     ) -> tuple[int, float]:
-        """Runs in a thread."""
+        """Read a range into the partial file; return its bytes and the time taken.
+
+        Runs in a thread.
+        """
+        # Wait until a further write to the source could not leave its timestamps the same.
         time.sleep(fetching.version.settled_in_s(time.time_ns()))
         began_s = time.monotonic()
         context, version_id, lease_id = self._context, effect.version_id, effect.lease_id
@@ -303,8 +308,8 @@ class FileTransfers:
         fetching = self._context.state.fetching(version_id)
         if transfer is None or fetching is None:
             return
-        for uid, each in transfer.files.items():
-            if each is file:
+        for uid, lent in transfer.files.items():
+            if lent is file:
                 transfer.failures[uid] += 1
                 path = os.fsdecode(fetching.version.path)
                 log.warning("reading %r for uid %d: %s", path, uid, reason)
@@ -323,7 +328,7 @@ class FileTransfers:
         self._enqueue(version_id, self._add_replica(version_id, make), events.ReplicaNotAdded)
 
     def files_arrived(self, read_bytes: dict[bytes, int]) -> None:
-        """Files of a batch or a group are stored, and the state machine knows it.
+        """Record the origin of files that a batch or group has stored.
 
         ``read_bytes``: how much of each came from the file server, by version id.
         """
@@ -375,6 +380,7 @@ class FileTransfers:
         self._tail[version_id] = self._context.spawn(in_order())
 
     async def _reserve(self, effect: events.ReserveSpace) -> None:
+        """Open the partial file and report that; then report the chunks that it has already."""
         version_id = effect.version.version_id
         try:
             partial, predecessors = await self._begin(effect)
@@ -383,7 +389,11 @@ class FileTransfers:
             return
         transfer = self._transfers.setdefault(version_id, FileTransfer())
         transfer.partial, transfer.predecessors = partial, predecessors
-        older = tuple(it.digests for it in predecessors.manifests.values()) if predecessors else ()
+        older = (
+            tuple(manifest.digests for manifest in predecessors.manifests.values())
+            if predecessors
+            else ()
+        )
         self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes, older))
         digests: dict[int, bytes] = {}
         if partial.resumable:
@@ -397,6 +407,10 @@ class FileTransfers:
         self._submit(events.ChunksRecovered(version_id, digests))
 
     async def _begin(self, effect: events.ReserveSpace) -> tuple[Partial, Predecessors | None]:
+        """Reserve the space and find older copies.
+
+        If a cleaner has emptied the cache directory, this waits for it to be reopened and retries.
+        """
         fetching = self._context.state.fetching(effect.version.version_id)
         user = "" if fetching is None else fetching.user
 
@@ -425,6 +439,7 @@ class FileTransfers:
         return digests
 
     async def _publish(self, transfer: FileTransfer, users: Sequence[User]) -> None:
+        """Turn the complete partial file into a replica, report it, and make it durable."""
         partial = transfer.partial
         assert partial is not None, "publishing without a partial file"
         version_id = partial.version.version_id
@@ -450,10 +465,11 @@ class FileTransfers:
         await self._reply_and_sync([version_id])
 
     async def _reply_and_sync(self, version_ids: Sequence[bytes]) -> None:
+        """End these downloads, let the replies to their clients go out, and then sync the files."""
         task = asyncio.current_task()
         self._sync_tasks.add(task)
         try:
-            replies = [each for version_id in version_ids for each in self._end(version_id)]
+            replies = [reply for version_id in version_ids for reply in self._end(version_id)]
             if replies:  # so that they do not compete with the fsync for the disk
                 await asyncio.wait(replies, timeout=REPLIES_MAX_S)
             await self._sync(version_ids)
@@ -478,6 +494,7 @@ class FileTransfers:
             self._next_sync_s = self._context.loop.time() + SYNC_PAUSE_S
 
     async def _drop(self, version_id: bytes, partial: Partial | None, *, keep: bool) -> None:
+        """Discard a partial file, or the replica if there is none. With ``keep``, only close it."""
         try:
             if partial is not None:
                 await self._context.on_disk(partial.close if keep else partial.discard)
@@ -489,6 +506,7 @@ class FileTransfers:
             log.log(level, "cannot remove a partial download: %s", error)
 
     async def _load_manifest(self, version_id: bytes) -> None:
+        """Submit a replica's digests to the state machine; none if they cannot be read."""
         loaded = events.ManifestLoaded(version_id, (), 0)
         try:
             manifest = await self._context.on_all_disks(self._cache.manifest, version_id)

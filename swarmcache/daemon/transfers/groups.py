@@ -1,4 +1,7 @@
-"""Carries out the effects for groups (see ``core/groups.py``), which have no partial file.
+"""Downloads and serves groups: many small files that are exchanged as one file version.
+
+A group has no partial file. Each file becomes a replica as soon as it is complete.
+``core/groups.py`` has the layout.
 
 Invariants: every effect ends in an event, whatever fails; a client's descriptors stay open until
 its batch has been answered and its groups have ended.
@@ -44,9 +47,10 @@ STEPS_PER_RANGE = 8
 
 @dataclass(slots=True)
 class LentFiles:
-    """The open sources of one lookup, by version id. ``owner`` counts the references to all.
+    """The source descriptors that one lookup lends to its groups, by version id.
 
-    ``arrived``: those that groups have brought so far, and how many bytes of each were read here.
+    ``owner`` is one reference count for all of them. ``arrived``: the files that groups have stored
+    so far, each with the bytes that this node read from the file server.
     """
 
     user: User
@@ -141,6 +145,7 @@ class GroupTransfers:
         self._served.pop(effect.version_id, None)
 
     def _end(self, version_id: bytes) -> None:
+        """Release a group's space, descriptors and holds, and sync the files that it has stored."""
         download = self._downloads.pop(version_id)
         if download.writer is not None:
             download.writer.close()
@@ -159,7 +164,10 @@ class GroupTransfers:
         *,
         read: bool,
     ) -> None:
-        """Runs in a thread. The event loop learns of the files before the event that follows."""
+        """Store verified chunks, in a thread. ``read``: they came from the file server.
+
+        The event loop learns of the completed files before the event for these chunks.
+        """
         assert download.writer is not None, "storing without reserved space"
         if stored := download.writer.store(digests, spans, read=read):
             self._context.loop.call_soon_threadsafe(self._stored, download, stored)
@@ -172,6 +180,7 @@ class GroupTransfers:
     # --- from peers -------------------------------------------------------------------------------
 
     def fetch(self, effect: events.FetchChunk) -> None:
+        """Fetch chunks from a peer. The digests that verify them also go into the manifests."""
         download = self._downloads[effect.version_id]
         spans: list[HashedSpan] = []
         digests: dict[int, bytes] = {}
@@ -205,13 +214,14 @@ class GroupTransfers:
         self._io.read_range(effect, read, release, self._submit_after_stores)
 
     def detach(self, effect: events.DetachReader) -> None:
+        """Keep a hung read from storing anything more, so that its group can end without it."""
         if (fence := self._fences.get(effect.lease_id)) is not None:
             fence.close(bind(self._submit_after_stores, events.ReaderDetached(effect.lease_id)))
 
     def _read(
         self, download: _Download, effect: events.ReadRange, fetching: Fetching
     ) -> tuple[int, float]:
-        """Runs in a thread."""
+        """Read and store a leased range; return its bytes and the time taken. Runs in a thread."""
         group, layout, lent = download.group, download.group.layout, download.lent
         state, lease_id = self._context.state, effect.lease_id
         spans: dict[ReadFile, Span] = {}
@@ -232,6 +242,7 @@ class GroupTransfers:
                 last = span.chunks[-1]
                 ends_chunk = last if span.member == layout.members(last)[-1] else None
                 spans[ReadFile(source, ends_chunk, span.in_member)] = span
+
             time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in spans))
             began_s = time.monotonic()
             access = SourceAccess(
@@ -247,7 +258,10 @@ class GroupTransfers:
             raise SourceChanged(str(error)) from error
 
     def _submit_after_stores(self, event: events.NodeEvent) -> None:
-        """From a thread. ``submit_from_thread`` could overtake ``_stored``."""
+        """Submit an event from a thread, behind the ``_stored`` calls that are queued.
+
+        ``submit_from_thread`` could overtake them.
+        """
         self._context.loop.call_soon_threadsafe(self._submit, event)
 
     # --- serving ----------------------------------------------------------------------------------
@@ -267,6 +281,7 @@ class GroupTransfers:
         return [version_id] if files is None else files.member_ids
 
     def keep(self, effect: events.KeepGroup) -> None:
+        """Offer cached files to peers as a group. Their manifests are read only on demand."""
         if effect.version_id not in self._served:
             self._offered[effect.version_id] = effect.member_ids
 
@@ -278,6 +293,10 @@ class GroupTransfers:
         self._context.spawn(self._load_manifest(version_id))
 
     async def _load_manifest(self, version_id: bytes) -> None:
+        """Submit the digests of a complete group, or none.
+
+        An offered group gets them from its files' manifests, and is served from then on.
+        """
         if (member_ids := self._offered.get(version_id)) is not None:
             try:
                 found = await self._context.on_all_disks(
@@ -297,7 +316,11 @@ class GroupTransfers:
 
 
 def _spans_to_read(layout: GroupLayout, first: int, count: int) -> list[Span]:
-    """A range takes a fixed time, so a slow reader reads single parts, and a fast one files."""
+    """Divide a range into spans, each of which is read, checked and stored as a unit.
+
+    A file is split if it exceeds a step (``STEPS_PER_RANGE``). A range takes a fixed time, so a
+    slow reader reads single parts, and a fast one whole files.
+    """
     step = max(count // STEPS_PER_RANGE, 1)
     spans = []
     for span in layout.spans(first, count):

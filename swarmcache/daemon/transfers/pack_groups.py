@@ -28,7 +28,8 @@ from swarmcache.daemon.transfers.served_packs import PackGroupSource, ServedPack
 from swarmcache.disk import ChunkSource
 from swarmcache.storage.directories.packs import Pack
 
-# Like ``PackReader``, for a span of a pack.
+# Has a client read a span of a pack under the lease with this id. Returns the bytes, and how many
+# of them came from the file server.
 SpanReader = Callable[[Span, int], Awaitable[tuple[memoryview, int]]]
 # Unpacks the pack with this index in its group. Returns the ids under which the copy serves it.
 Unpacker = Callable[[int, Received], Awaitable[list[bytes]]]
@@ -108,6 +109,7 @@ class PackGroupTransfers:
                 self._memory.release(download.held.pop())
 
     async def _transfer(self, download: _Download, wanted: events.FileWanted) -> None:
+        """Wait for the download to end, and then close the queue of arrivals."""
         answer = await self._context.pending.download(wanted)
         if isinstance(answer, events.AnswerOriginal) and not answer.regroup:
             raise pack_error(answer)
@@ -122,6 +124,7 @@ class PackGroupTransfers:
         member: int,
         received: Received,
     ) -> None:
+        """Unpack one pack, announce its further ids, and release it from memory."""
         pack_id = group.member_ids[member]
         served_ids = await unpack(member, received)
         if aliases := [served_id for served_id in served_ids if served_id != pack_id]:
@@ -171,7 +174,7 @@ class PackGroupTransfers:
         )
 
     async def _read_span(self, download: _Download, span: Span, effect: events.ReadRange) -> int:
-        """Returns how many bytes came from the file server."""
+        """Read and store one span; return how many of its bytes came from the file server."""
         assert download.read is not None, "a lease without a client"
         data, read_bytes = await download.read(span, effect.lease_id)
         self._context.traffic.read_bytes += read_bytes
@@ -191,7 +194,10 @@ class PackGroupTransfers:
     def _store(
         self, download: _Download, span: Span, digests: dict[int, bytes], data: memoryview
     ) -> None:
-        """Runs in a thread. The event loop learns of a pack before the event of its last chunk."""
+        """Buffer a verified span, and hand its pack over if that is now complete.
+
+        Runs in a thread. The event loop learns of a pack before the event of its last chunk.
+        """
         served = download.served
         with download.lock:  # a duplicate must not be reported before the original can be served
             if span.member in download.complete:
@@ -207,6 +213,7 @@ class PackGroupTransfers:
             self._context.loop.call_soon_threadsafe(self._hand_over, download, span.member, pack)
 
     def _hand_over(self, download: _Download, member: int, pack: Pack) -> None:
+        """Start serving a complete pack from memory, and queue it if its request still waits."""
         pack_id = download.served.pack_ids[member]
         if not download.ended:
             download.held.add(pack_id)
@@ -260,11 +267,12 @@ class PackGroupTransfers:
         served = self._served.get(version_id)
         if served is None:
             return None
-        # After the pack's own withdrawal, or the tracker would form the same group again.
+        # Withdraw a broken group after its pack, or the tracker would form the same group again.
         call_soon = self._context.loop.call_soon_threadsafe
         broken = bind(call_soon, self._submit, events.ReplicaDropped(version_id))
         return PackGroupSource(served, self._packs, broken)
 
 
 def _digests(layout: GroupLayout, span: Span, data: memoryview) -> dict[int, bytes]:
+    """The digest of each chunk of a span."""
     return {chunk: blake3(data[place]).digest() for chunk, place in layout.cut(span).items()}

@@ -1,4 +1,4 @@
-"""Moves a pack that is in no group (``pack_groups.py``) through a swarm of its own.
+"""Downloads and serves a pack that is in no group (``pack_groups.py``), in a torrent of its own.
 
 To the node's state machine a pack is a file version of one chunk. Its effects are carried out here:
 the "partial file" is a buffer, and under a lease a client reads the pack's files.
@@ -44,7 +44,7 @@ class Received:
 
 @dataclass(slots=True)
 class _Download:
-    """``pack``: once it has arrived and is verified."""
+    """A running download. ``pack`` is set once it has arrived and is verified."""
 
     pack: Pack | None = None
 
@@ -66,7 +66,11 @@ class PackTransfers:
     async def choose_versions(
         self, source: DirectorySource, segments: Mapping[int, Segment]
     ) -> dict[int, FileVersion]:
-        """Each pack's own version, or its alias if only that can be had without the file server."""
+        """Choose the file version under which to request each segment's pack.
+
+        A pack may have an *alias*, a second version id. The alias is chosen only if this node or a
+        peer has the pack under that id, and none has it under its own.
+        """
         chosen: dict[int, FileVersion] = {}
         aliases: dict[int, FileVersion] = {}
         is_here = self._memory.is_on_this_node
@@ -75,11 +79,13 @@ class PackTransfers:
             alias = source.pack_alias(segment)
             if alias is not None and not is_here(version.version_id):
                 (chosen if is_here(alias.version_id) else aliases)[index] = alias
+
+        # Ask the tracker about the undecided packs, with the own id and the alias side by side.
         indexes = iter(aliases)
         with suppress(TimeoutError):
             async with asyncio.timeout(self._context.config.get.stall_s):
                 while page := list(islice(indexes, LOCATE_MAX // 2)):
-                    ids = [each[index].version_id for index in page for each in (chosen, aliases)]
+                    ids = [table[index].version_id for index in page for table in (chosen, aliases)]
                     holders = (await self._context.pending.holders(ids))[0] or []
                     for index, own, other in zip(page, holders[::2], holders[1::2], strict=False):
                         if other.count and not own.count:
@@ -112,6 +118,7 @@ class PackTransfers:
     async def _download(
         self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
     ) -> Received:
+        """Get a pack from a peer, or through ``reader`` if this node is given the lease."""
         read_bytes: int | None = None
         chunk_size_bytes = pack_layout(version.size_bytes).chunk_size_bytes
         event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
@@ -155,7 +162,10 @@ class PackTransfers:
             self._submit(events.ManifestLoaded(version_id, (pack.digest,), size_bytes))
 
     def open_source(self, version_id: bytes) -> ChunkSource | None:
-        """``Cache.open_source``, with the packs in memory; an assembled one joins them. Blocks."""
+        """Open a pack for serving, from memory or else assembled from a copy. Blocks.
+
+        An assembled pack is then kept in memory.
+        """
         if (pack := self._memory.find(version_id)) is not None:
             return PackSource(pack)
         promised, loop = self._memory.is_in_a_copy(version_id), self._context.loop
@@ -209,6 +219,7 @@ class PackTransfers:
         self._context.spawn(self._read(self._downloads[effect.version_id], effect))
 
     async def _read(self, download: _Download, effect: events.ReadRange) -> None:
+        """Have the client of the latest request read the pack, and report the outcome."""
         lease, began_s = (effect.version_id, effect.lease_id), now_s()
         try:
             if not (readers := self._readers.get(effect.version_id)):

@@ -57,6 +57,7 @@ class PeerLinks:
                 )
 
     def _refused(self, identity: bytes) -> None:
+        """Note a node whose incoming connection was refused for its encryption."""
         with suppress(msgspec.MsgspecError):  # not a node
             self._mismatched.add(msgspec.msgpack.decode(identity, type=NodeAddress).node)
 

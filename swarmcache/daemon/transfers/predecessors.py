@@ -22,7 +22,7 @@ class Predecessors:
     """The newest stored copies with the path and size of a file version."""
 
     def __init__(self, cache: Cache, version: FileVersion) -> None:
-        """Reads their manifests. Raises LocalError."""
+        """Find the copies and read their manifests. Raises LocalError."""
         self._cache = cache
         replicas = [
             entry.replica
@@ -39,7 +39,7 @@ class Predecessors:
         }
 
     def holder(self, first: int, digests: bytes) -> bytes | None:
-        """The version id of a copy whose manifest lists a run with these checksums."""
+        """The version id of a copy whose chunks from ``first`` on have these digests, if any."""
         end = first + len(digests) // DIGEST_BYTES
         for version_id, manifest in self.manifests.items():
             if b"".join(manifest.digests[first:end]) == digests:

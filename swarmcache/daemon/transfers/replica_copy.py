@@ -76,6 +76,8 @@ class ReplicaCopy:
     def make(self, file_fd: int, copy_fd: int, client: Credentials | None = None) -> None:
         """Fill and publish the replica. Slow, so call it in a thread.
 
+        ``file_fd``: the written file on the file server. ``copy_fd``: the local copy to read.
+
         Raises NoSpace or LocalError; there is no replica then.
         """
         with self._lock:

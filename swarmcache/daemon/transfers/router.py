@@ -33,9 +33,10 @@ class Transfers(Protocol):
 
 
 class TransferRouter:
-    """Chooses the kind of a download when it reserves its space, until it is published or dropped.
+    """Passes each transfer effect to the kind of transfer that its file version needs.
 
-    Only a file takes time to publish, so any effect after that is a file's.
+    The kind is chosen when space is reserved, and remembered until the download is published or
+    dropped. Only a file takes time to publish, so any effect after that belongs to a file.
     """
 
     def __init__(

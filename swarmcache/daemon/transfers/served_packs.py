@@ -54,6 +54,7 @@ class PackGroupSource(BufferedSource):
         self._loaded.clear()
 
     def _load(self, chunk: int) -> bool:
+        """Bring a chunk into memory for ``view``; return whether it can be served."""
         if chunk not in self._served.digests:
             return False
         (span,) = self._served.layout.spans(chunk)
@@ -69,7 +70,10 @@ class PackGroupSource(BufferedSource):
         return True
 
     def _from_pack(self, span: Span) -> memoryview | None:
-        """Of a pack that has left the memory, a part costs only its own files."""
+        """The bytes of a span, from its complete pack; None if that is gone or has changed.
+
+        If the pack has left the memory, a part of it is read from just the files that it covers.
+        """
         pack_id = self._served.pack_ids[span.member]
         if not span.whole and not self._packs.is_in_memory(pack_id):
             part = self._packs.read_unverified(pack_id, span.in_member)

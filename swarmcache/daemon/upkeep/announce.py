@@ -28,7 +28,10 @@ class Announcer:
         self._lock = asyncio.Lock()  # the tracker cannot separate interleaved announcements
 
     async def announce(self) -> None:
-        """Retries after a disk error while the session lasts, or the replicas would go unused."""
+        """Send the list to the current tracker.
+
+        Retries after a disk error while the session lasts, or the replicas would go unused.
+        """
         link = self._tracker.link
         while link is not None and link is self._tracker.link:
             try:

@@ -39,7 +39,7 @@ class DiskWatch:
         self._threads = BulkheadPool("watch", 1, 1)
 
     def close(self) -> None:
-        """Does not wait for running probes."""
+        """End the probe threads. Does not wait for running probes."""
         self._threads.close(0.0)
 
     async def watch_opening(self, path: str) -> None:
@@ -59,6 +59,7 @@ class DiskWatch:
             current = await self._reopen(current)
 
     async def _reopen(self, old: CacheDir) -> CacheDir | None:
+        """Create an emptied directory again; None if it is lost for good."""
         while old in self._cache.emptied:
             await asyncio.sleep(TURN_S)  # lets the cleaner finish
             if directory := await self._call(old, self._cache.reopen, old):
@@ -67,6 +68,7 @@ class DiskWatch:
         return None
 
     async def _watch_until_lost(self, directory: CacheDir) -> None:
+        """Probe a disk in rounds: shut it out when it hangs, and take it back when it recovers."""
         while not self._cache.lost(directory):
             probe = self._call(directory, directory.root.ask_device)
             rounds = await _rounds_hung(probe, directory.root.requests_done)

@@ -37,7 +37,10 @@ Result = TypeVar("Result")
 
 
 class Maintenance:
-    """One per daemon. Call ``start``, and ``stop`` before the cache is closed."""
+    """Runs the periodic tasks and the repairs.
+
+    One per daemon. Call ``start``, and ``stop`` before the cache is closed.
+    """
 
     def __init__(self, context: Context, transfers: FileTransfers) -> None:
         self._context = context
@@ -83,7 +86,10 @@ class Maintenance:
         self._scrubber.stop()
 
     def _report_evictions(self, version_ids: Sequence[bytes]) -> Future[None]:
-        """Runs in a thread. The future is done once the state machine knows of them."""
+        """Tell the state machine, from a thread, of replicas that are about to be evicted.
+
+        The future is done once it knows of them.
+        """
         reported: Future[None] = Future()
 
         def report() -> None:
@@ -103,7 +109,7 @@ class Maintenance:
         self._submit(ReplicasLost())
 
     def _disk_restored(self) -> None:
-        """A disk is in use again, so its replicas must be checked and announced."""
+        """Have the replicas of a disk that is in use again checked and announced."""
         self._scrubber.restart()
         self._submit(ReplicasLost())
         self._context.disk_restored.set()
@@ -112,6 +118,7 @@ class Maintenance:
     # --- periodic work --------------------------------------------------------------------------
 
     async def _attempt(self, function: Callable[[], Result], failure: str) -> Result | None:
+        """Call a function in a disk thread. On LocalError, log ``failure`` and return None."""
         try:
             return await self._context.on_all_disks(function)
         except LocalError as error:

@@ -27,7 +27,10 @@ KNOWN_S = 5.0
 
 
 class ReplicasElsewhere:
-    """Call ``counts`` from any thread except the event loop's."""
+    """Queries the tracker for the evictor.
+
+    Call ``counts`` from any thread except the event loop's.
+    """
 
     def __init__(self, pending: PendingRequests, spawn: Spawn) -> None:
         self._pending = pending
@@ -49,6 +52,7 @@ class ReplicasElsewhere:
             return self._counts
 
     def _ask(self, version_ids: list[bytes]) -> Mapping[bytes, int]:
+        """Run the query in the event loop and wait for it; empty if there is no timely answer."""
         answered: Future[Mapping[bytes, int]] = Future()
 
         async def ask() -> None:

@@ -39,7 +39,7 @@ class Stopped(Exception):
 
 
 class Scrubber:
-    """Call ``start``, and ``stop`` before the cache is closed."""
+    """Owns the scrub thread. Call ``start``, and ``stop`` before the cache is closed."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Scrubber:
         self._on_damaged = on_damaged
         self._stopping = threading.Event()
         self._woken = threading.Event()  # ends a pause
-        self._settled = False
+        self._settled = False  # whether the start-up checks have succeeded
         self._thread = threading.Thread(target=self._run, name="scrub", daemon=True)
         self._due_s = 0.0
 
@@ -80,7 +80,7 @@ class Scrubber:
         self._woken.set()
 
     def raise_if_stopped(self, size_bytes: int) -> None:
-        """A callback for each hashed piece. Thread-safe."""
+        """Raise Stopped after ``stop``. Hashing calls this after each piece. Thread-safe."""
         if self._stopping.is_set():
             raise Stopped
 
@@ -98,7 +98,10 @@ class Scrubber:
             log.exception("the scrubber stopped after an internal error")
 
     def _verify_unverified(self) -> bool:
-        """False if it must be retried. Until it succeeds, little space can be reserved."""
+        """Run the start-up checks: reconcile the index, and hash the unverified copies.
+
+        Returns False if they must be retried. Until they succeed, little space can be reserved.
+        """
         self._settled = True
         try:
             for _ in self._cache.list_objects():
@@ -113,7 +116,7 @@ class Scrubber:
         return self._settled
 
     def _scrub_one(self) -> bool:
-        """False if no copy is due."""
+        """Verify the least recently verified copy; False if none is due, or after an error."""
         if self._rate_bytes_per_s is None:
             return False
         try:
@@ -129,6 +132,7 @@ class Scrubber:
         return True
 
     def _pace(self, size_bytes: int) -> None:
+        """Sleep long enough after reading these bytes to keep to the scrub rate."""
         assert self._rate_bytes_per_s is not None, "scrubbing without a rate"
         self._due_s += size_bytes / self._rate_bytes_per_s
         self._wait(self._due_s - time.monotonic())

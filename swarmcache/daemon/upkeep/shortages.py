@@ -65,6 +65,7 @@ class Shortages:
         return explain(counts, self._holdings[1])
 
     def _poll(self) -> None:
+        """Record the increase of the counters, and forget increases older than ``RECENT_S``."""
         fallbacks = self._context.state.session.fallbacks.copy()
         counted = Counter({reason: fallbacks.get(reason, 0) for reason in REASONS})
         if increase := counted - self._counted:

@@ -25,13 +25,14 @@ INTERVAL_MAX_S = 60.0
 
 
 async def release_when_due(context: Context) -> None:
-    """Release them whenever the transfers pause, and once in every ``INTERVAL_MAX_S``."""
+    """Release the spare resources when transfers pause, and once in every ``INTERVAL_MAX_S``."""
     traffic = context.traffic
     released_at_bytes, collected_s = 0, now_s()
     while True:
         former_bytes = traffic.total_bytes
         await asyncio.sleep(IDLE_S)
 
+        # Nothing was transferred during the sleep, but something was since the last release.
         has_become_idle = traffic.total_bytes == former_bytes != released_at_bytes
         interval_has_passed = now_s() - collected_s >= INTERVAL_MAX_S
         if interval_has_passed:
