@@ -34,7 +34,7 @@ class Mappings:
         return sum(map(len, self._spare))
 
     def lend(self, size_bytes: int) -> memoryview:
-        """Raises OSError."""
+        """Return a buffer of this size, in a spare mapping if there is one. Raises OSError."""
         capacity = -(-size_bytes // SIZE_STEP_BYTES) * SIZE_STEP_BYTES
         mapping = self._reuse(capacity) or mmap.mmap(-1, capacity, _PRIVATE | mmap.MAP_POPULATE)
         # Every view keeps this object alive. A slice of a memoryview would not keep that view.
@@ -45,6 +45,7 @@ class Mappings:
         return memoryview(exporter).cast("B")[:size_bytes]
 
     def _reuse(self, capacity: int) -> mmap.mmap | None:
+        """Take the spare mapping that is nearest in size, and resize it; None if that fails."""
         with self._lock:
             spare, self._spare = self._spare, []
             nearest = min(spare, key=lambda each: abs(len(each) - capacity), default=None)
@@ -56,6 +57,7 @@ class Mappings:
         return None
 
     def _take_back(self, mapping: mmap.mmap) -> None:
+        """Keep a returned mapping within ``SPARE_MAX_BYTES``; drop all once none is lent."""
         with self._lock:
             self._lent -= 1
             self._spare.append(mapping)
@@ -87,6 +89,6 @@ def own_buffer(size_bytes: int) -> memoryview:
 def drop_tracebacks(error: BaseException) -> None:
     """Free the buffers in the frames of an expected error, without waiting for the collector."""
     error.__traceback__ = None
-    for each in (error.__cause__, error.__context__):
-        if each is not None and each.__traceback__ is not None:
-            drop_tracebacks(each)
+    for chained in (error.__cause__, error.__context__):
+        if chained is not None and chained.__traceback__ is not None:
+            drop_tracebacks(chained)

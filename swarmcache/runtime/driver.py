@@ -93,6 +93,7 @@ class Driver(Generic[Event, Effect]):
         self._handle_all()
 
     def _handle_all(self) -> None:
+        """Apply the queued events and carry out their effects, unless an outer call is doing so."""
         if self._handling:
             return
         self._handling = True
@@ -125,6 +126,7 @@ class Driver(Generic[Event, Effect]):
             self._timer = None
 
     def _rearm(self, pause_s: float) -> None:
+        """Set the timer to the state machine's next deadline, at least ``pause_s`` from now."""
         at_s = self._machine.wake_at_s()
         if at_s == self._timer_at_s and self._timer is not None:
             return

@@ -63,6 +63,7 @@ class Call:
             self.replace_thread(self)
 
     def _end(self, end: Callable[[Any], None], outcome: object) -> bool:
+        """Complete the future with ``end(outcome)``; False if it was complete already."""
         try:
             end(outcome)
         except InvalidStateError:
@@ -87,6 +88,8 @@ def current_call() -> Call | None:
 
 class BulkheadPool:
     """A thread pool with a bulkhead per owner. Thread-safe.
+
+    Owners and places are arbitrary keys, such as a user and a mount point.
 
     At most ``owner_max`` calls of one owner run concurrently, and ``place_max`` of them at one
     place. At most ``idle_max`` threads are idle. They end after ``IDLE_S``, but the last one stays,
@@ -185,6 +188,7 @@ class BulkheadPool:
                     following.abandon(error)
 
     def _work(self, inbox: Inbox) -> None:
+        """The loop of one thread: run calls until it is no longer needed, or is abandoned."""
         call = inbox.get()
         while call is not None:
             _current.call = call
@@ -196,6 +200,7 @@ class BulkheadPool:
             call = following if following is not None else self._wait_for_call(inbox)
 
     def _after(self, call: Call) -> Call | None:
+        """Release a call's share of its bulkhead; return the waiting call that may now run."""
         with self._changed:
             following = self._bulkheads.ended(call.owner, call.place)
             if following is None:

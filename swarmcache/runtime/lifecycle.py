@@ -30,7 +30,10 @@ def cluster_keys(config: Config, uid: int | None = None) -> list[ClusterKey]:
     file, label = config.cluster.secret_file, config.cluster.label
     if file is None:
         return [ClusterKey.from_secret(None, label)]
-    return [ClusterKey.from_secret(it, label, other_spellings(it)) for it in load_secrets(file)]
+    return [
+        ClusterKey.from_secret(secret, label, other_spellings(secret))
+        for secret in load_secrets(file)
+    ]
 
 
 def cluster_keyring(config: Config, uid: int | None = None) -> Keyring:
@@ -40,7 +43,10 @@ def cluster_keyring(config: Config, uid: int | None = None) -> Keyring:
 
 
 def check_encryption_usable(config: Config) -> None:
-    """Raises ConfigError. Loading the settings does not, because ``run`` brings its own secret."""
+    """Raise ConfigError if encryption is on but lacks a secret or its library.
+
+    Loading the settings does not check this, because ``run`` brings its own secret.
+    """
     setting = f'cluster.encryption = "{config.cluster.encryption}"'
     if config.cluster.encryption == "off":
         return

@@ -71,6 +71,8 @@ class _JournalFormatter(logging.Formatter):
 
 
 class _Text(NamedTuple):
+    """The parts of a log record that must be equal for it to count as a repeat."""
+
     level: int
     logger: str
     message: str
@@ -94,7 +96,10 @@ class ServerLog(logging.StreamHandler[TextIO]):
         self._repeats: dict[_Text, _Repeats] = {}  # oldest first
 
     def emit(self, record: logging.LogRecord) -> None:
-        """``logging`` serialises calls of this method, which must not raise."""
+        """Write a record, unless its text has been repeated too often.
+
+        ``logging`` serialises calls of this method, which must not raise.
+        """
         try:
             error = repr(record.exc_info[1]) if record.exc_info else ""
             record.msg, record.args = one_line(record.getMessage()), None
@@ -117,7 +122,10 @@ class ServerLog(logging.StreamHandler[TextIO]):
         super().close()
 
     def _end_periods(self, since_s: float, texts_max: int) -> None:
-        """Forget texts first seen by ``since_s``, and the oldest beyond ``texts_max``."""
+        """Forget texts first seen by ``since_s``, and the oldest beyond ``texts_max``.
+
+        The number of their suppressed repeats is logged.
+        """
         while self._repeats:
             text, repeats = next(iter(self._repeats.items()))
             if repeats.since_s > since_s and len(self._repeats) <= texts_max:
@@ -129,4 +137,5 @@ class ServerLog(logging.StreamHandler[TextIO]):
                 )
 
     def _add(self, text: _Text, message: str) -> None:
+        """Write a notice about a text, at its level and without rate limiting."""
         super().emit(logging.LogRecord(text.logger, text.level, "", 0, message, None, None))

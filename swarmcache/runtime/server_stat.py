@@ -32,7 +32,7 @@ class Attributes(NamedTuple):
 
 
 def server_stat(fd: int) -> Attributes:
-    """Ask the file server, which also refreshes the attribute cache. Raises OSError.
+    """Get a file's attributes from its server, and refresh the attribute cache. Raises OSError.
 
     Falls back to ``fstat`` where ``statx`` is missing or a seccomp filter denies it.
     """
@@ -40,11 +40,15 @@ def server_stat(fd: int) -> Attributes:
 
 
 def cached_stat(fd: int) -> Attributes:
-    """What the kernel has cached. After a read on NFS 4, ``fstat`` asks the server for atime."""
+    """A file's attributes as the kernel has cached them, without asking the server.
+
+    Plain ``fstat`` would ask for the atime after a read on NFS 4.
+    """
     return _stat(fd, _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC)
 
 
 def _stat(fd: int, flags: int) -> Attributes:
+    """Call ``statx`` with these flags, or ``fstat`` if that is unavailable or incomplete."""
     buffer = ctypes.create_string_buffer(_STATX.size)
     while _statx is not None:
         if _statx(fd, b"", flags, _STATX_MTIME_CTIME_SIZE, buffer) == 0:
@@ -78,6 +82,6 @@ def refresh_attributes(path: bytes, dir_fd: int) -> None:
 
 
 def matches(entry: Entry, status: os.stat_result) -> bool:
-    """Whether a source file still has an entry's size and change marks."""
+    """Whether a source file still has an entry's size, mtime, ctime and (if recorded) inode."""
     inode = status.st_ino if entry.inode else 0
     return entry.marks == (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode)

@@ -7,10 +7,10 @@ from swarmcache.core.directories.layout import is_among_packages
 
 
 def is_unneeded(globs: Globs, root: bytes, name: bytes) -> bool:
-    """Whether an entry of a directory becomes a link to the original.
+    """Whether the globs leave an entry out of a copy, so that it becomes a link to the original.
 
-    A package with such a link cannot be mounted, and many packages have a ``data`` or ``logs``. So
-    among packages, only an absolute glob counts.
+    A Python package with such a link cannot be mounted, and many packages have a ``data`` or
+    ``logs`` directory. So inside installed packages, only an absolute glob counts.
     """
     if not globs.match(root, name):
         return False
