@@ -200,8 +200,9 @@ class Cache:
             streamed.pop(version_id, None)
 
         # Trim the marks only when they have reached twice the limit.
-        for oldest in list(streamed)[:-STREAMED_MAX] if len(streamed) > 2 * STREAMED_MAX else ():
-            streamed.pop(oldest, None)
+        if len(streamed) > 2 * STREAMED_MAX:
+            for oldest in list(streamed)[:-STREAMED_MAX]:
+                streamed.pop(oldest, None)
 
     def lookup(
         self,
@@ -232,8 +233,9 @@ class Cache:
     ) -> list[str | None]:
         """Batched ``lookup``, much cheaper per file."""
         found: list[str | None] = [None] * len(versions)
-        for version in versions if self._hooks.streamed else ():
-            self._hooks.streamed.pop(version.version_id, None)
+        if self._hooks.streamed:
+            for version in versions:
+                self._hooks.streamed.pop(version.version_id, None)
         for directory in self._disks.in_use:
             missing = [place for place, path in enumerate(found) if path is None]
             if not missing:

@@ -65,8 +65,9 @@ def forget_among(
         gone = take_away(going, newest_s)
         kept += [(copy, "it is in use") for key, copy in going.items() if key not in gone]
         # Snapshots and packs are not reported, because their directory is.
-        kept = [pair for pair in kept if not is_synthetic(pair[0].path)]
-        files, size_bytes = (sum(sums[column] for sums in gone.values()) for column in (0, 1))
+        kept = [(copy, why) for copy, why in kept if not is_synthetic(copy.path)]
+        files = sum(count for count, _ in gone.values())
+        size_bytes = sum(size for _, size in gone.values())
         yield Forgotten(files, size_bytes, kept, [key for key in gone if going[key].pinned])
 
 

@@ -270,9 +270,13 @@ class _Forgetting:
     def parts(self) -> Iterator[list[Surveyed]]:
         """A page for each other copy that has wanted entries, named after the first of them."""
         for key, cached in self._copies.items():
-            if not self._wanted(cached.record.root) and (part := self._wanted_part(cached))[0]:
-                self._parts[key] = part
-                yield [self._surveyed(key, part[0][0], part[2])]
+            if self._wanted(cached.record.root):
+                continue
+
+            paths, files, size_bytes = self._wanted_part(cached)
+            if paths:
+                self._parts[key] = (paths, files, size_bytes)
+                yield [self._surveyed(key, paths[0], size_bytes)]
 
     def _wanted_part(self, cached: CachedDirectory) -> tuple[list[bytes], int, int]:
         """The topmost wanted paths in a copy, and the number and size of the small files there."""
@@ -281,8 +285,10 @@ class _Forgetting:
             for entry in cached.listing:
                 path = record.path_of(entry.name)
                 if self._wanted(path) and files.status(path) is not None:
-                    tops += [] if self._wanted(os.path.dirname(path)) else [path]
-                    sizes += [entry.size_bytes] if entry.packed else []
+                    if not self._wanted(os.path.dirname(path)):
+                        tops.append(path)
+                    if entry.packed:
+                        sizes.append(entry.size_bytes)
         return tops, len(sizes), sum(sizes)
 
     def take_parts_away(

@@ -33,7 +33,10 @@ class ReadAccess:
     async def denied(self, paths: Sequence[bytes]) -> set[bytes]:
         """The real paths among these that the user may not read. Raises NoThread."""
         denied: set[bytes] = set()
-        for start in range(0, len(paths) if self._credentials.uid else 0, OPENS_MAX):
+        if self._credentials.uid == 0:
+            return denied
+
+        for start in range(0, len(paths), OPENS_MAX):
             batch = paths[start : start + OPENS_MAX]
             answers = await asyncio.gather(*map(self._is_denied, batch))
             denied.update(path for path, answer in zip(batch, answers, strict=True) if answer)

@@ -78,7 +78,10 @@ class PackTransfers:
             version = chosen[index] = source.pack_version(segment)
             alias = source.pack_alias(segment)
             if alias is not None and not is_here(version.version_id):
-                (chosen if is_here(alias.version_id) else aliases)[index] = alias
+                if is_here(alias.version_id):
+                    chosen[index] = alias
+                else:
+                    aliases[index] = alias
 
         # Ask the tracker about the undecided packs, with the own id and the alias side by side.
         indexes = iter(aliases)

@@ -53,7 +53,9 @@ def _dependents(
         replicas.add(disk.remover.replica_at(path, files.status(path)))
 
     # A large file may be a link to a replica at another path.
-    for cached in disk.all() if replicas & disk.holds.counts.keys() else ():
+    if not replicas & disk.holds.counts.keys():
+        return
+    for cached in disk.all():
         record = cached.record
         if record.user == user and not replicas.isdisjoint(cached.kept):
             for name, large in list(record.large_files.items()):

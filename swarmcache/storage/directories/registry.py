@@ -87,8 +87,9 @@ class LargeFileHolds:
             for version_id in set(version_ids) - cached.kept:
                 cached.kept.add(version_id)
                 self.counts[version_id] += 1
-                for disk in self.disks if self.counts[version_id] == 1 else ():
-                    disk.replicas.uses.hold(version_id)
+                if self.counts[version_id] == 1:
+                    for disk in self.disks:
+                        disk.replicas.uses.hold(version_id)
 
     def keep_only(self, cached: CachedDirectory, version_ids: Collection[bytes]) -> None:
         """Make a copy hold exactly these replicas."""

@@ -145,8 +145,11 @@ class Plan:
         elif not (unpacked or usual):
             record.checksums[index] = b""
 
-        # If the pack will be unpacked, this scan must own the names that it changes.
-        for entry, status in unpacked if index not in record.checksums else ():
+        if index in record.checksums:
+            return
+
+        # The pack will be unpacked, so this scan must own the names that it changes.
+        for entry, status in unpacked:
             shared = entry.source or self._view.contested
             if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
                 self._require(entry, status)
