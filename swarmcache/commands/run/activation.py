@@ -20,9 +20,11 @@ from swarmcache.commands.run.job import Context
 from swarmcache.errors import LocalError
 
 # The output of the scripts goes to stderr. The shell's state comes back on the former stdout.
+# $1 is the soft limit on open files, and the other arguments are the scripts to source.
 _SOURCE = """exec 9>&1 >&2; ulimit -Sn "$1"; swarmcache_scripts=("${@:2}"); set --
 for swarmcache_script in "${swarmcache_scripts[@]}"; do . "$swarmcache_script" 9>&-; done
 { printf '%s\\0' "$(umask)" "$(</proc/self/limits)"; /usr/bin/env -0; } >&9"""
+# Changes to these variables concern only the shell, and do not reach the job.
 _OF_THE_SHELL = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "PS1"})
 _LIMITS = re.compile(rb"^Max \D+? (\d+|unlimited) +(\d+|unlimited)", re.MULTILINE)
 
@@ -40,8 +42,11 @@ def activated(prefix: str, context: Context, *, quiet: bool = False) -> Context:
         environ.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
         environ |= {"CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix, **_conda_variables(prefix)}
         _put_on_path(prefix, environ)
+
     scripts = sorted(_files(prefix, "etc/conda/activate.d/*.sh" if is_conda else "bin/activate"))
     context = _sourced(scripts, context._replace(environ=environ), quiet)
+
+    # Collect the environment's other paths, and replace them by ``prefix`` in changed variables.
     environ, names = dict(context.environ), [os.path.realpath(prefix)]
     if not is_conda:
         # The script names the place where the venv was made, even if it has been moved since.
@@ -61,8 +66,10 @@ def _deactivated(context: Context, quiet: bool) -> Context:
     if not (former := context.environ.get("CONDA_PREFIX")):
         return context
     scripts = sorted(_files(former, "etc/conda/deactivate.d/*.sh"), reverse=True)
-    context, its_own = _sourced(scripts, context, quiet), _conda_variables(former)
-    environ = {name: value for name, value in context.environ.items() if name not in its_own}
+    context, former_variables = _sourced(scripts, context, quiet), _conda_variables(former)
+    environ = {
+        name: value for name, value in context.environ.items() if name not in former_variables
+    }
     parts = environ.get("PATH", os.defpath).split(os.pathsep)
     environ["PATH"] = os.pathsep.join(each for each in parts if each != f"{former}/bin")
     return context._replace(environ=environ)
@@ -75,7 +82,7 @@ def _put_on_path(prefix: str, environ: dict[str, str]) -> None:
 
 
 def _below(prefix: str, names: list[str], text: str) -> str:
-    """Replace this node's names for the environment, also within options such as ``-I/x``."""
+    """Replace each of ``names`` in ``text`` by ``prefix``, also within options such as ``-I/x``."""
     for name in filter(None, names):
         text = re.sub(rf"{re.escape(name)}(?=[/ ]|$)", lambda _: prefix, text)
     return text
@@ -86,7 +93,7 @@ def _files(prefix: str, pattern: str) -> list[str]:
 
 
 def _conda_variables(prefix: str) -> dict[str, str]:
-    """Those of packages, and then those of ``conda env config vars``."""
+    """The variables that the packages set, overridden by ``conda env config vars``."""
     found: dict[str, str] = {}
     for path in [*sorted(_files(prefix, "etc/conda/env_vars.d/*")), f"{prefix}/conda-meta/state"]:
         try:
@@ -100,6 +107,7 @@ def _conda_variables(prefix: str) -> dict[str, str]:
 
 
 def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
+    """Source the scripts in bash, and return the context that they leave. Raises LocalError."""
     if not scripts:
         return context
     kind = resource.RLIMIT_NOFILE
@@ -120,6 +128,8 @@ def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
         raise LocalError(f"--env: cannot run bash to activate it: {error.strerror}") from error
     if status or len(fields) < 3:
         raise LocalError(f"--env: an activation script has exited with status {status}")
+
+    # The fields are the umask, the table of limits, and then one NAME=VALUE for each variable.
     pairs = (os.fsdecode(entry).partition("=") for entry in fields[2:] if entry)
     environ = {name: value for name, _, value in pairs if name not in _OF_THE_SHELL}
     environ |= {name: context.environ[name] for name in _OF_THE_SHELL & context.environ.keys()}

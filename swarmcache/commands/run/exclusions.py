@@ -66,7 +66,10 @@ class Exclusions:
         return self.excludes(b"", path.lstrip(b"/")) or self.excludes_path(path)
 
     def writable_in(self, directories: list[bytes]) -> list[bytes]:
-        """The globs of ``--writable`` for the daemon, to which they are relative to a directory."""
+        """The globs of ``--writable`` for the daemon, which matches them relative to a directory.
+
+        So a path below one of ``directories`` is also given without that prefix.
+        """
         if not self._writable:
             return []
 
@@ -117,6 +120,7 @@ def _spellings(text: bytes, working_directory: bytes) -> set[bytes]:
 
 
 def _has_match(globs: Globs, copy: bytes, source: bytes) -> bool:
+    """Whether the globs match an input, or any entry that its copy has."""
     if globs.match(*os.path.split(source)):
         return True
 

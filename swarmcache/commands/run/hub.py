@@ -1,4 +1,8 @@
-"""The inputs of ``run`` that are ``hf://`` names. Only jobs with one import this module."""
+"""The inputs of ``run`` that are ``hf://`` names. Only jobs with one import this module.
+
+To *pin* a name is to resolve it to one commit. Each node has a Hub cache made of links, through
+which libraries that load a repository by its name find the copy.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,10 @@ def pinned(each: Input, environ: Mapping[str, str]) -> Input:
 
 
 def update_cache(directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes]) -> None:
-    """Have a node's Hub cache lead to ``copies``, by index, or to the originals. Raises OSError."""
+    """Point a node's Hub cache at the copies, or at the originals of inputs that have none.
+
+    ``copies`` has the path of each copy by the index of its input. Raises OSError.
+    """
     paths = [(_pin(it), copies.get(index, it.path)) for index, it in enumerate(inputs) if it.pinned]
     make_hub_cache(os.path.join(directory, HUB_CACHE), paths)
 
@@ -54,6 +61,7 @@ def variables(
     """The variables with which the job finds its Hub inputs. Reports what else they change."""
     pins = [_pin(each) for each in inputs if each.pinned]
     answered = all(each.hub_answered for each in pins)
+    # Loading by name must work, unless the Hub has answered and the command has each {NAME}.
     by_name = not (
         answered and {each.name for each in inputs if each.pinned} <= placeholders(command)
     )

@@ -15,7 +15,7 @@ from swarmcache.protocol.run import Input, Kind
 
 # The name of the input of --env. No variable can have it.
 ENVIRONMENT = "python-env"
-HUB_CACHE = b"hub-cache"  # in a node's directory of links; likewise
+HUB_CACHE = b"hub-cache"  # in a node's directory of links; no variable can have this name either
 _VARIABLE = r"[A-Za-z_][A-Za-z0-9_]*"
 # ${NAME} is left to the shell that the command may start.
 _PLACEHOLDER = re.compile(rf"(?<!\$)\{{({_VARIABLE})\}}")
@@ -28,7 +28,7 @@ def parse_inputs(
     env: Sequence[str],
     mount: Sequence[str] = (),
 ) -> list[Input]:
-    """Raises BadOption."""
+    """Turn the values of the options that name paths into inputs. Raises BadOption."""
     inputs = [Input(Kind.DATA, _source(text, "--prefetch")) for text in prefetch]
     inputs += [Input(Kind.MOUNT, _source(os.path.expanduser(text), "--mount")) for text in mount]
     for option, kind, texts in (("--data", Kind.DATA, data), ("--extract", Kind.ARCHIVE, extract)):
@@ -58,7 +58,7 @@ def _source(text: str, option: str) -> bytes:
 
 
 def absolute(text: str, option: str) -> bytes:
-    """Raises BadOption."""
+    """Make an option's path absolute, without resolving links. Raises BadOption."""
     if not text:
         raise BadOption(option, "is empty")
     return os.fsencode(text if os.path.isabs(text) else os.path.join(os.getcwd(), text))
@@ -88,13 +88,18 @@ def bypassed(command: Sequence[str], inputs: Sequence[Input], directory: str) ->
     words = [word for word in {*command, *re.split(r"[\s=,:;'\"]", text)} if {*"/."} & {*word}]
     paths = [os.path.normpath(os.path.join(directory, word)) + "/" for word in words]
     lines = []
-    for each in inputs:
-        original = os.path.normpath(os.fsdecode(each.path))
+    for given in inputs:
+        original = os.path.normpath(os.fsdecode(given.path))
         is_named = any(path.startswith(original + "/") for path in paths)
-        if each.name and each.original and is_named and not re.search(rf"[${{]{each.name}\b", text):
-            remedy = "omit the path" if each.is_environment else f"write {{{each.name}}}"
+        if (
+            given.name
+            and given.original
+            and is_named
+            and not re.search(rf"[${{]{given.name}\b", text)
+        ):
+            remedy = "omit the path" if given.is_environment else f"write {{{given.name}}}"
             lines.append(
-                f"{each.option}: the command names {original!r}, which is on the file server:"
+                f"{given.option}: the command names {original!r}, which is on the file server:"
                 f" {remedy}, or use --mount"
             )
     return lines

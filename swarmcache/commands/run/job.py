@@ -74,6 +74,7 @@ def run_job(
 
 
 def _wait_for(child: subprocess.Popen[bytes]) -> Ending:
+    """Forward signals to the command until it exits."""
     received = set()
     while (status := child.poll()) is None:
         info = signal.sigwaitinfo(_AWAITED)
@@ -84,7 +85,9 @@ def _wait_for(child: subprocess.Popen[bytes]) -> Ending:
             child.send_signal(info.si_signo)
     # A scheduler signals one process after the other, and the command may have been first.
     return Ending(
-        status, signal.SIGTERM in {*received, *signal.sigpending(), -status, status - 128}
+        # A shell exits with 128 + N after signal N.
+        status,
+        signal.SIGTERM in {*received, *signal.sigpending(), -status, status - 128},
     )
 
 

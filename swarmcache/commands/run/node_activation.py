@@ -1,4 +1,4 @@
-"""Activates a packed environment on a node, for a coordinator whose host is none.
+"""Activates a packed environment on a node, if the coordinator's host is not one of the nodes.
 
 Only the nodes have unpacked the archive, and its scripts may call its programs. One agent runs them
 in a child process, with the coordinator's variables, and sends the result in several ``Reply``.
@@ -26,6 +26,11 @@ _OUTPUT_MAX_BYTES = 1 << 16
 
 
 class _Request(msgspec.Struct):
+    """The environment's path, the job's program, and what the scripts inherit.
+
+    ``descriptors`` has the soft and the hard limit on open files.
+    """
+
     prefix: bytes
     program: bytes
     environ: dict[bytes, bytes]
@@ -34,7 +39,10 @@ class _Request(msgspec.Struct):
 
 
 class _Result(msgspec.Struct):
-    """``limits``: those that the scripts have changed. ``has_program``: it is in the archive."""
+    """What the activation scripts have printed and set, or else the error.
+
+    ``limits`` has only the changed limits. ``has_program``: the job's program is in the archive.
+    """
 
     output: bytes = b""
     error: bytes = b""
@@ -47,15 +55,17 @@ class _Result(msgspec.Struct):
 def activated_on_node(
     ask: Callable[[bytes], bytes], program: str, prefix: str, context: Context
 ) -> Context:
-    """``activation.activated`` for the command ``program``. Raises LocalError.
+    """What ``program`` inherits in the environment at ``prefix``. Raises LocalError.
 
     ``ask`` sends an ``Activate`` request to a node, and returns its reply.
     """
+    # The umask can only be read by setting it.
     os.umask(umask := os.umask(0o077))
     descriptors = context.limits[resource.RLIMIT_NOFILE]
     environ = _encoded(context.environ)
     request = _Request(os.fsencode(prefix), os.fsencode(program), environ, descriptors, umask)
     result = msgspec.msgpack.decode(ask(msgspec.msgpack.encode(request)), type=_Result)
+
     if sys.stderr is not None:
         sys.stderr.buffer.write(result.output)
         sys.stderr.flush()
@@ -93,6 +103,7 @@ def start_activation(request: bytes, directory: bytes) -> None:
 
 
 def _activate(request: _Request) -> _Result:
+    """In the agent's child: run the activation scripts, and capture their output."""
     os.umask(request.umask)
     kind, prefix = resource.RLIMIT_NOFILE, os.fsdecode(request.prefix)
     resource.setrlimit(kind, _allowed(kind, request.descriptors))

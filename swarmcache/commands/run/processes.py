@@ -27,7 +27,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def ignore_job_signals() -> None:
-    """Also SIGTERM: the swarm outlives the processes that handle it."""
+    """Ignore ``JOB_SIGNALS`` and SIGTERM, so that the swarm outlives the job's processes."""
     for number in (*JOB_SIGNALS, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
 
@@ -40,7 +40,10 @@ def die_with(parent: int) -> None:
 
 
 def become_idle() -> NoReturn:
-    """Keep the namespaces and inheritable descriptors, with little memory. Raises OSError."""
+    """Execute ``sleep``, which keeps the namespaces and inheritable descriptors in little memory.
+
+    Raises OSError.
+    """
     os.closerange(0, 3)
     os.environ["PATH"] = f"{os.defpath}:{os.environ.get('PATH', '')}"
     os.execlp("sleep", "sleep", "10000d")  # noqa: S606
@@ -63,7 +66,7 @@ def python_module(name: str) -> list[str]:
 
 
 def _using_code_archive(last_part: int) -> str:
-    """One line of Python that precedes a program's imports.
+    """One line of Python that makes the imports after it use the code archive.
 
     It ignores any error, since a node may have a release without the archive. The program then
     imports as usual.
@@ -81,7 +84,7 @@ def _using_code_archive(last_part: int) -> str:
 
 
 def _python() -> list[str]:
-    """A venv needs none of the job's ``PYTHON*`` variables."""
+    """The command for this Python. In a venv it ignores the job's ``PYTHON*`` variables."""
     return [sys.executable, "-I" if sys.prefix != sys.base_prefix else "-P"]
 
 

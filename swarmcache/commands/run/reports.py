@@ -50,7 +50,7 @@ class Pulse:
 
 
 def clean_up_pulse() -> Callable[[], None]:
-    """To call while a clean-up advances. The coordinator waits for as long as it hears that."""
+    """Return a function to call while a clean-up advances, which keeps the coordinator waiting."""
     return partial(Pulse().send, Leaving())
 
 

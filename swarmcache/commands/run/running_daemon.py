@@ -41,7 +41,10 @@ def finds_daemon() -> bool:
 
 
 def settings_require_encryption() -> bool:
-    """Loads the settings only if there are any, since the job waits for the import."""
+    """Whether ``cluster.encryption`` is "require".
+
+    The settings are loaded only if there are any, since the job waits for the import.
+    """
     has_file = find_config_file(os.environ, os.geteuid(), os.path.exists) is not None
     if not (has_file or any("ENCRYPTION" in name.upper() for name in os.environ)):
         return False
@@ -76,7 +79,10 @@ def refusal_to_encrypt() -> str:
 
 
 def refusal(status: Mapping[str, Any]) -> str:
-    """A tracker that is down is no reason: the daemon itself makes no plain connection."""
+    """Why a daemon with this status does not meet ``--encrypt``; empty if it does.
+
+    A tracker that is down is no reason: the daemon itself makes no plain connection.
+    """
     cluster = status.get("cluster")
     if status["node"].get("encryption") != "require":
         who = "the daemon that is running on this node"

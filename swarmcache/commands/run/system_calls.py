@@ -57,11 +57,12 @@ def join(holder: int, namespace: str) -> None:
 
 
 def bind(source: bytes, target: bytes) -> None:
-    """The new mount is read-only if the mount of ``source`` is."""
+    """Bind-mount ``source`` on ``target``. The mount is read-only if that of ``source`` is."""
     _mount(source, target, _MS_BIND)
 
 
 def make_read_only(point: bytes) -> None:
+    """Remount read-only, repeating the flags that a user namespace may not clear."""
     locked = os.statvfs(point).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)
     _mount(None, point, _MS_REMOUNT | _MS_BIND | _MS_RDONLY | locked)
 
@@ -75,7 +76,7 @@ def open_inotify() -> int:
 
 
 def watch(inotify: int, directory: bytes, mask: int) -> int:
-    """Returns the number that the directory's events have."""
+    """Add an inotify watch. Returns the number that the directory's events have."""
     return _check(libc.inotify_add_watch(inotify, directory, mask))
 
 
@@ -95,6 +96,6 @@ def watch_writes(inotify: int, directory: bytes) -> int:
 
 
 def restore_signals() -> None:
-    """Python ignores these two, and a program that it executes would inherit that."""
+    """Reset SIGPIPE and SIGXFSZ. Python ignores them, and an executed program would too."""
     for number in (_SIGPIPE, _SIGXFSZ):
         libc.signal(number, None)

@@ -22,7 +22,10 @@ _EVENT = struct.Struct("iIII")  # struct inotify_event, without its name
 
 
 class Writes:
-    """``since_ns``: a time of the wall clock from before the job began."""
+    """The originals that the job may have written to.
+
+    ``since_ns``: a time of the wall clock from before the job began.
+    """
 
     def __init__(self, since_ns: int) -> None:
         self._since_ns = since_ns
@@ -35,7 +38,10 @@ class Writes:
         os.close(self._fd)
 
     def watch(self, copy: bytes, source: bytes) -> None:
-        """Raises OSError, as at the limit ``fs.inotify.max_user_watches``."""
+        """Watch each directory of ``source`` that its copy has.
+
+        Raises OSError, as at the limit ``fs.inotify.max_user_watches``.
+        """
         for directory, _, _ in os.walk(copy):
             with suppress(FileNotFoundError, NotADirectoryError):
                 original = source + directory[len(copy) :]
@@ -43,7 +49,11 @@ class Writes:
                 self._watched.setdefault(number, []).append(original)
 
     def examine(self, copy: bytes, source: bytes) -> None:
-        """A copy has the mtimes of its source. A file that keeps changing is a link to it."""
+        """Mark as touched the originals that were modified since the job began.
+
+        Their mtimes are read from the copy, in which a file that keeps changing is a link to its
+        source.
+        """
         self._examine(source, source)
         for directory, below, files in os.walk(copy):
             below[:] = [each for each in below if not each.startswith(b".swarmcache-")]
@@ -51,7 +61,7 @@ class Writes:
                 self._examine(path, source + path[len(copy) :])
 
     def examine_processes(self, sources: Iterable[bytes]) -> None:
-        """A working directory, or a file that is open for writing, stays the original."""
+        """Mark as touched the user's working directories, and the files open for writing."""
         by_real_path = {os.path.realpath(each): each for each in sources}
         for path in {*_working_directories(), *paths_open_for_writing()}:
             for top in with_ancestors(path):
@@ -63,6 +73,7 @@ class Writes:
             self._add(original)
 
     def is_recent(self, path: bytes) -> bool:
+        """Whether a path was modified since the job began, allowing for times in whole seconds."""
         try:
             mtime_ns = os.stat(path).st_mtime_ns
         except OSError:
@@ -77,6 +88,7 @@ class Writes:
         return original in self._touched
 
     def _take(self, events: bytes) -> None:
+        """Mark the paths of these inotify events as touched."""
         offset = 0
         while offset < len(events):
             number, _, _, length = _EVENT.unpack_from(events, offset)

@@ -15,9 +15,10 @@ from swarmcache.protocol.run import Report, decode_report
 
 
 class Child:
-    """It holds none of the agent's locks and pipes, since it may never exit.
+    """A fork that calls ``work``, and whose reports on stdout go to ``on_report``.
 
-    ``purpose`` names it if it fails. The constructor raises OSError.
+    It holds none of the agent's locks and pipes, since it may never exit. ``purpose`` names the
+    work in the message about a failure. The constructor raises OSError.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class Child:
                     self._on_report(report)
 
     def end(self, wait_max_s: float) -> None:
+        """Relay reports for at most this long, and then kill the child."""
         self.relay(wait_max_s)
         os.kill(self._pid, signal.SIGKILL)
         os.close(self.fd)
@@ -60,6 +62,7 @@ class Child:
 def _serve(
     work: Callable[[], None], purpose: str, parent: int, stdin: int, report_fd: int
 ) -> NoReturn:
+    """In the child: keep only stdin and the pipe for reports, do the work, and exit."""
     try:
         die_with(parent)
         os.dup2(stdin, 0)

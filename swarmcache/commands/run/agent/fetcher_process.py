@@ -23,7 +23,13 @@ _FETCHER = "swarmcache.commands.run.fetcher.main"
 
 
 class FetcherProcess:
-    """Call ``launch``, ``start``, and ``advance`` regularly and when one of ``fds`` is readable.
+    """The agent's handle on its fetcher.
+
+    ``on_copy`` gets each complete copy, and ``on_cache`` each reported cache directory. ``done``
+    means that ``Ready`` has been sent; the fetcher may bring further copies after that.
+    ``repeated_bytes`` counts the cache hits on copies that the job had got already.
+
+    Call ``launch``, ``start``, and ``advance`` regularly and when one of ``fds`` is readable.
 
     Invariant: ``Ready`` is sent once, also if the fetcher dies.
     """
@@ -45,7 +51,7 @@ class FetcherProcess:
         return [] if stdout is None or self._ended else [stdout.fileno()]
 
     def launch(self, environ: Mapping[str, str]) -> None:
-        """It imports its modules while the daemon starts."""
+        """Start the process ahead of its order, so that it imports while the daemon starts."""
         try:
             self._process = subprocess.Popen(
                 [*python_module(_FETCHER), str(os.getpid()), repr(self._began_s)],
@@ -58,6 +64,7 @@ class FetcherProcess:
             self._output = str(error.strerror)
 
     def start(self, order: Fetch) -> None:
+        """Send the fetcher its order. Without inputs or a process, report ``Ready`` at once."""
         self.started, self._inputs = True, order.options.inputs
         self._sent_s = time.monotonic()
         if not self._inputs:
@@ -69,6 +76,7 @@ class FetcherProcess:
             self._write(messages.encode(order) + b"\n" * self._job_started)
 
     def job_started(self) -> None:
+        """Tell the fetcher, with an empty line, that the job has started."""
         self._job_started = True
         if self.started:
             self._write(b"\n")
@@ -80,6 +88,7 @@ class FetcherProcess:
                 self._process.stdin.flush()
 
     def advance(self) -> None:
+        """Handle the fetcher's output. While it is silent, report that there is no progress."""
         for fd in self.fds:
             with suppress(BlockingIOError):
                 self._relay(os.read(fd, 1 << 16))
@@ -89,6 +98,7 @@ class FetcherProcess:
             self._send(messages.Serving(advanced=False))
 
     def close(self) -> None:
+        """Kill the fetcher, and handle its last reports."""
         if self._process is not None:
             self._process.kill()  # without waiting for it, since its mount may hang
         with suppress(BlockingIOError):  # the job may have written into a copy that came just now
@@ -96,6 +106,10 @@ class FetcherProcess:
                 self._relay(os.read(self.fds[0], 1 << 16))
 
     def _relay(self, data: bytes) -> None:
+        """Handle a piece of the fetcher's output.
+
+        Empty ``data`` means that the fetcher has exited.
+        """
         *lines, self._received = (self._received + (data or b"\n")).split(b"\n")
         for line in filter(bytes.strip, lines):
             if (report := messages.decode_report(line)) is None:
@@ -121,6 +135,10 @@ class FetcherProcess:
         send(report)
 
     def _fail(self, reason: str) -> None:
+        """Report the fetcher's failure.
+
+        An input without an original to fall back on is unusable.
+        """
         text = f"the client that fetches the job's paths has failed: {reason}"
         send_problem(text)
         for index, each in enumerate(self._inputs):

@@ -1,4 +1,8 @@
-"""What an agent runs on its node: the links, the namespace, the server and the fetcher."""
+"""What an agent runs on its node: the links, the namespace, the server and the fetcher.
+
+With ``--share``, the jobs on a node use one cache, and one of them runs its daemon. A job that
+begins with another job's daemon is a *guest*.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +102,7 @@ class Node:
             send_problem(str(error), fatal=True)
 
     def _use(self, directories: Directories) -> None:
+        """Start a server in these directories, unless another job already serves their cache."""
         self._directories = directories
         self._shared = directories.shared
         self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
@@ -132,6 +137,7 @@ class Node:
         return [self.server.ready_fd]
 
     def tell(self, order: messages.Join) -> None:
+        """Pass the coordinator's choice of tracker on to the server."""
         if self.server is not None and not self._is_guest:
             self.server.tell(order)
 
@@ -179,7 +185,10 @@ class Node:
         self._watcher = WatcherProcess(self._order)
 
     def _watch_daemon(self) -> None:
-        """Take over from another job. Each job tries once, and leaves it to the others then."""
+        """Notice the exit of this job's server, or take over from another job whose server is gone.
+
+        Each job tries to take over once, and then leaves that to the others.
+        """
         if self.server is not None:
             self.has_daemon = not self.server.check()
         elif self._shared is not None and self.has_daemon and self._shared.lead():
@@ -193,6 +202,7 @@ class Node:
             self._resign()
 
     def _resign(self) -> None:
+        """Let another job run the shared daemon, and stop standing by to take over."""
         if self._shared is not None:
             self._shared.resign()
             leftovers.remove_files([bytes(self._directories.own / STANDBY_NAME)])
@@ -216,6 +226,7 @@ class Node:
         return any(is_within(path, cache) for cache in self._caches)
 
     def _announce_cache(self, cache: bytes) -> None:
+        """Report a new cache directory. The first one becomes the target of the cache link."""
         if not cache or self._is_announced(cache):
             return
 
@@ -245,6 +256,7 @@ class Node:
         self._resign()
 
     def _save_results(self) -> None:
+        """Find and save the files that the job has written into the cache."""
         copies = self.fetcher.copies
         search = Search(copies, self._links, self._editable_cache, self._began_ns)
         files = search.files(clean_up_pulse())
@@ -264,6 +276,7 @@ class Node:
 
 
 def _keep_open(path: bytes) -> None:
+    """Hold a copy open until the agent exits, which protects it from eviction."""
     with suppress(OSError):
         fd = os.open(path, os.O_RDONLY)
         fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _HELD_FD_MIN)

@@ -19,7 +19,9 @@ _RESULT_MAX_S, _RESULT_HURRIED_MAX_S = 2.0, 0.1
 
 
 class ObserverProcess:
-    """Call ``advance`` regularly and when one of ``fds`` is readable, then ``finish``.
+    """The agent's handle on its observer, which the constructor forks.
+
+    Call ``advance`` regularly and when one of ``fds`` is readable, then ``finish``.
 
     Invariant: ``Observing`` is sent once, also if the observer dies.
     """
@@ -55,6 +57,7 @@ class ObserverProcess:
         self._unsent += messages.encode(copy)
 
     def advance(self) -> None:
+        """Relay the observer's reports, and send it the late copies."""
         if self._child is not None:
             self._child.relay(0.0)
 
@@ -74,6 +77,7 @@ class ObserverProcess:
             self._child.end(_RESULT_HURRIED_MAX_S if hurried else _RESULT_MAX_S)
 
     def _relay(self, report: messages.Report) -> None:
+        """Forward a report, except a second ``Observing``. Once stdout has blocked, drop all."""
         if isinstance(report, messages.Observing):
             if self._is_announced:
                 return

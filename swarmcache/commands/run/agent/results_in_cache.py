@@ -1,4 +1,8 @@
-"""What becomes of a job's files in a cache that outlasts the job."""
+"""What becomes of a job's files in a cache that outlasts the job.
+
+The job writes into its view, a private directory that ends with the job. Each path in a view has a
+counterpart that all jobs share, which ``behind_view`` returns.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,9 @@ def _is_cached(path: bytes) -> bool:
 
 
 def _has_link_above(path: bytes) -> bool:
-    """Such a link may lead to the file server, so the search from the top stops there."""
+    """Whether an ancestor of the path is a symbolic link.
+
+    A link may lead to the file server, so the search begins at the top and stops at the first.
+    """
     ancestors = list(with_ancestors(os.path.dirname(path)))
     return any(map(os.path.islink, reversed(ancestors)))

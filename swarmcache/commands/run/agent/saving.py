@@ -193,6 +193,7 @@ class _Saver:
                     yield self._count(outcome.source)
 
     def _count(self, path: bytes) -> bytes:
+        """Add a saved file to the progress, and return its path."""
         self._saved_bytes += self._sizes[path]
         self._show(0)
         return path
@@ -202,9 +203,9 @@ class _Saver:
 
 
 def _is_result(file: AddedFile) -> bool:
-    """Whether a file is worth saving, which it is not if it is like its original.
+    """Whether a file is worth saving: it differs from its original, or has none.
 
-    Away from the inputs, only a changed copy is.
+    Away from the inputs (``Zone.ELSEWHERE``), a file whose original is missing is not saved.
     """
     if not file.original:
         return True
@@ -228,7 +229,7 @@ def _report_loss(files: Sequence[AddedFile], reason: str) -> None:
 
 
 def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
-    """For each input and zone, a key and the files in words."""
+    """For each input and zone, yield a key that groups messages, and a sentence on the files."""
     for option, zone in dict.fromkeys((file.option, file.zone) for file in files):
         names = (file.name for file in files if (file.option, file.zone) == (option, zone))
         first, *others = sorted(names, key=lambda name: (name.count(b"/"), name))

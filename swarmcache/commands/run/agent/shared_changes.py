@@ -19,6 +19,7 @@ from swarmcache.core.directories.lock_files import LOCK_SUFFIX
 
 def report_shared_changes(copies: Sequence[Copy], added: Sequence[AddedFile]) -> None:
     """Send one warning for each such input. ``added``: all that the search has found."""
+    # For these shared copies the job was given a path in its view, which is checked instead.
     replaced = {behind_view(copy.path) for copy in copies if view_of(copy.path)}
     for copy in copies:
         if not copy.input.name or copy.input.is_environment or copy.path in replaced:
@@ -38,6 +39,7 @@ def report_shared_changes(copies: Sequence[Copy], added: Sequence[AddedFile]) ->
 
 
 def _changed_file(copy: Copy, added: Sequence[AddedFile]) -> bytes:
+    """The first added or changed file in a copy that other jobs see too; empty if none."""
     for file in added:
         with suppress(OSError):
             if is_within(file.path, copy.path) and _is_shared_change(file.path):
@@ -46,6 +48,7 @@ def _changed_file(copy: Copy, added: Sequence[AddedFile]) -> bytes:
 
 
 def _is_shared_change(path: bytes) -> bool:
+    """Whether a file that looks new is a real change that other jobs see. Raises OSError."""
     status = os.lstat(path)
     if view_of(path):
         return os.path.samestat(status, os.lstat(behind_view(path)))

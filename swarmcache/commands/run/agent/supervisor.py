@@ -43,14 +43,18 @@ def main() -> None:
     except msgspec.ValidationError:  # a coordinator of 0.3.0, which prints the last line
         os.write(1, f"{messages.OTHER_VERSION}\n".encode())
         return
+
     for name, value in plan.environ:
         os.environb.setdefault(name, value)
     send(Hello(socket.gethostname(), ""))
+
+    # SIGTERM stays blocked, and ``_supervise`` polls for it.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # an ignored signal need not become pending
     os.umask(0o022)
     allow_descriptors()  # it may hold each file of a pattern
+
     has_daemon = not plan.daemons and finds_daemon()
     if plan.options.hands_over and not has_daemon:
         # The nodes that lack the daemon of the coordinator's host form a swarm of their own.
@@ -59,6 +63,7 @@ def main() -> None:
         send(messages.Unfit(f"--encrypt: {refusal}"))
         send(messages.Ready())
         return
+
     with ExitStack() as stack:
         node = Node(plan, stack, has_daemon=has_daemon)
         if plan.daemons and not node.has_daemon and not plan.options.hands_over:
@@ -83,7 +88,11 @@ def _first_line() -> tuple[bytes, bytes]:
 
 
 def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
-    """Return when the job is over. If the server dies, the job may still be using its copies."""
+    """Carry out the coordinator's orders and advance the node, until the job is over.
+
+    That continues if the server dies, since the job may still be using its copies. ``unread`` is
+    what has been read from stdin, but not handled yet.
+    """
     lifetime, users = Lifetime(time.monotonic()), users_of_swarm(plan.name, plan.job)
     pulse = Pulse()
     while True:
@@ -103,6 +112,7 @@ def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
             elif isinstance(order, messages.Stop):
                 lifetime.stopped = True
                 lifetime.is_comparer = order.comparer == socket.gethostname()
+
         if not lifetime.terminated and signal.SIGTERM in signal.sigpending():
             lifetime.terminated = True
             send(messages.Terminated())
@@ -112,6 +122,8 @@ def _supervise(plan: Plan, node: Node, unread: bytes) -> Lifetime:
         pulse.send(messages.Alive())
         if lifetime.is_over(time.monotonic(), users.exist):
             return lifetime
+
+        # Wait for further orders, or for output of the node's processes.
         stdin = [] if lifetime.stdin_ended else [0]
         if 0 in select.select([*stdin, *node.fds], [], [], _POLL_S)[0]:
             data = os.read(0, 1 << 16)

@@ -16,7 +16,10 @@ _PURPOSE = "the watch over the job's mounts and links"
 
 
 class WatcherProcess:
-    """Call ``advance`` regularly while the job runs, and then ``close``."""
+    """The agent's handle on its watcher, which the constructor forks.
+
+    Call ``advance`` regularly while the job runs, and then ``close``.
+    """
 
     def __init__(self, order: Fetch) -> None:
         self._order = order
@@ -30,6 +33,7 @@ class WatcherProcess:
             self._watcher.relay(0.0)
 
     def close(self, *, compare_originals: bool) -> None:
+        """Stop the watcher. If asked, report the mounted files whose originals have changed."""
         if self._watcher is None:
             return
 
@@ -55,6 +59,7 @@ def _relay_problem(report: Report) -> None:
 
 
 def _relay_incident(report: Report) -> None:
+    """Forward a problem, and tell the coordinator that the job may have lost copies."""
     if isinstance(report, Problem):
         send(report)
         send(Disturbed())

@@ -2,6 +2,9 @@
 
 Of the jobs that start together, one builds. The others wait for it, since importing without the
 archive would take them about as long, and load the file server.
+
+The builder holds a *claim*: the file that becomes the archive. ``code_archive.output_of`` runs each
+operation on it in a child process, because the file server may hang.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ def build_and_use() -> None:
 
 
 def _build(claim: str) -> None:
+    """Build and publish the archive, as the holder of the claim."""
     is_built_meanwhile = code_archive.use(code_archive.CLIENT) == code_archive.IN_USE
     if is_built_meanwhile:
         code_archive.output_of(partial(directory.withdraw, claim))

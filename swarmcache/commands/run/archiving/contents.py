@@ -87,7 +87,10 @@ def _archived_roots() -> list[str]:
 
 
 def _settled_stamps(roots: list[str]) -> dict[str, tuple[int, int] | None]:
-    """The stamps that the archive depends on. Any change after the return gives another one."""
+    """The timestamps of the directories whose change makes the archive outdated.
+
+    If one is very recent, this waits, so that any later change gives a different timestamp.
+    """
     with suppress(OSError):  # the first import of a top-level module would change the stamp
         os.mkdir(f"{code_archive.SITE_DIRECTORY}/__pycache__")
 
@@ -102,6 +105,7 @@ def _settled_stamps(roots: list[str]) -> dict[str, tuple[int, int] | None]:
 
 
 def _expanded(patterns: tuple[str, ...]) -> Iterator[str]:
+    """Yield the names of the modules that the patterns of one part stand for."""
     for pattern in patterns:
         package = pattern.removesuffix(".*")
         if package == pattern:
@@ -135,6 +139,7 @@ def _is_linked(root: str, file: str) -> bool:
 
 
 def _entry(spec: ModuleSpec) -> tuple[str, bytes | None]:
+    """A module's path, and its compressed code; None if it must be loaded from that path."""
     from swarmcache.commands.run.archiving.shared_objects import relocatable_image  # in no part
 
     file = str(spec.origin)

@@ -1,4 +1,7 @@
-"""The changes in the user's directory of code archives. Each may hang, so a child makes it.
+"""Operations on the user's directory of code archives.
+
+Each may hang, so it is a generator that a child process runs. It yields its answer, or a sign of
+progress.
 
 That child exits at once, which closes the descriptors that these functions leave open.
 
@@ -54,7 +57,10 @@ def _is_being_built(name: str, directory_fd: int) -> bool:
 
 
 def _open_or_create(directory: str) -> int:
-    """Creates nothing in another user's home directory, which ``sudo`` may leave in ``HOME``."""
+    """Open the directory of archives, after creating it if it is missing.
+
+    Nothing is created in another user's home directory, which ``sudo`` may leave in ``HOME``.
+    """
     cache = os.path.dirname(directory)
     if os.stat(os.path.dirname(cache)).st_uid == os.geteuid():
         for each in (cache, directory):

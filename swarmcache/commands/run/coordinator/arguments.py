@@ -19,7 +19,10 @@ _PATH_OPTIONS = (*_INPUT_OPTIONS, "--exclude", "--writable")
 
 
 class _Option(NamedTuple):
-    """An option as it was given, and the ``further`` words before the next one."""
+    """One option of the command line.
+
+    In ``--mount A B C``, its ``words`` are ``--mount A``, and its ``further`` words are B and C.
+    """
 
     name: str
     value: str
@@ -38,6 +41,7 @@ def with_repeated_paths(words: list[str]) -> list[str]:
     if programs and _are_all_matches(programs, options, command=words[end + 1 :]):
         programs = []
 
+    # Repeat the option before each further word, up to the first word that may be the program.
     result = []
     in_command = False
     for option in options:
@@ -50,6 +54,7 @@ def with_repeated_paths(words: list[str]) -> list[str]:
 
 
 def _split(words: list[str]) -> list[_Option]:
+    """Group the words by option. The first word must be an option."""
     options: list[_Option] = []
     remaining = iter(words)
     for word in remaining:
@@ -114,7 +119,10 @@ def _is_plain_path(option: str, word: str, previous: str, environment: str) -> b
 def _are_all_matches(
     programs: list[tuple[_Option, str]], options: list[_Option], command: list[str]
 ) -> bool:
-    """Whether patterns account for all the possible programs, so that ``command`` is meant."""
+    """Whether every possible program is just a path that the shell has made of a pattern.
+
+    If so, the real command is ``command``: the words after ``--``.
+    """
     from swarmcache.commands.run.coordinator.expansions import expansions
 
     names = {option.name for option in options}

@@ -31,7 +31,7 @@ def _address(owner: str) -> str:
 
 
 def _owners() -> list[str]:
-    """The owners whose swarm this process may use and stop.
+    """The jobs or login sessions whose swarm this process may use and stop, its own first.
 
     Without a job id that includes ended sessions, such as that of ``ssh HOST swarmcache start``.
     """
@@ -92,9 +92,14 @@ def start(swarm: Swarm, launch: Callable[[], bool]) -> bool:
 def _coordinate(
     swarm: Swarm, launch: Callable[[], bool], listener: socket.socket, result: int
 ) -> None:
+    """In the background process: launch the swarm, detach from the caller, and serve.
+
+    A byte on the pipe ``result`` tells the caller that the launch has succeeded.
+    """
     if not launch():
         swarm.stop()
         return
+
     # From here on Ctrl-C is not for this process. It stays in the session, by which PBS finds a
     # job's processes.
     os.setpgid(0, 0)
@@ -102,6 +107,7 @@ def _coordinate(
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # an ignored signal need not become pending
     os.chdir("/")
+
     # Only a file, such as the output of a batch job, stays open. A caller that captures the output
     # would wait forever.
     has_log = os.path.exists("/proc/self/fd/2") and stat.S_ISREG(os.fstat(2).st_mode)

@@ -1,4 +1,7 @@
-"""The coordinator's part in the closing report; ``core/run/closing_report.py`` words it."""
+"""The coordinator's part in the closing report; ``core/run/closing_report.py`` words it.
+
+That report says what the job has opened, from the results of an observer on each node.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,13 @@ class Closing:
         self._waited_s = 0.0
 
     def begin(self, command: Sequence[str], environ: Mapping[str, str]) -> None:
+        """Start the nodes' observers, and note how long the job has waited to start."""
         search_path = os.fsencode(environ.get("PATH", os.defpath))
         self._swarm.start_observers(list(map(os.fsencode, command)), search_path)
         self._waited_s = time.monotonic() - BEGAN_S
 
     def lines(self, ending: Ending) -> list[str]:
-        """It accesses no file server, which may hang by now."""
+        """The lines of the report. This accesses no file server, which may hang by now."""
         state = self._swarm.state
         outcome = state.observers.outcome()
         # Without common links the job has got the original paths.

@@ -23,6 +23,7 @@ def expansions(words: Sequence[str]) -> list[list[str]]:
 
 
 def _is_expansion(words: list[str]) -> bool:
+    """Whether the words may be sorted, and are exactly the matches of their narrowest pattern."""
     unmatched = set(words)
     if len(unmatched) < 2:
         return False

@@ -27,6 +27,7 @@ def with_exports(
 
 
 def _extended(value: str, names: Collection[str]) -> str:
+    """A value of ``--export`` with ``names`` added, unless it exports all variables anyway."""
     items = [] if value.upper() in ("NONE", "NIL") else value.split(",")
     if "ALL" in map(str.upper, items):
         return value
@@ -39,6 +40,8 @@ def _options_of_srun(command: Sequence[str], environ: Mapping[str, str]) -> rang
     if os.path.basename(command[0]) != "srun":
         return range(0)
     for index, word in enumerate(command[1:], 1):
+        # The program is the first word that is neither an option nor an option's value. A word
+        # after an option counts as its value, unless it names an executable.
         before = command[index - 1]
         may_be_value = before.startswith("-") and "=" not in before
         if word == "--" or not (

@@ -52,6 +52,10 @@ def find_launchers(
 
 
 def _for_hosts(names: Iterable[str], origin: str, environ: Mapping[str, str]) -> list[Launcher]:
+    """One launcher per host: a child process for this one, and ssh for the others.
+
+    ``origin`` says in an error where the names come from. Raises ConfigError.
+    """
     own = socket.gethostname()
     passed = filter(environ.get, (HELPER_VARIABLE, *_PYTHON_VARIABLES, *_SITE_VARIABLES))
     remote = shlex.join(["env", *(f"{name}={environ[name]}" for name in passed), *agent_command()])
@@ -69,7 +73,10 @@ def _for_hosts(names: Iterable[str], origin: str, environ: Mapping[str, str]) ->
 
 
 def _is_flux_script_with_several_nodes(environ: Mapping[str, str]) -> bool:
-    """Flux sets no variable with the number of nodes for a batch script."""
+    """Ask Flux whether this is a batch script with more than one node.
+
+    Flux sets no variable with the number of nodes for a batch script.
+    """
     if "FLUX_URI" not in environ or "FLUX_JOB_ID" in environ:
         return False
     with suppress(OSError, ValueError, subprocess.SubprocessError):

@@ -35,41 +35,46 @@ def invocation(
     own: Mapping[str, str],
     activate: Activate,
 ) -> tuple[list[str], Context]:
-    """Return the command and what it inherits. Raises LocalError.
+    """Return the job's command line and what it inherits. Raises LocalError.
 
-    ``directory``: that of the links on all nodes; without one, the job gets the original paths.
-    ``own``: further variables of the swarm.
+    ``directory`` has the links to the inputs on all nodes; without one, the job gets the original
+    paths. ``own`` has the swarm's own variables, such as its socket.
     """
     paths = {
-        each.name: os.fsdecode(links.path_for_job(directory, each) if directory else each.path)
-        for each in inputs
-        if each.name
+        given.name: os.fsdecode(links.path_for_job(directory, given) if directory else given.path)
+        for given in inputs
+        if given.name
     }
     environ, context = context.environ, _with_paths(context, paths, activate)
-    result = dict(context.environ)
+    job_environ = dict(context.environ)
     paths.pop(ENVIRONMENT, None)
-    if RUN_VARIABLE in environ or any(each.pinned for each in inputs):
+
+    if RUN_VARIABLE in environ or any(given.pinned for given in inputs):
         from swarmcache.commands.run.hub import variables
 
-        result |= variables(command, inputs, directory, result)
-    result |= {**own, **_own_command(result)}
+        job_environ |= variables(command, inputs, directory, job_environ)
+    job_environ |= {**own, **_own_command(job_environ)}
     # A node with neither links nor a cache may lack the programs that the wrappers start.
     has_wrappers = bool(directory) or BINDS_VARIABLE in own
     if has_wrappers:
-        result |= wrapper_variables(result)
+        job_environ |= wrapper_variables(job_environ)
+
     for typed, name in misspelt(command, paths):
         report(f"{{{typed}}} stays as it is in the command: the input's name is {name}")
-    changed = {name for name, value in result.items() if environ.get(name) != value}
-    changed |= result.keys() & {_COMMAND_VARIABLE}
-    words, result = with_exports(
-        substituted(command, paths), result, {"PATH", *own, *paths, *changed}
+
+    # srun must pass all new and changed variables on to the tasks.
+    changed = {name for name, value in job_environ.items() if environ.get(name) != value}
+    changed |= job_environ.keys() & {_COMMAND_VARIABLE}
+    words, job_environ = with_exports(
+        substituted(command, paths), job_environ, {"PATH", *own, *paths, *changed}
     )
+
     if has_wrappers and words[0].endswith("/srun"):  # it bypasses the wrapper
-        words[1:] = srun.rewritten(words[1:], result)
+        words[1:] = srun.rewritten(words[1:], job_environ)
     # A launcher stays outside the namespace, where its setuid helpers work.
     if MOUNTS_VARIABLE in own and os.path.basename(words[0]) not in ("srun", "ssh"):
         words = main_command("command", own[MOUNTS_VARIABLE], *words)
-    return words, context._replace(environ=result)
+    return words, context._replace(environ=job_environ)
 
 
 def variables_with_originals(inputs: Sequence[Input], environ: Mapping[str, str]) -> dict[str, str]:
@@ -88,6 +93,7 @@ def activated_here(prefix: str, context: Context, *, quiet: bool = False) -> Con
 
 
 def _with_paths(context: Context, paths: Mapping[str, str], activate: Activate) -> Context:
+    """Activate the input of ``--env``, if any, and set a variable for each other input's path."""
     variables = dict(paths)
     if (prefix := variables.pop(ENVIRONMENT, None)) is not None:
         context = activate(prefix, context)
@@ -103,7 +109,10 @@ def is_missing(program: str, inputs: Sequence[Input], environ: Mapping[str, str]
 
 
 def _own_command(environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables with which a job finds ``swarmcache``."""
+    """The variables with which a job finds ``swarmcache``.
+
+    If ``PATH`` lacks the command, it gets a directory with a script that forwards to this one.
+    """
     path = environ.get("PATH", os.defpath)
     directories = [os.path.dirname(sys.argv[0]), sysconfig.get_path("scripts")]
     own = shutil.which("swarmcache", path=os.pathsep.join(filter(None, directories)))

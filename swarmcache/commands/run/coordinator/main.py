@@ -93,6 +93,7 @@ def prepare_run(
     for fd in (1, 2) if mount else ():
         with suppress(OSError):
             options.logs.append(os.readlink(b"/proc/self/fd/%d" % fd))
+
     if max_stale is not None or writable or extract_limit is not None:
         from swarmcache.commands.get.main import directory_options, extract_limit_bytes
 
@@ -115,7 +116,7 @@ def prepare_start(
     interface: str | None = None,
     start_timeout: float = START_TIMEOUT_S,
 ) -> Callable[[], int]:
-    """As ``prepare_run``."""
+    """Validate the options and return the function that starts the swarm. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], [], [], [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
     return lambda: _start(hosts, options, start_timeout)
@@ -133,6 +134,7 @@ def _run(
     *,
     verbose: bool,
 ) -> int:
+    """Start the swarm, run the command, stop the swarm, and return the exit code."""
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return EXIT_NOT_FOUND
@@ -142,6 +144,8 @@ def _run(
         launchers = [local_launcher({**os.environ, HELPER_VARIABLE: "1"})]
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
+
+    # Warn of options that may not do what the user expects.
     for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
         report(line)
     has_data = any(each.name and each.kind is Kind.DATA for each in options.inputs)
@@ -156,6 +160,7 @@ def _run(
             "--writable: with a permanent daemon your jobs on a node share these files, and one"
             " without this option discards the changes"
         )
+
     times = PhaseTimes(BEGAN_S) if verbose else None
     swarm = Swarm(_coordinator(plan, start_timeout_s, times), launchers)
     closing = Closing(plan, swarm)
@@ -179,6 +184,7 @@ def _run(
             )
             for line in swarm.stop(at_once=not ending.terminated, wait=not left_behind):
                 report(line)
+
     for line in closing.lines(ending):
         report(line)
     if ending.status < 0:
@@ -187,6 +193,10 @@ def _run(
 
 
 def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
+    """Start the swarm in the background, or only prefetch if a daemon runs.
+
+    Returns the exit code.
+    """
     plan, launchers = _prepare(hosts, options)
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
@@ -219,9 +229,10 @@ def _stop() -> int:
 
 
 def _encrypts_if_asked(plan: Plan) -> bool:
-    """Report if this host cannot encrypt, or the job would use a daemon that may not.
+    """False if ``--encrypt`` is given, but this host or its running daemon cannot meet it.
 
-    The setting alone stops no job: while a cluster converts, the file is ahead of the daemons.
+    The cause is reported. If only the settings require encryption, the job still starts: while a
+    cluster converts, the file is ahead of the daemons.
     """
     if not plan.options.encrypt and (plan.daemons or not settings_require_encryption()):
         return True
@@ -232,7 +243,10 @@ def _encrypts_if_asked(plan: Plan) -> bool:
 
 
 def _may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> bool:
-    """Report what is wrong with the inputs."""
+    """Report the inputs' problems, and return whether the job may start.
+
+    ``if_not`` are further lines to print after a refusal.
+    """
     refusals = handover.refusals(inputs, nodes)
     for line in [*refusals, *if_not] if refusals else handover.warnings(inputs, nodes):
         report(line)
@@ -251,6 +265,7 @@ def _hand_over(
 
     A host that is no node gets the nodes' directory of links too, with links to the originals.
     """
+    # ``packed`` will list the archives that this host has not unpacked, because it is no node.
     inputs, common = plan.options.inputs, handover.common_directories(swarm.state.inputs)
     directory, packed, nodes = next(iter(common), ""), [], list(swarm.state.inputs)
     if common and not has_agents_links(directory, plan):
@@ -258,6 +273,7 @@ def _hand_over(
         packed = [each for each in inputs if each.original is None]
         nodes.append(("this host", handover.NodeInputs()))
 
+    # Containers need bind mounts of the links and the caches.
     top = os.fsencode(directory)
     binds = []
     has_links = bool(top) and any(each.name or each.pinned for each in inputs)
@@ -287,6 +303,7 @@ def _hand_over(
 
 
 def _own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) -> dict[str, str]:
+    """The variables that tell the job's processes of its swarm and its prefetched paths."""
     own = {SWARM_VARIABLE: plan.name} if plan.stays else {}
     if plan.daemons:
         own["SWARMCACHE_SOCKET"] = _socket_of(plan)
@@ -316,7 +333,10 @@ def _options(
 def _coordinator(
     plan: Plan, start_timeout_s: float, times: PhaseTimes | None = None
 ) -> Coordinator:
-    """A daemon that is running already shares with all its peers, with or without ``--share``."""
+    """Create the state machine, with a plan for the shared swarm if ``--share`` applies.
+
+    A daemon that is running already shares with all its peers, with or without ``--share``.
+    """
     if plan.options.share is None:
         return Coordinator(plan, start_timeout_s, advice_to_array(os.environ), times)
     if plan.daemons:
@@ -332,6 +352,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
     daemons = not _has_daemon()
     if daemons and settings_require_encryption():  # the other nodes may have other settings
         options = msgspec.structs.replace(options, encrypt=True)
+
     stays = daemons or options.hands_over or options.no_wait
     needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
     # Invalid hosts are an error in any case.
@@ -340,6 +361,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
         if needed or hosts is not None
         else []
     )
+
     plan = Plan(
         name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
         job=job_of(os.environ),
@@ -368,7 +390,10 @@ def _working_directory() -> bytes:
 
 
 def _socket_of(plan: Plan) -> str:
-    """Its path on this node. Where it is in another of ``SWARMS_DIRS``, clients find it there."""
+    """The path of the swarm's socket on this node.
+
+    On a node that has it in another of ``SWARMS_DIRS``, clients find it there.
+    """
     parent = next((place.path for place in socket_places()), SWARMS_DIRS[0])
     return f"{parent}/{plan.name}/{SWARM_SOCKET_NAME}"
 

@@ -18,32 +18,40 @@ _SEARCH_MAX_S = 20.0
 
 
 def resolved(inputs: Sequence[Input]) -> list[Input]:
-    """Raises SourceUnreadable, LocalError."""
+    """Recognise packed environments, and pin each ``hf://`` name to a commit.
+
+    An unreadable ``hf://`` input is reported and dropped, unless it has a NAME that the job uses.
+    Raises SourceUnreadable, LocalError.
+    """
     result = [
-        replace(each, kind=Kind.PACKED_ENVIRONMENT)
-        if each.kind is Kind.ENVIRONMENT and os.path.isfile(each.path)
-        else each
-        for each in inputs
+        replace(given, kind=Kind.PACKED_ENVIRONMENT)
+        if given.kind is Kind.ENVIRONMENT and os.path.isfile(given.path)
+        else given
+        for given in inputs
     ]
-    if not any(is_hub_name(each.path) for each in result):
+    if not any(is_hub_name(given.path) for given in result):
         return result
     from swarmcache.commands.run.hub import pinned
 
     # The job's environment may set HF_HOME or a token when it is activated.
     environ = variables_with_originals([e for e in result if not is_hub_name(e.path)], os.environ)
     usable = []
-    for each in result:
+    for given in result:
         try:
-            usable.append(pinned(each, environ) if is_hub_name(each.path) else each)
+            usable.append(pinned(given, environ) if is_hub_name(given.path) else given)
         except SourceUnreadable as error:
-            if each.name:
+            if given.name:
                 raise
-            report(f"{each.option}: {error}")
+            report(f"{given.option}: {error}")
     return usable
 
 
 def recent_work(options: Options) -> list[bytes]:
-    """The entries of mounted projects that the nodes need not copy, as far as time allows."""
+    """Find the recently changed entries of mounted projects, which the nodes need not copy.
+
+    A project is a mounted directory that contains the working directory. After ``_SEARCH_MAX_S``,
+    the entries found so far are returned.
+    """
     mounts = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
     if not mounts:
         return []

@@ -35,7 +35,7 @@ class _Found(msgspec.Struct):
 
 
 def checked_name(name: str | None) -> str | None:
-    """Raises BadOption."""
+    """Return the value of ``--share`` if it is valid. Raises BadOption."""
     if name is not None and not re.fullmatch(SHARE_NAME_PATTERN, name):
         raise BadOption(
             "--share", "expected up to 100 letters, digits and _.+-, starting with none of .+-"
@@ -44,7 +44,10 @@ def checked_name(name: str | None) -> str | None:
 
 
 def shared(plan: Plan, name: str, environ: Mapping[str, str], timeout_s: float) -> Plan:
-    """The plan for the swarm of this name. If the place is unusable: a message, and ``plan``."""
+    """The plan with the secret and the meeting place of the swarm of this name.
+
+    If the place is unusable, this reports why and returns ``plan`` unchanged.
+    """
     state = environ.get("XDG_STATE_HOME", "")
     if not os.path.isabs(state):
         state = os.path.expanduser("~/.local/state")
@@ -73,7 +76,10 @@ def advice_to_array(environ: Mapping[str, str]) -> str:
 
 
 def _visit(root: str, name: str, timeout_s: float) -> _Found:
-    """In a child, because only a fatal signal ends a wait for a hung file server."""
+    """Get the swarm's secret from the meeting place at ``root``, within a timeout.
+
+    A child process reads it, because only a fatal signal ends a wait for a hung file server.
+    """
     if not os.path.isabs(root):
         return _Found(problem=f"there is no home directory for the meeting place: {_ELSEWHERE}")
     result, result_end = os.pipe()
@@ -106,6 +112,7 @@ def _visit_as_child(root: str, name: str, parent: int, result_fd: int) -> NoRetu
 
 
 def _read(root: str, name: str) -> _Found:
+    """Derive the secret of the swarm ``name`` from the user's secret in ``root``."""
     import hmac  # only the child pays for these modules
 
     from swarmcache.storage.meeting_place import read_secret

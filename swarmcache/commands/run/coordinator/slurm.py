@@ -43,7 +43,10 @@ _VERSION_WAIT_MAX_S = 10.0
 
 
 def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -> list[Launcher]:
-    """``daemons``: the agents start daemons. ``stays``: they stay until the job ends."""
+    """One srun per component of the job, or a local launcher if no step is possible or needed.
+
+    ``daemons``: the agents start daemons. ``stays``: they stay until the job ends.
+    """
     local, groups = local_launcher(environ), _suffixes(environ)
     counts = [_number(environ, f"SLURM_JOB_NUM_NODES{suffix}") or 1 for suffix in groups]
     only_here = counts == [1] and "SLURMD_NODENAME" in environ
@@ -59,10 +62,13 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
         if not only_here:
             report("srun is not in PATH, so only this node gets a daemon: add it, or use --hosts")
         return [local]
+
     version = _version(environ)
+    # In these versions the agents' step blocks those steps of the job that lack --overlap.
     exclusive = _OVERLAP_OPTION_SINCE <= version < _OVERLAP_ONE_SIDED_SINCE
     if only_here and exclusive:
         return [local]
+
     kept = {
         name: value
         for name, value in environ.items()
@@ -103,6 +109,7 @@ def swarms_per_node(environ: Mapping[str, str]) -> int:
 
 
 def _is_one_of_many_tasks(environ: Mapping[str, str]) -> bool:
+    """Whether srun has started this ``run`` as one of several tasks, other than with ``--pty``."""
     return _number(environ, "SLURM_STEP_NUM_TASKS") > 1 and "SLURM_PTY_PORT" not in environ
 
 

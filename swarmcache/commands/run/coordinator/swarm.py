@@ -1,4 +1,8 @@
-"""The driver of ``core/run/coordinator.py``: the launchers' pipes and the display."""
+"""The driver of ``core/run/coordinator.py``: the launchers' pipes and the display.
+
+A launcher is a process that starts agents, such as srun or ssh. The agents' orders go to its stdin,
+and their reports come from its stdout.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from swarmcache.core.run import events
 from swarmcache.core.run.coordinator import Coordinator, Phase
 from swarmcache.protocol import run as messages
 
+# ``srun --label`` begins each line with the number of its task.
 _LABEL = re.compile(rb" *(\d+): (.*)")
 
 
@@ -58,7 +63,7 @@ class Swarm:
         self._serve_until(Phase.RUNNING)
 
     def activate(self, request: bytes) -> bytes:
-        """Return the reply of the first node to this ``Activate``. Raises LocalError."""
+        """Have the first node activate an environment, and return its reply. Raises LocalError."""
         self._handle(events.ActivationWanted(request))
         while (reply := self.state.activation()) is None:
             self._poll()
@@ -97,7 +102,11 @@ class Swarm:
             os.close(done)
 
     def stop(self, *, at_once: bool = True, wait: bool = True) -> list[str]:
-        """Return the last problems and a summary. See ``StopWanted`` for the arguments."""
+        """Stop the agents, and return the last problems and a summary.
+
+        Without ``at_once``, each agent first waits for the job's processes on its node. With
+        ``wait``, the call waits for the agents' clean-up.
+        """
         self.quiet, self._meter = True, Meter()
         self._handle(events.StopWanted(at_once, wait))
         self._serve_until(Phase.DONE)
@@ -170,6 +179,10 @@ class Swarm:
         return any(key.data is None for key, _ in ready)
 
     def _send(self, channel: _Channel, message: messages.Message | None) -> None:
+        """Queue a message for a launcher, or close its stdin for None.
+
+        Heartbeats do not pile up.
+        """
         if message is None:
             self._write(channel, close=True)
         elif not (channel.unsent and isinstance(message, messages.Heartbeat)):
@@ -193,6 +206,7 @@ class Swarm:
             self._selector.register(stdin, selectors.EVENT_WRITE, channel)
 
     def _read(self, channel: _Channel, fd: int) -> None:
+        """Turn a launcher's output into events: one per line of an agent, and one at its end."""
         data = os.read(fd, 1 << 16)
         *lines, channel.received = (channel.received + (data or b"\n")).split(b"\n")
         for line in filter(bytes.strip, lines):

@@ -10,7 +10,7 @@ _COMPILED_SHARE_MIN = 0.1
 
 
 def lack_of_bytecode(copy: bytes, source: bytes) -> str:
-    """A warning for the environment with this copy, or ""."""
+    """A warning if few packages in the copy of the environment ``source`` are compiled, or ""."""
     if os.environ.get("PYTHONPYCACHEPREFIX"):
         return ""
 

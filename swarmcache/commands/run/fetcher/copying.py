@@ -1,4 +1,8 @@
-"""Requests the copies for ``--mount`` side by side, as far as they fit (``core/run/room.py``)."""
+"""Requests the copies for ``--mount`` side by side, as far as they fit (``core/run/room.py``).
+
+An input is *bulky* if it exceeds an equal share of the free space. The others are requested at
+once. Bulky inputs follow one by one, smallest first, and may be cached only in part.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +91,7 @@ class Copying:
     def fetch(
         self, files: list[bytes], directories: list[bytes], libraries: Sequence[bytes] = ()
     ) -> None:
-        """Cache the paths that are in no other. If one does not fit, those in it may."""
+        """Cache the outermost paths. If a directory does not fit, try the given paths inside it."""
         outer_files = outermost(files, directories)
         if len(outer_files) > MOUNTS_MAX:
             self._channel.warn(
@@ -124,9 +128,9 @@ class Copying:
             share_bytes = room.share_bytes(space.free_bytes, inputs)
             quota = Quota(whole_max_bytes=share_bytes)
 
-        bulky = [each for each in file_sets if each.size_bytes > share_bytes]
-        modest = [each for each in file_sets if each.size_bytes <= share_bytes]
-        modest_files = [path for each in modest for path in each.files]
+        bulky = [file_set for file_set in file_sets if file_set.size_bytes > share_bytes]
+        modest = [file_set for file_set in file_sets if file_set.size_bytes <= share_bytes]
+        modest_files = [path for file_set in modest for path in file_set.files]
         with ThreadPoolExecutor(1 + DIRECTORIES_IN_FLIGHT) as pool:
             file_request = pool.submit(self._fetch_files, modest, modest_files)
             sizes_bytes = list(pool.map(lambda root: self._fetch_directory(root, quota), roots))
@@ -136,6 +140,7 @@ class Copying:
         return bulky
 
     def _sets_of(self, files: list[bytes]) -> list[_Claim]:
+        """Group files that compete for room together, such as the matches of one pattern."""
         by_name: dict[bytes, list[bytes]] = defaultdict(list)
         for path in files:
             by_name[self._sources.set_names[path]].append(path)
@@ -148,24 +153,28 @@ class Copying:
         return sum(self._sources.sizes_bytes[path] for path in files)
 
     def _fetch_in_turn(self, bulky: list[_Claim], fetch_within: Callable[[bytes], None]) -> None:
-        later_bytes = sum(each.size_bytes for each in bulky)
-        for each in sorted(bulky, key=lambda each: (each.size_bytes, each.name)):
-            later_bytes -= each.size_bytes
-            its_room = self._room_for(each)
-            if each.files:
-                sizes_bytes = {path: self._sources.sizes_bytes[path] for path in each.files}
-                self._fetch_files([each], room.files_that_fit(its_room, sizes_bytes))
+        """Cache the bulky inputs, smallest first, each as far as the remaining room allows.
+
+        ``fetch_within`` caches the inputs that lie inside a directory.
+        """
+        later_bytes = sum(claim.size_bytes for claim in bulky)
+        for claim in sorted(bulky, key=lambda claim: (claim.size_bytes, claim.name)):
+            later_bytes -= claim.size_bytes
+            its_room = self._room_for(claim)
+            if claim.files:
+                sizes_bytes = {path: self._sources.sizes_bytes[path] for path in claim.files}
+                self._fetch_files([claim], room.files_that_fit(its_room, sizes_bytes))
                 continue
 
-            if each.size_bytes > its_room.available_bytes:
-                fetch_within(each.name)  # a portion keeps what is cached
+            if claim.size_bytes > its_room.available_bytes:
+                fetch_within(claim.name)  # a portion keeps what is cached
 
             mounts_max = self._recipient.mounts_left()
-            quota = room.quota_of_directory(its_room, each.size_bytes, later_bytes, mounts_max)
-            unmet_bytes = self._fetch_directory(each.name, quota)
+            quota = room.quota_of_directory(its_room, claim.size_bytes, later_bytes, mounts_max)
+            unmet_bytes = self._fetch_directory(claim.name, quota)
             if unmet_bytes:
-                self._refused.add(each.name)
-                self._note_shortage(each.name, 0, unmet_bytes)
+                self._refused.add(claim.name)
+                self._note_shortage(claim.name, 0, unmet_bytes)
 
     def _room_for(self, bulky: _Claim) -> room.Room:
         requests = self._channel.requests
@@ -184,10 +193,10 @@ class Copying:
                 had_room.add(path)
                 self._accept(path, answer)
 
-        for each in file_sets:
-            if not had_room.issuperset(each.files):
-                cached_bytes = self._size_of([path for path in each.files if path in had_room])
-                self._note_shortage(each.name, cached_bytes, each.size_bytes)
+        for file_set in file_sets:
+            if not had_room.issuperset(file_set.files):
+                cached_bytes = self._size_of([path for path in file_set.files if path in had_room])
+                self._note_shortage(file_set.name, cached_bytes, file_set.size_bytes)
 
     def _fetch_directory(self, root: bytes, quota: Quota | None) -> int:
         """Cache a directory or a portion. Returns its size if the quota allows neither, else 0."""
@@ -204,8 +213,9 @@ class Copying:
         return 0
 
     def _accept(self, path: bytes, answer: Answer) -> None:
+        """Report an answer's problems, and pass its copy to the recipient."""
         with self._accepting:
-            # Not those of a directory: an entry that is not cached simply stays the original.
+            # The base method omits a directory's uncached entries, which simply stay originals.
             for complaint in Answer.complaints(answer):
                 self._channel.warn(complaint)
 

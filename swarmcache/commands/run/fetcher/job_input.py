@@ -14,15 +14,21 @@ from swarmcache.protocol.run import Input, Kind
 
 @dataclass(eq=False)
 class JobInput:
-    """An input on this node."""
+    """An input on this node.
+
+    A *prefix* is an input such as /nfs/hg38, whose *members* are hg38.fa and hg38.dict.
+    """
 
     given: Input
     index: int  # its position among the job's inputs, by which messages name it
+    # Whether the job starts only once this input is cached.
     is_awaited: bool
     members: list[bytes] = field(default_factory=list)  # the files of a prefix
-    is_searched: bool = False  # for matches of ``--exclude`` and ``--writable``
+    # Whether its copy has been searched for matches of ``--exclude`` and ``--writable``.
+    is_searched: bool = False
     copies: list[Answer] = field(default_factory=list)  # of those ``paths`` that are cached
-    writes: Writes | None = None  # those of the running job, during a guarded round
+    # Notices the job's writes to the original, if the input is fetched while the job runs.
+    writes: Writes | None = None
 
     @property
     def copy(self) -> Answer | None:

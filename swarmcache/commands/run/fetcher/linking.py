@@ -35,7 +35,10 @@ class Linking:
             self._reporter.warn(job_input, str(error))
 
     def _point_unless_written(self, job_input: JobInput, target: bytes) -> None:
-        """Turn a link, unless that would hide what the job has written. Raises NotCached."""
+        """Turn a link, unless that would hide what the job has written. Raises NotCached.
+
+        The check is repeated afterwards, since the job may write while the link is being turned.
+        """
         if _is_written(job_input):
             raise NotCached(_WRITTEN)
 

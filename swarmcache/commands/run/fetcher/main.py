@@ -70,6 +70,7 @@ class _Fetcher:
             self._handle(event)
 
     def _is_usable(self, job_input: JobInput) -> bool:
+        """Whether an input can be fetched. A problem with its source is reported."""
         if job_input.is_mount:  # the agent has reported a lack of the namespace
             return self._context.namespace is not None
 
@@ -114,6 +115,7 @@ class _Fetcher:
                 send_problem(warning)
 
     def _report_ready(self, effect: rounds.ReportReady) -> None:
+        """Let the job start, and tell the state machine which late inputs are directories."""
         if effect.more_to_come:
             self._context.reporter.announce_caches()
         time.sleep(FILE_CLOCK_LAG_S)  # so that all that the job writes is newer than the copies
@@ -135,7 +137,7 @@ def main(parent: int, agent_began_s: float) -> NoReturn:
 
     _Fetcher(order, agent_began_s).run()
 
-    if order.options.mounts:  # see ``mounting._keep_automounts``
+    if order.options.mounts:  # its open descriptors keep autofs from unmounting the originals
         become_idle()
     os._exit(0)
 

@@ -1,4 +1,9 @@
-"""Caches the paths of ``--mount``, and mounts the copies in the job's namespace."""
+"""Caches the paths of ``--mount``, and mounts the copies in the job's namespace.
+
+A *library* is the standard library of a venv's base Python, which is mounted with the venv. A
+directory is mounted *whole*, or else its files are mounted *singly*, so that the job can still
+create files in it.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +85,7 @@ class Mounting:
         return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:
+        """Find the files and directories meant. A missing path may be a prefix or a pattern."""
         sources = Sources()
         for path in paths:
             matches = []
@@ -113,10 +119,12 @@ class Mounting:
         return self._table.mounts_left()
 
     def add(self, path: bytes, answer: Answer) -> None:
+        """Plan the mounts of a copy that has arrived."""
         with self._timed():
             self._add(path, answer)
 
     def _settle(self) -> list[bytes]:
+        """Finish the plans so far, and return further directories that need their own copy."""
         with self._timed():
             return self._table.settle()
 
@@ -158,6 +166,7 @@ class Mounting:
                 self._warn(warning)
 
     def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
+        """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""
         tree = Tree(root, os.path.realpath(answer.copy_path), Snapshot(answer.snapshot), self._job)
         tree.judge(self._projects.project_of(tree))
         choose(tree.top, budget)
@@ -190,6 +199,7 @@ class Mounting:
         return outcome.mounted
 
     def _report_originals(self, outcome: Outcome, beyond_limit: list[Mount]) -> None:
+        """Tell the user which paths were not mounted, with one line for each cause."""
         by_cause: dict[str, list[bytes]] = defaultdict(list)
         by_cause["changed since it was copied"] = outcome.changed
         by_cause["its copy cannot be mounted as a whole"] = self._table.unmountable
@@ -258,6 +268,7 @@ def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:
 
 
 def _may_match_in(root: bytes, glob: bytes) -> bool:
+    """False only for an absolute glob that cannot match anything below ``root``."""
     start = literal_start(glob)
     return not glob.startswith(b"/") or is_below(start, root) or root.startswith(start)
 

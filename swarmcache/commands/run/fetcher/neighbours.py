@@ -151,6 +151,7 @@ def _create_link(path: bytes, target: bytes) -> None:
 
 
 def _first_names(directory: bytes) -> list[bytes]:
+    """Up to ``LISTED_MAX`` names in a directory; none if it is missing or unreadable."""
     try:
         with os.scandir(directory) as entries:
             return [entry.name for entry in islice(entries, LISTED_MAX)]
@@ -159,6 +160,7 @@ def _first_names(directory: bytes) -> list[bytes]:
 
 
 def _usual_companions(directory: bytes, file_name: bytes) -> list[bytes]:
+    """The existing files that are named like this one, with one of ``_USUAL_SUFFIXES``."""
     stems = {file_name, os.path.splitext(file_name)[0]}
     guesses = (stem + suffix for stem in stems for suffix in _USUAL_SUFFIXES)
     return [name for name in guesses if os.path.lexists(os.path.join(directory, name))]

@@ -7,6 +7,9 @@
 
 A file has the links to its neighbours beside it there. The job's other copies are linked too, so
 that relative paths between its inputs work.
+
+A *view* is the job's private directory in the cache. A file's *neighbours* are the other entries of
+its original's directory, such as its index.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ def _is_plain(job_input: JobInput) -> bool:
 
 
 class Placing:
-    """The views of one node. For the main thread."""
+    """Places a job's inputs in its views, one per cache disk. Only the main thread may use it."""
 
     def __init__(self, order: Fetch, reporter: Reporter) -> None:
         self._order = order
@@ -116,7 +119,10 @@ class Placing:
         return True
 
     def _outermost_input(self, copy: bytes) -> bytes:
-        """The copy that decides for a nested input, whose edits must show through both paths."""
+        """The copy of the outermost ``--data`` input that contains this copy.
+
+        Its size decides for both, because edits in a nested input must show through both paths.
+        """
         user_directory = user_directory_of(os.path.dirname(copy))
         around = self._named_sources.intersection(with_ancestors(copy[len(user_directory) :]))
         return user_directory + min(around, key=len) if around else copy
@@ -159,11 +165,13 @@ class Placing:
         )
 
     def _show_other_copies(self, view: View) -> None:
+        """Link the job's other copies into a view."""
         for copy in islice(self._unshown_copies(view), neighbours.LINKS_MAX):
             view.add_symlink(view.path_of(copy), copy)
             self._shown_copies.add(copy)
 
     def _unshown_copies(self, view: View) -> list[bytes]:
+        """The job's outermost copies on the view's disk that the view lacks so far."""
         copies = self._reporter.copies - self._shown_copies
         on_disk = (copy for copy in copies if is_within(copy, view.user_directory))
         return sorted(copy for copy in on_disk if not self._is_in_cached_directory(copy))
@@ -172,6 +180,7 @@ class Placing:
         return not self._reporter.copies.isdisjoint(with_ancestors(os.path.dirname(copy)))
 
     def _needs_neighbours(self, job_input: JobInput, copies: list[bytes]) -> bool:
+        """Whether to link an input's neighbours. Inside a cached directory it has them already."""
         if not (has_neighbours(job_input) and self._links_neighbours):
             return False
         return not all(map(self._is_in_cached_directory, [_shared_path(job_input), *copies]))
@@ -181,6 +190,7 @@ class Placing:
         return run_setting("neighbour_links", os.environ) is not False
 
     def _add_neighbours(self, job_input: JobInput, view: View, path: bytes) -> None:
+        """Link the neighbours of the input at ``path``, and complete those of earlier inputs."""
         if not self._links_neighbours:
             return
         had_linked_original = self._neighbours.has_linked_original
@@ -207,7 +217,10 @@ class Placing:
             send_problem(_LINKS_NOTICE, kind="neighbour links")
 
     def _link_beside(self, view: View, path: bytes) -> bool:
-        """``Neighbours.link``, except within a private copy, which is complete."""
+        """Link the neighbours of a path, and return whether the limits allowed all of them.
+
+        Within a private copy there is nothing to do, since that is complete.
+        """
         if view.private_paths.intersection(with_ancestors(os.path.dirname(path))):
             return True
         return self._neighbours.link(path, path.removeprefix(view.top), view.private_paths)

@@ -27,6 +27,7 @@ class Reporter:
         self._announced: set[tuple[JobInput, bytes]] = set()
 
     def warn(self, job_input: JobInput, text: str) -> None:
+        """Report a new warning about an input, up to ``_WARNINGS_MAX`` in all."""
         line = f"{job_input.given.option}: {text}"
         if line in self.warnings:
             return

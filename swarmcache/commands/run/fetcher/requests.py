@@ -36,9 +36,9 @@ class Query:
 
     kind: Kind
     paths: list[bytes]
-    unneeded: list[bytes] = field(default_factory=list)  # see ``protocol.directories.Open``
-    excluded: dict[bytes, list[bytes]] = field(default_factory=dict)  # likewise, by path
-    quota: Quota | None = None  # likewise
+    unneeded: list[bytes] = field(default_factory=list)  # subdirectories to leave out
+    excluded: dict[bytes, list[bytes]] = field(default_factory=dict)  # globs to omit, by path
+    quota: Quota | None = None  # limits how much of a directory is cached
     exact: bool = False  # only a scan that begins after the request will do
 
 
@@ -68,6 +68,7 @@ class Requests:
         for path, answer in zip(query.paths, answers, strict=True):
             writes.watch(answer.copy_path, path)
 
+        # The watches see only later writes. A fresh scan finds those that came before.
         if any(os.path.isdir(answer.copy_path) for answer in answers):
             answers = self._get_from_any_daemon(replace(query, exact=True))
 
@@ -115,6 +116,7 @@ class Requests:
                     return answers
 
     def _send(self, client: Client, request: Request, query: Query) -> Iterable[Answer]:
+        """Make one attempt at a query, with the client call for its kind of input."""
         options = self._order.options
         agent_age_s = time.monotonic() - self._agent_began_s
         stale_s = None if query.exact else options.max_stale_s + agent_age_s
@@ -156,6 +158,7 @@ class Requests:
         self.stopwatch.add(Phase.COPY, began_s + min(scans_s, default=0.0), time.monotonic())
 
     def _report_repeated(self, answers: list[Answer]) -> None:
+        """Note the copies, and report repeated hits, which the summary must not count."""
         repeated = [answer for answer in answers if answer.hit and answer.asked in self._cached]
         if repeated:
             send(messages.Repeated(sum(answer.size_bytes for answer in repeated)))

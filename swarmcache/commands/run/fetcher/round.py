@@ -1,4 +1,9 @@
-"""Carries out one round of the fetcher: its requests, each in a thread, and its switches."""
+"""Carries out one round of the fetcher: its requests, each in a thread, and its switches.
+
+A *round* fetches a set of inputs side by side. To *switch* an input is to turn its link to the
+copy, or to mount the copy. A *guarded* round runs beside the job, and so watches for the job's
+writes to the originals.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +85,7 @@ class Round:
         return self._mounting.mount(self._context.namespace)
 
     def _link(self, job_input: JobInput) -> list[Link]:
-        """Turn a link, and return it if it can be turned back."""
+        """Turn an input's link. Returns an entry for the watcher if the link can be turned back."""
         assert job_input.copy is not None
         if self._is_guarded:  # what the job writes into the copy must be newer than the copy
             time.sleep(FILE_CLOCK_LAG_S)
@@ -151,7 +156,10 @@ class Round:
         self._context.post(rounds.Arrived(batch, switch_last=True))
 
     def _wait_for_turn(self) -> bool:
-        """Let the inputs that are not mounted go first, since they cannot be cached in part."""
+        """Let the inputs that are not mounted go first, since they cannot be cached in part.
+
+        Returns False at once if further inputs come in later rounds.
+        """
         if self._may_postpone:
             return False
 
@@ -199,6 +207,7 @@ class Round:
                 self._reporter.warn(job_input, complaint)
 
     def _inspect_copy(self, job_input: JobInput, copy: bytes) -> None:
+        """Warn of missing bytecode or public modes, or record which files an archive had."""
         given = job_input.given
         link_directories = self._context.order.directories
         if given.is_environment:

@@ -1,4 +1,4 @@
-"""Puts files and links into one view of the job (``base/views.py``).
+"""Puts files and links into a view: one job's private directory in the cache (``base/views.py``).
 
 Invariant: nothing is created through a symbolic link, which may lead to an original.
 """
@@ -77,6 +77,7 @@ class View:
             self._mark([*paths, *copies])
 
     def _add_without_daemon(self, copy: bytes) -> None:
+        """In place of a hard link, copy a small file, and make a symbolic link to a large one."""
         if is_small([os.path.getsize(copy)]):
             self.add_private_copy(copy)
         else:
@@ -113,6 +114,7 @@ class View:
             _make_directory(path)
 
     def _mark(self, paths: Sequence[bytes]) -> None:
+        """Record that the job was given these files, so that they are not saved as its results."""
         with suppress(OSError):  # they are then compared with their originals
             add_marks(self._marks_directory, ((path, os.lstat(path)) for path in paths))
 
@@ -152,6 +154,7 @@ def _copy_entry(entry: bytes, status: os.stat_result, path: bytes, top: bytes) -
 
 
 def _make_directory(path: bytes) -> None:
+    """Ensure that a path is a real directory, replacing a symbolic link."""
     if os.path.islink(path):
         os.unlink(path)
     with suppress(FileExistsError):

@@ -37,6 +37,7 @@ def anchors_in(tree: Tree, singles: Collection[Mount]) -> set[bytes]:
 
 
 def _links_to(files: set[bytes], directory: bytes) -> list[bytes]:
+    """The names of the symbolic links in ``directory`` that lead to one of ``files``."""
     with suppress(OSError), os.scandir(directory) as entries:
         links = (entry for entry in entries if entry.is_symlink())
         return [link.name for link in links if os.path.realpath(link) in files]

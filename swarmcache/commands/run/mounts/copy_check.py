@@ -43,6 +43,7 @@ def list_copy(directory: bytes, expected_links: Container[bytes]) -> Listing | N
 
 
 def _cached_file_behind(link: bytes) -> bytes:
+    """The file in the cache that a link leads to; empty if it leads anywhere else."""
     text = os.readlink(link)
     if text.startswith(b"/") and not user_directory_of(text):
         return b""

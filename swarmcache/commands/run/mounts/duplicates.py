@@ -1,4 +1,8 @@
-"""Makes the duplicates that are mounted in place of shared copies (``core/run/mount_modes.py``)."""
+"""Makes the duplicates that are mounted in place of shared copies (``core/run/mount_modes.py``).
+
+A *duplicate* is one job's own copy of a small file, with the original's mode. A permanent daemon's
+copies are read-only and readable by all, and ``cp`` would pass that mode on.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class Duplicates:
 
 
 def _duplicate(copy: bytes, duplicate: bytes, original: os.stat_result) -> None:
-    """Raises OSError, and then leaves no new file."""
+    """Copy a cached file, with a mode like its original's. On OSError it leaves no new file."""
     os.makedirs(os.path.dirname(duplicate), 0o700, exist_ok=True)
     status = os.stat(copy)
     mode = _MODES.of(bool(status.st_mode & stat.S_IXUSR), source_mode(original.st_mode))

@@ -105,6 +105,8 @@ class Mounter:
             unmount(view)
 
     def _in_parallel(self, make: Callable[[Mount], None], mounts: Sequence[Mount]) -> None:
+        """Call ``make`` for each mount in threads, noting failures and reporting progress."""
+
         def attempt(mount: Mount) -> None:
             try:
                 make(mount)
@@ -124,6 +126,7 @@ class Mounter:
         return any(path in self._whole_points or path in self._earlier_points for path in parents)
 
     def _mount_file(self, duplicates: Duplicates, mount: Mount) -> None:
+        """Mount the copy of one file, unless the file should stay the original."""
         if self._is_written(mount.source):
             return
 
@@ -154,6 +157,7 @@ class Mounter:
             self._cover(original, replace(duplicate or mount, point=point), status)
 
     def _mount_whole(self, mount: Mount) -> None:
+        """Mount the copy of a directory, and on top of it the entries that stay originals."""
         if self._is_covered(mount.point):
             return
 

@@ -1,6 +1,8 @@
 """The one mount namespace that all of a job's processes on a node share.
 
 With a namespace for each task, MPI ranks could not read each other's memory.
+
+Its *record* is a symbolic link whose text has the holder's process id and the namespace's name.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ class Namespace(NamedTuple):
 
     directory: str  # the directory of links that has its record
     holder: int  # an idle process that keeps it alive
-    name: str
+    name: str  # as in /proc/PID/ns/mnt
 
     def call_inside(self, work: Work, timeout_s: float | None = None) -> bytes:
         """Call ``work`` in a child that may mount here, and return its result. Raises OSError."""

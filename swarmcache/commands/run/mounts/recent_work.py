@@ -2,6 +2,9 @@
 
 The coordinator takes a short look before the copy, once for all nodes, so that what it finds is not
 copied. Each node then searches the snapshot, which is complete and costs the file server nothing.
+
+A *project* is a mounted directory that contains the working directory. The job is likely to write
+where the user has recently worked, so those entries are not mounted.
 """
 
 from __future__ import annotations
@@ -49,7 +52,10 @@ class RecentWork:
                 yield top
 
     def _has_change(self, top: bytes, entries_max: int) -> bool:
-        """Search breadth first, through links but not into environments."""
+        """Whether the user has recently changed one of the first entries at or below ``top``.
+
+        The search is breadth first, through links but not into environments.
+        """
         pending = deque([top])
         for _ in range(entries_max):
             if not pending:

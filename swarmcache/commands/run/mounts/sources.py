@@ -60,6 +60,7 @@ class Sources:
                 self._add_base_python(prefix)
 
     def _add_base_python(self, venv: bytes) -> None:
+        """Add the interpreter and the standard library that a venv is based on."""
         programs, libraries = base_python(venv)
         for program in programs:
             self._add(program, set_name=program)
@@ -77,6 +78,7 @@ class Sources:
 
 
 def _in_real_parent(path: bytes) -> bytes:
+    """A path with all links resolved, except for its last part."""
     parent, name = os.path.split(path)
     return os.path.join(os.path.realpath(parent), name)
 

@@ -1,4 +1,9 @@
-"""Collects the mounts of a job's files and directories, within the job's limit."""
+"""Collects the mounts of a job's files and directories, within the job's limit.
+
+A *tree* is the copy of one directory input. Each directory in it is mounted *whole*, or its files
+are mounted singly. A tree is *unsettled* until ``settle`` has fitted it into the limit, by mounting
+more of it whole.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ class Table:
         self.crowded: set[bytes] = set()  # mounted whole, although the job may want to write there
         self.exposing: set[bytes] = set()  # mounted whole, with private files that look public
         self.unmountable: list[bytes] = []  # they must be one mount, and cannot
+        # Entries that are mounted onto themselves, so that no installer can move them.
         self.anchors: set[bytes] = set()
         self.has_noexec_programs = False
         self._mounts: dict[bytes, Mount] = {}  # by mount point
@@ -32,11 +38,15 @@ class Table:
         )
 
     def mounts_left(self) -> int:
-        """How many mounts a further tree may have. For its budget, ``settle`` makes room."""
+        """How many mounts a further tree may have.
+
+        ``settle`` makes room for ``BUDGET`` at least.
+        """
         planned = len(self._mounts) + sum(tree.top.mounts for tree in self._unsettled)
         return max(BUDGET, MOUNTS_MAX - planned)
 
     def add_file(self, path: bytes, copy: bytes) -> None:
+        """Plan the mount of one file, unless the policy or a noexec disk forbids it."""
         mount = file_mount(path, copy)
         candidate = Candidate(path, is_empty_file=not mount.size_bytes)
         if decide(candidate, Layout(), Project()) is not Verdict.COPY:

@@ -1,4 +1,9 @@
-"""The copy of one directory, with the policy's verdict on each entry of its snapshot."""
+"""The copy of one directory, with the policy's verdict on each entry of its snapshot.
+
+A verdict says whether the job sees the copy or the original. The verdicts fill a tree of
+``Directory`` objects, from which the caller chooses those to mount *whole*. Other files are mounted
+singly. A *blocked* directory cannot be mounted whole.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +95,7 @@ class Tree:
             self._check_copy(directory, names_hashes[directory.path], expected_links)
 
     def _add(self, parent: Directory, path: bytes, entry: Entry, project: Project) -> None:
+        """Judge one entry, and record what follows for its parent directory."""
         verdict = self._verdict(path, entry, project)
         if verdict is Verdict.RECENT_WORK:  # the job must be able to replace it
             parent.blocked = True
@@ -129,13 +135,18 @@ class Tree:
         return verdict
 
     def _protect_container_root(self, parent: Directory, entry: Entry, verdict: Verdict) -> None:
+        """In a container's root, block ``parent`` if the entry is an original or leads out."""
         for root in self.layout.container_roots.intersection(with_ancestors(parent.path)):
             real_root = self._real_paths.get(root, root)
             if verdict is Verdict.ORIGINAL or not is_within(entry.source, real_root):
                 parent.blocked = True
 
     def _check_copy(self, directory: Directory, names_hash: int, links: set[bytes]) -> None:
-        """Block a directory whose copy would not show its source."""
+        """Block a directory whose copy would not show its source.
+
+        By the snapshot, the hashes of its names add up to ``names_hash``, and ``links`` are the
+        paths in the copy that should be symbolic links.
+        """
         listing = list_copy(self.copy_of(directory.path), links)
         if listing is None:
             directory.blocked = True

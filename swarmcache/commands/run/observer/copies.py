@@ -1,4 +1,9 @@
-"""Notes which files of the inputs' copies the job opens."""
+"""Notes which files of the inputs' copies the job opens.
+
+Each input has an ``Inventory``, which lists its files as the inotify events that their opens would
+cause. An event that arrives is struck off ``_unopened``. The *head* of an event is its watch and
+its mask.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ class Copies:
 
         self._inotify = inotify
         self._unopened: set[bytes] = set()  # the events that have not occurred
-        self._heads: set[bytes] = set()  # of those that have
+        self._heads: set[bytes] = set()  # of the events that have occurred
         self._unwatched: set[int] = set()
 
         for index, given in enumerate(self._inputs):
@@ -63,6 +68,7 @@ class Copies:
                 inventory.has_other_uses = not _is_reached_by_link(order, given)
 
     def _expect_mounts(self, index: int, given: Input) -> None:
+        """Note the paths or patterns by which mounts are later attributed to this input."""
         for path in _members_of(given.path):
             if os.path.lexists(path):
                 self._mounted_by_path[path].add(index)
@@ -87,6 +93,10 @@ class Copies:
         self._is_watching = True
 
     def _add_copy(self, copy: Cached) -> Iterator[int]:
+        """List a linked copy and yield its input's index.
+
+        For a mount, only note the copy's root.
+        """
         disk = user_directory_of(os.path.dirname(behind_view(copy.path)))
         if self._inputs[copy.index].kind is Kind.MOUNT:  # the index is that of any mount
             self._roots[copy.path.removeprefix(disk)] = copy.path
@@ -95,6 +105,7 @@ class Copies:
             yield copy.index
 
     def _add_mount(self, mount: Mount) -> set[int]:
+        """List a mount's files for each input that covers it, and return those inputs' indexes."""
         self.mount_points.add(mount.point)
         self._mounted_sources.add(mount.source)
 
@@ -121,6 +132,7 @@ class Copies:
             self._inventories[index].add_file(copy, disk)
 
     def _update_events(self) -> None:
+        """Thin the largest inventories to fit the limit, and expect the newly listed events."""
         while sum(len(inventory.events) for inventory in self._inventories) > LISTED_MAX:
             max(self._inventories, key=lambda inventory: len(inventory.events)).thin()
 
@@ -136,7 +148,7 @@ class Copies:
     # --- events -----------------------------------------------------------------------------------
 
     def note_events(self, events: list[bytes], heads: set[bytes]) -> None:
-        """``heads``: those of the events, which may also concern other watches."""
+        """Mark the files of these events as opened. Events of other watches may be among them."""
         self._unopened.difference_update(events)
         self._heads |= heads
 
@@ -149,7 +161,10 @@ class Copies:
             self._unwatched.add(watch)
 
     def _watches_with_opens(self) -> set[int]:
-        """Listings do not count, since the daemon lists its copies to measure them."""
+        """The watches in whose directories a file has been opened.
+
+        Listings do not count, since the daemon lists its copies to measure them.
+        """
         return {watch for watch, mask in map(HEAD.unpack, self._heads) if mask == IN_OPEN}
 
     def uses(self) -> list[InputUse]:
@@ -170,6 +185,7 @@ class Copies:
         return uses
 
     def _note_unmounted(self, inventory: Inventory, path: bytes) -> None:
+        """Flag an inventory if parts of its input are not mounted, and so not observed."""
         above = next((each for each in with_ancestors(path) if each in self._roots), None)
         if above is None:  # as for a pattern, of which any part may be missing
             inventory.has_other_uses = True

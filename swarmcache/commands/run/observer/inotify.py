@@ -102,12 +102,12 @@ def watch_of(event: bytes) -> int:
 
 
 def name_in(event: bytes) -> bytes:
-    """Empty if the event concerns the watched directory itself."""
+    """The file name in an event; empty if the event concerns the watched directory itself."""
     return event[_FIXED_PART.size :].rstrip(b"\0")
 
 
 def _allowance() -> int:
-    """Raises OSError."""
+    """How many watches this observer may add, given the user's limits. Raises OSError."""
     counts = inotify_watch_counts(os.geteuid())
     return watch_allowance(
         instances=len(counts),

@@ -22,8 +22,10 @@ _OWN_PREFIX = b".swarmcache-"
 class Inventory:
     """Lists all files, or after ``thin`` a sample that is the same on all nodes.
 
-    It reads only the cache's disk. ``disk`` is the user's directory there. The flags are those of
-    ``InputUse``.
+    It reads only the cache's disk. The parameter ``disk`` is the user's directory there.
+
+    ``is_partial``: the input has further files, which are not cached. ``has_gaps``: opens may have
+    been missed. ``has_other_uses``: the job can use the input without opening a listed file.
     """
 
     def __init__(self, inotify: Inotify) -> None:
@@ -45,6 +47,7 @@ class Inventory:
         return self._stride > 1
 
     def add_files(self, directory: bytes, names: Iterable[bytes], disk: bytes) -> None:
+        """Watch a directory, and list those of the named files that fall into the sample."""
         watch = self._watch(directory)
         original_directory = behind_view(directory).removeprefix(disk)
         for name in names:
@@ -59,6 +62,7 @@ class Inventory:
         self.add_files(directory, [name], disk)
 
     def add_tree(self, root: bytes, disk: bytes, listed_max: int) -> None:
+        """Add all files below ``root``, thinning the sample to about ``listed_max`` at most."""
         pending = [root]
         while pending:
             directory = pending.pop()
@@ -100,7 +104,7 @@ class Inventory:
             self.has_gaps = True
 
     def _add_link(self, link: bytes, root: bytes, disk: bytes) -> None:
-        """A link to a cached file outside the tree stands for that file."""
+        """List a link's target if that is a cached file outside the tree; else note the link."""
         target = _target_of(link)
         is_outside = is_within(target, disk) and not is_within(target, root)
         if is_outside and not os.path.islink(target) and os.path.isfile(target):
@@ -109,6 +113,7 @@ class Inventory:
             self._note_link(link, root, disk)
 
     def _note_link(self, link: bytes, root: bytes, disk: bytes) -> None:
+        """Flag a link out of the tree, behind which the job's opens are not seen."""
         target = _target_of(link)
         if link.endswith(b"/" + GIT) or is_within(target, root):
             return
@@ -169,6 +174,7 @@ class Inventory:
 
 
 def _key_of(original: bytes) -> int:
+    """A 64-bit hash of an original's path, which identifies the file on all nodes."""
     return zlib.crc32(original) << 32 | zlib.crc32(original[::-1])
 
 

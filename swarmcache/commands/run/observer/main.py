@@ -1,4 +1,8 @@
-"""The observer's loop. ``agent/observer_process.py`` forks it.
+"""The observer's loop, which notes the files that a job opens, for the closing report.
+
+``agent/observer_process.py`` forks it. ``Copies`` counts the opens in the cache, and ``Originals``
+those on file servers. The ``Sampler`` finds open files in /proc, and the ``Scout`` finds
+directories of file servers to watch.
 
 It sends ``Observing`` once its watches are set, and reads late copies as ``Cached`` from stdin.
 After ``Stop`` it sends its result as ``Observed``.
@@ -38,7 +42,10 @@ _GUESSING_MAX_S, _FINISHING_MAX_S = 0.2, 0.05
 
 
 class Assignment(NamedTuple):
-    """What to observe. ``caches``: the cache directories, or the user's directories in them."""
+    """What to observe. ``caches``: the cache directories, or the user's directories in them.
+
+    ``explores``: this node's scout also guesses where the job may read.
+    """
 
     swarm: str
     order: Fetch
@@ -81,6 +88,7 @@ class Observer:
             send(Observed(part))
 
     def _follow_job(self) -> None:
+        """Collect events and samples until the job ends, as often as ``Pace`` allows."""
         pace = Pace(time.monotonic())
         while self._read_late_copies(pace.pause_s(time.monotonic())):
             now_s = time.monotonic()
@@ -93,7 +101,7 @@ class Observer:
             self._copies.measure_some()
 
     def _read_late_copies(self, wait_max_s: float) -> bool:
-        """Returns False once the job has ended."""
+        """Wait for input, and watch the copies that it announces. False once the job has ended."""
         lines: list[bytes] = []
         if select.select([0], [], [], max(0.0, wait_max_s))[0]:
             data = os.read(0, 1 << 16) or b"\n" + encode(Stop())

@@ -1,4 +1,8 @@
-"""Collects the evidence of what the job reads and writes on file servers."""
+"""Collects the evidence of what the job reads and writes on file servers.
+
+Evidence comes from samples of the job's open files, which are *certain*, and from inotify events,
+which name no process. The *head* of an event is its watch and its mask.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ class Originals:
         self._needless_heads: set[bytes] = set()  # of events that can tell nothing new
 
     def note_sample(self, file: OpenFile) -> None:
+        """Record a file that the job has open, if it is on a file server and not mounted over."""
         if not self._scout.server_mount_of(file.path):
             return
         if file.sees_mounts and any(it in self._mount_points for it in with_ancestors(file.path)):
@@ -45,7 +50,10 @@ class Originals:
             self._note_open(file.path, is_certain=True)
 
     def note_events(self, events: list[bytes], heads: set[bytes]) -> None:
-        """``heads``: those of the events."""
+        """Record the events in the directories that the scout watches.
+
+        ``heads`` are their heads.
+        """
         watched = self._scout.watched
         wanted = {
             head for head in heads - self._needless_heads if inotify.watch_of(head) in watched
@@ -57,7 +65,7 @@ class Originals:
                 self._needless_heads.add(head)
 
     def _note_event(self, event: bytes) -> bool:
-        """Returns whether further events of that kind in that directory matter."""
+        """Record an event. Returns whether further ones of that kind in that directory matter."""
         watch, mask = HEAD.unpack_from(event)
         name = inotify.name_in(event)
         path = self._scout.watched[watch] + b"/" + name
@@ -76,7 +84,7 @@ class Originals:
         return True
 
     def _note_open(self, path: bytes, *, is_certain: bool) -> bool:
-        """Returns whether there is room for it."""
+        """Record an open, and have the scout follow it. False if its directory takes no more."""
         directory, _, name = path.rpartition(b"/")
         if self._scout.is_in_environment(directory):
             return False
@@ -99,7 +107,7 @@ class Originals:
         return True
 
     def _note_write(self, path: bytes) -> bool:
-        """Returns whether there is room for it."""
+        """Record a write. Returns False if its directory has no room for more names."""
         directory, _, name = path.rpartition(b"/")
         if _BYTECODE in path:  # Python does without it where it cannot write
             return True
@@ -114,7 +122,10 @@ class Originals:
         return True
 
     def result(self, fetched: Container[bytes]) -> ServerReads:
-        """``fetched``: the files that swarmcache has read itself, as for ``get``."""
+        """Sum up what the job has read and written.
+
+        ``fetched``: the files that swarmcache has read itself, as for ``get``.
+        """
         scout = self._scout
         sizes_by_directory: dict[bytes, dict[bytes, int]] = {}
         for directory, names in self._opened.items():

@@ -33,7 +33,7 @@ def is_own(path: bytes) -> bool:
 
 @cache
 def own_places() -> tuple[bytes, ...]:
-    """Their real paths. The first call may wait for a file server."""
+    """The real paths of swarmcache and its Python. The first call may wait for a file server."""
     parts = ("bin", "lib", "pyvenv.cfg")
     places = [f"{prefix}/{part}" for prefix in (sys.prefix, sys.base_prefix) for part in parts]
     places += [f"{code_archive.SITE_DIRECTORY}/swarmcache", code_archive.directory_path()]
@@ -59,7 +59,7 @@ def _user_directories(directory: bytes) -> list[bytes]:
 
 
 def _has_copy(disk: bytes, path: bytes) -> bool:
-    """Follows no link, which may lead to the file server."""
+    """Whether ``disk`` has a copy of a path. It follows no link, which may lead to a server."""
     place = disk
     for name in path.split(b"/")[1:]:
         place += b"/" + name

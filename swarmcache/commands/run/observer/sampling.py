@@ -30,7 +30,10 @@ class Program(NamedTuple):
 
 
 class OpenFile(NamedTuple):
-    """``sees_mounts``: the process is in another mount namespace than the observer."""
+    """A file that a process of the job has open or mapped.
+
+    ``sees_mounts``: the process is in another mount namespace than the observer.
+    """
 
     path: bytes
     is_written: bool
@@ -74,6 +77,10 @@ class Sampler:
                 del self._members[pid]
 
     def _find_new_processes(self, now_s: float) -> None:
+        """Add new processes to the undecided ones.
+
+        /proc is listed rarely unless one has started.
+        """
         last_pid = procfs.last_process_id()
         if last_pid == self._last_pid and now_s < self._search_at_s:
             return
@@ -84,6 +91,7 @@ class Sampler:
         self._undecided |= self._first_seen_s.keys() - known.keys()
 
     def _decide(self, pid: int, now_s: float) -> None:
+        """Accept a process that belongs to the job. Dismiss any other after ``_UNDECIDED_S``."""
         process = procfs.read_process(pid)
         if process is not None and self._belongs(process):
             self._members[pid] = _Member()
@@ -97,7 +105,7 @@ class Sampler:
         return process.parent in self._members or names_swarm(process, self._swarm)
 
     def _sample(self, pid: int, member: _Member, now_s: float) -> Iterator[Program | OpenFile]:
-        """Raises OSError if the process has exited."""
+        """Yield a process's new program and files. Raises OSError if the process has exited."""
         with open(f"/proc/{pid}/cmdline", "rb", 0) as file:
             command_line = file.read(1 << 16)
         if command_line and command_line != member.command_line:
@@ -115,6 +123,7 @@ class Sampler:
                     yield OpenFile(path, is_written=False, sees_mounts=member.sees_mounts)
 
     def _note_program(self, pid: int, member: _Member, command_line: bytes) -> Iterator[Program]:
+        """Note that a process runs a new command, and yield that unless it is swarmcache's own."""
         words = command_line.rstrip(b"\0").split(b"\0")
         member.command_line = command_line
         member.is_swarmcache = is_swarmcache(words)

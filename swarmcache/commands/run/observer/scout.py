@@ -60,7 +60,9 @@ _VARIABLES_WITHOUT_DATA = frozenset({"HOME", "PWD", "OLDPWD", "PATH", "_", "SHEL
 
 
 class Scout:
-    """The public methods never block. The public attributes are the results so far.
+    """A thread with a queue of tasks, each of which examines something on a file server.
+
+    The public methods never block. The public attributes are the results so far.
 
     ``explores``: it also guesses, which most nodes of a wide job need not repeat.
     """
@@ -72,6 +74,7 @@ class Scout:
         self.subdirectories: dict[bytes, int] = {}
         self.environments: set[bytes] = set()
         self.base_pythons: set[bytes] = set()
+        # The paths that the scout has opened itself, whose next event is not the job's.
         self.own_opens: set[bytes] = set()
         self.home = os.path.expanduser(b"~")
 
@@ -105,7 +108,7 @@ class Scout:
             self._later(0, partial(self._examine_directory, directory))
 
     def follow_file(self, path: bytes, *, is_urgent: bool) -> None:
-        """The job has opened this file. Those that are not urgent cannot use up the budget."""
+        """Measure a file that the job has opened. Urgent files have a budget of their own."""
         if self._spend("sizes" if is_urgent else "further sizes", path):
             self._later(0, partial(self._examine_file, path))
 
@@ -124,6 +127,7 @@ class Scout:
         return True
 
     def _later(self, remoteness: int, task: Callable[[], object]) -> None:
+        """Queue a task. Lower ``remoteness`` runs first: 0 is for facts, and more for guesses."""
         self._tasks.put((remoteness, next(self._order), task))
 
     # --- in the thread: what the job has used -----------------------------------------------------
@@ -139,6 +143,7 @@ class Scout:
         self.home = os.path.realpath(self.home)
 
     def _examine_program(self, program: Program) -> None:
+        """Note a program's Python environment, and guess paths from its words and variables."""
         start = program.working_directory
         search_path = program.environ.get("PATH", os.defpath)
         name = program.words[0]
@@ -159,6 +164,7 @@ class Scout:
         self._guess_all(list(filter(self.server_mount_of, paths)), start, remoteness=2)
 
     def _examine_directory(self, directory: bytes) -> None:
+        """Watch a directory that the job has used, and the directories in and beside it."""
         if self._note_environment(directory) or not self._watch(directory, "watches"):
             return
 
@@ -169,6 +175,7 @@ class Scout:
             self._later(1, partial(self._explore, parent, _DEPTH_MAX))
 
     def _examine_file(self, path: bytes) -> None:
+        """Measure an opened path, and follow it if it is a directory, a venv or a script."""
         status = os.lstat(path)
         if stat.S_ISDIR(status.st_mode):
             self.directories.add(path)
@@ -185,7 +192,7 @@ class Scout:
         return any(above in self.environments for above in with_ancestors(path))
 
     def _note_environment(self, directory: bytes) -> bool:
-        """Whether a directory that the job has used belongs to a Python on a file server."""
+        """Record the Python on a file server that a directory belongs to; False if none."""
         found = _IN_PYTHON.match(directory)
         if found and self.server_mount_of(directory) and self._spend("prefixes", found[0]):
             prefix = found[1]
@@ -217,12 +224,14 @@ class Scout:
     # --- in the thread: what the job may use ------------------------------------------------------
 
     def _guess_all(self, names: list[bytes], start: bytes, remoteness: int) -> None:
+        """Queue a guess for each word that may be a path, relative to the directory ``start``."""
         paths = {os.path.join(start, os.path.expanduser(name)): None for name in names if name}
         for path in itertools.islice(paths, _NAMES_PER_TEXT_MAX if self._explores else 0):
             if self._spend("names", path):
                 self._later(remoteness, partial(self._guess, path, start, remoteness))
 
     def _guess(self, named: bytes, start: bytes, remoteness: int) -> None:
+        """Watch what a named path suggests: the directory itself, or the directory of a file."""
         if find_mount(self._mounts.current(), os.path.normpath(named)).fs_type == "autofs":
             return  # looking there would mount it
 

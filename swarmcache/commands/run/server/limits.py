@@ -29,5 +29,8 @@ def space_settings(
 
 
 def stall_setting(given: Collection[str]) -> dict[str, str]:
-    """The nodes of a job are all busy at once, and a job can afford to wait for a slow one."""
+    """The setting ``get.stall`` for a job's daemon, unless its key is in ``given``.
+
+    The nodes of a job are all busy at once, and a job can afford to wait for a slow one.
+    """
     return {} if "get.stall" in given else {"get.stall": f"{STALL_S:g}s"}

@@ -18,7 +18,12 @@ from swarmcache.runtime.logs import ServerLog, formatter_for, one_line
 
 
 def start_logging(file: Path, *, alone: bool) -> FirstAttempts:
-    """``alone``: there are no other nodes, so it does not matter which files they could share."""
+    """Log to ``file``, and forward warnings to the job.
+
+    The caller must ``end`` the returned filter.
+
+    ``alone``: there are no other nodes, so it does not matter which files they could share.
+    """
     os.dup2(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), 2)
     handler, forwarder = ServerLog(sys.stderr), Forwarder()
     handler.setFormatter(formatter_for(sys.stderr))
@@ -32,7 +37,10 @@ def start_logging(file: Path, *, alone: bool) -> FirstAttempts:
 
 
 def _is_about_a_node_that_left(record: logging.LogRecord) -> bool:
-    """Daemons exit without closing their links. If one crashes, its agent reports that."""
+    """Whether a record reports a lost link to a peer, which the job need not hear of.
+
+    Daemons exit without closing their links. If one crashes, its agent reports that.
+    """
     return record.name == link.__name__ and PeerUnavailable in map(type, record.args or ())
 
 

@@ -60,6 +60,8 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
         host = networks.default.address
         _announce(directories, networks, networks.default)
         uvloop.new_event_loop().run_until_complete(_serve_shared(plan, host, directories, ready_fd))
+
+    # ``_serve_shared`` never returns. A private swarm first agrees on a tracker and a network.
     networks = _LOOPBACK if plan.alone else Networks.find(plan.options.interface)
     # A node with bad settings must not offer.
     options, given = _options(plan, networks.default.address, directories)
@@ -71,11 +73,13 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
     addresses = {"cluster.tracker": tracker, "daemon.listen": str(HostPort(own.address, 0))}
     config = load({**options, **addresses}, os.environ)
     attempts = start_logging(directories.own / "log", alone=plan.alone)
+
     if listener is not None and not plan.alone:  # other nodes may need it after this one has left
         if os.fork() == 0:
             uvloop.new_event_loop().run_until_complete(_serve_tracker(config, listener))
         listener.close()
     os.close(alive_fd)
+
     loop = uvloop.new_event_loop()
     if listener is not None and plan.alone:
         tracker_here = _tracker(config, listener)  # it serves until the process exits
@@ -85,12 +89,13 @@ def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) ->
 
 
 def _announce(directories: Directories, networks: Networks, own: Interface) -> None:
+    """Report the chosen disk and interface, and a better interface if one goes unused."""
     best = networks.best_first[0]
     send(directories.chosen(own.name, "" if best == own else best.name))
 
 
 def _networks_for_other_jobs(plan: Plan) -> Networks | None:
-    """None if a job of one node has none, and so must run alone."""
+    """The interfaces for a shared swarm. None if a one-node job has none, and so runs alone."""
     try:
         return Networks.find(plan.options.interface, shared=True)
     except LocalError as error:
@@ -101,7 +106,10 @@ def _networks_for_other_jobs(plan: Plan) -> Networks | None:
 
 
 async def _serve_shared(plan: Plan, host: str, directories: Directories, ready_fd: int) -> NoReturn:
-    """The daemon starts before it offers its address, so a refused connection means its end."""
+    """Run the daemon of a ``--share`` swarm, and then exit.
+
+    The daemon starts before it offers its address, so a refused connection means its end.
+    """
     assert plan.meeting_root is not None and plan.options.share is not None
     options, given = _options(plan, host, directories)
     # The meeting place names the tracker, so no gossip is needed.
@@ -139,6 +147,7 @@ def _options(
         options["daemon.socket"] = f"/proc/self/fd/{directories.shared.fd}/{SWARM_SOCKET_NAME}"
     if plan.options.encrypt:
         options["cluster.encryption"] = "require"
+
     given = {".".join(key) for key in load_with_origins(options, os.environ).given}
     options |= stall_setting(given)
     memory_bytes = None
@@ -171,6 +180,7 @@ async def _start(
     given: set[str],
     place: MeetingPlace | None,
 ) -> Daemon:
+    """Start the daemon. ``given`` has the keys of the settings that the user has set."""
     modes = CopyModes(like_source=True, editable=plan.editable)
     job = JobOptions("cache.min_age" not in given, modes, place)
     if directories.shared is not None:
@@ -193,6 +203,7 @@ def _sample_of_files(daemon: Daemon) -> set[int]:
 async def _serve(
     daemon: Daemon, directories: Directories, attempts: FirstAttempts, ready_fd: int
 ) -> NoReturn:
+    """Serve until stdin ends, report the totals, and exit."""
     earlier_files = _sample_of_files(daemon)
     send(messages.Serving())
     preparing = asyncio.create_task(_prepare(daemon, attempts, ready_fd))
@@ -214,6 +225,8 @@ async def _serve(
     )
     if daemon.shared is not None:
         await daemon.shared.leave()
+
+    # Only a cache that is kept, or that has another member, needs an orderly stop.
     if directories.kept or (directories.shared and directories.shared.starts_s()[1:]):
         with suppress(TimeoutError):
             await asyncio.wait_for(daemon.stop(), lifecycle.END_S)
@@ -235,6 +248,7 @@ async def _end_of_stdin() -> None:
 
 
 async def _prepare(daemon: Daemon, attempts: FirstAttempts, ready_fd: int) -> None:
+    """Wait a limited time for the tracker, and then tell the agent that fetching can begin."""
     with suppress(TimeoutError):
         async with asyncio.timeout(sharing.STALL_S if daemon.shared else _TRACKER_WAIT_MAX_S):
             while not daemon.status()["tracker_connected"]:  # noqa: ASYNC110 (it has no event)

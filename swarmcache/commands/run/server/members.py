@@ -15,12 +15,13 @@ _FILES_AT_ONCE = 256
 
 
 async def follow_members(cache: Cache, directories: Directories) -> None:
-    """A copy may be evicted once it was last used before the oldest running job began.
+    """Keep the evictors informed of when the oldest job that uses this cache began.
 
-    Unless the cache is kept, it then goes at once: a long array must not fill the disk with the
-    inputs of its past tasks. That waits until a job has its inputs, and so holds the common ones.
+    A copy that was last used before then may be evicted. Unless the cache is kept, such a copy is
+    removed at once: a long array must not fill the disk with the inputs of its past tasks. The
+    removal waits until some job is *settled*: it has its inputs, and so holds the common ones.
     """
-    cleared_s = 0.0
+    cleared_s = 0.0  # the start for which all older copies have been removed
     while (shared := directories.shared) is not None:
         await asyncio.sleep(_POLL_S)
         start_s = min(await asyncio.to_thread(shared.starts_s), default=0.0)

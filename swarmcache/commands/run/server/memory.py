@@ -31,6 +31,7 @@ async def free_memory_when_due(daemon: Daemon, own_directory: Path) -> None:
         with suppress(TimeoutError):
             await asyncio.wait_for(command_is_due.wait(), _IDLE_S)
 
+        # Nothing was transferred during the wait, but something since memory was last freed.
         has_become_idle = daemon.transferred_bytes == former_bytes != freed_at_bytes
         if command_is_due.is_set() or has_become_idle:
             command_is_due.clear()

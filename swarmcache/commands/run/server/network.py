@@ -1,4 +1,9 @@
-"""A server's part in the choice of the swarm's network; see ``core/run/networks.py``."""
+"""A server's part in the choice of the swarm's network; see ``core/run/networks.py``.
+
+Each server *offers* to run the tracker, at one address per interface. In the *trial*, the other
+nodes connect to all addresses of the chosen server, and the coordinator picks the best that all
+reach. Its ``Join`` messages arrive on stdin.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,9 @@ class Networks:
 
     @classmethod
     def find(cls, option: str | None, *, shared: bool = False) -> Networks:
-        """``option``: ``--interface``. Raises LocalError, ConfigError.
+        """Rank this node's interfaces.
+
+        ``option`` is ``--interface``. Raises LocalError, ConfigError.
 
         A ``shared`` swarm has no trial, since its later nodes are unknown. It trusts the setting.
         """
@@ -59,7 +66,7 @@ class Networks:
 
 
 def next_join() -> Join | None:
-    """Wait for it; None if stdin ends before."""
+    """Read the next ``Join`` from stdin; None if stdin ends before."""
     with open(0, "rb", buffering=0, closefd=False) as orders:
         line = orders.readline()
     return msgspec.json.decode(line, type=Join) if line else None
@@ -72,17 +79,20 @@ def find_tracker(networks: Networks) -> tuple[str, socket.socket | None] | None:
     """
     listeners, default = {}, ""
     for each in networks.best_first:
+        # Only a failure on the default interface is an error.
         with suppress(*([] if each == networks.default else [OSError])):
             listener = bind(HostPort(each.address, 0))
             offer = str(HostPort(each.address, listener.getsockname()[1]))
             listeners[offer], default = listener, offer if each == networks.default else default
     send(Hello(socket.gethostname(), default, list(listeners)))
+
     if (join := next_join()) and join.trial:
-        if join.trial == list(listeners):
+        if join.trial == list(listeners):  # this node's offer was chosen
             _accept_probes(listeners.values())
         else:
             _probe(join, networks)
         join = next_join()
+
     result = (join.tracker, listeners.pop(join.tracker, None)) if join else None
     for listener in listeners.values():
         listener.close()
@@ -90,7 +100,10 @@ def find_tracker(networks: Networks) -> tuple[str, socket.socket | None] | None:
 
 
 def _accept_probes(listeners: Iterable[socket.socket]) -> None:
-    """Until stdin is readable. A job may have more nodes than a backlog has room for."""
+    """Accept and close connections until stdin is readable.
+
+    A job may have more nodes than a backlog has room for.
+    """
     with selectors.PollSelector() as selector:
         selector.register(0, selectors.EVENT_READ)
         for listener in listeners:
@@ -118,6 +131,7 @@ def _probe(join: Join, networks: Networks) -> None:
                     pending.add(offer)
             if offer not in pending:
                 send(Probed(offer, reached=False))
+
         end_s = time.monotonic() + _CONNECT_MAX_S
         while pending and (ready := selector.select(end_s - time.monotonic())):
             for key, _ in ready:
@@ -131,7 +145,9 @@ def _probe(join: Join, networks: Networks) -> None:
 
 
 def _may_lead_there(offer: str, default: str, networks: Networks) -> bool:
-    """Not if this node has that address too, as with docker0, or lacks a link to that network.
+    """Whether an offered address is worth probing.
+
+    It is not if this node has that address too, as with docker0, or lacks a link to that network.
 
     A route through the default network gains nothing, and may end at a gateway or at that one node.
     """

@@ -1,4 +1,8 @@
-"""Starts swarmcache's Python among a job's variables, and recovers those variables afterwards."""
+"""Starts swarmcache's Python among a job's variables, and recovers those variables afterwards.
+
+The script STARTER replaces the job's LD_LIBRARY_PATH by the one that swarmcache was started with,
+and keeps the job's value in another variable.
+"""
 
 from __future__ import annotations
 

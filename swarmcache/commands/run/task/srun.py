@@ -64,6 +64,7 @@ def _entering(swarm: str, component: Component, environ: Mapping[str, str]) -> C
 
 
 def _enters_already(command: list[str]) -> bool:
+    """Whether a command enters the namespace by itself, as ``swarmcache exec`` does."""
     is_exec = os.path.basename(command[0]) == "swarmcache" and command[1:2] == ["exec"]
     return is_exec or command[0] == STARTER
 

@@ -54,6 +54,7 @@ def _swarms_of(uid: int) -> set[str]:
 
 
 def _has_namespace(swarm: str) -> bool:
+    """Whether a swarm's mount namespace is alive on this node."""
     record = find_record(swarm)
     if record is None:
         return False

@@ -31,6 +31,7 @@ def wrapper_variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _with_first(subdirectory: str, search_path: str) -> str:
+    """``search_path`` with a subdirectory of this package moved or added to its front."""
     first = os.path.join(os.path.dirname(__file__), subdirectory)
     others = (directory for directory in search_path.split(os.pathsep) if directory != first)
     return os.pathsep.join([first, *others])

@@ -1,4 +1,7 @@
-"""The file through which the fetcher tells the watcher of the job's mounts and links."""
+"""The file through which the fetcher tells the watcher of the job's mounts and links.
+
+A *switch* is one mount or link that gives the job a copy in place of the original.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The driver of ``core/run/watch.py``: inspects the node, and repairs mounts and links."""
+"""The driver of ``core/run/watch.py``: inspects the node, and repairs mounts and links.
+
+Mounts can vanish in an outage of the file server, and are then made again. If a cache disk fails,
+the job gets the originals back.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +63,7 @@ class Watcher:
                     self._abandon(effect)
 
     def _inspect(self) -> None:
+        """Tell the state machine of new mounts and links, failed disks, and the mount table."""
         self._handle(watch.Added(self._journal.read_new()))
 
         for disk in filter(self._has_failed, sorted(self._watch.disks)):
@@ -84,6 +89,7 @@ class Watcher:
         return False
 
     def _remount(self, mounts: list[Mount]) -> watch.Remounted:
+        """Restore the vanished mounts whose originals are unchanged, and report the outcome."""
         groups = compare(mounts)
         restored = self._mount(groups[State.UNCHANGED]) if groups[State.UNCHANGED] else set()
         if restored:
@@ -114,6 +120,7 @@ class Watcher:
         return {mount.point for mount in outcome.mounted}
 
     def _abandon(self, effect: watch.Abandon) -> None:
+        """Give the job the originals in place of its copies on a failed disk."""
         result = "the job uses the originals from now on"
         if effect.links:
             result += ", also for writing"

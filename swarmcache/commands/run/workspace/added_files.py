@@ -2,6 +2,10 @@
 
 Only local disks are read. A file that this finds may still be a copy, which a later request has
 brought or the job has only given another mode: ``saving`` compares it with its original.
+
+A file counts as new by its ctime, unless it has a *mark*, with which the fetcher records a file
+that the job was given. The search covers the job's *views*, which are its private directories in
+the cache, and then the paths that jobs share.
 """
 
 from __future__ import annotations
@@ -83,7 +87,8 @@ class Search:
         self._moved: dict[bytes, bool] = {}  # by directory
         self._on_progress: Callable[[], object] = lambda: None
 
-        # All of these are by path.
+        # Copies by path. ``_roots`` are those outside views, ``_named`` the data and archives among
+        # them to which the job has links, and ``_given`` all such copies that it can reach.
         self._in_views = {copy.path: copy for copy in copies if view_of(copy.path)}
         self._roots = {copy.path: copy for copy in copies if not view_of(copy.path)}
         searched = [
@@ -131,6 +136,7 @@ class Search:
                     yield _file_beside(self._in_views.values(), path, view_of(path))
 
     def _is_added_to_view(self, path: bytes, status: os.stat_result) -> bool:
+        """Whether an entry of a view is the job's. A view begins empty, so any time counts."""
         return _is_new(status, 0) and mark_of(path, status) not in self._marks
 
     def _search_shared_paths(self) -> Iterator[AddedFile]:
@@ -187,6 +193,7 @@ class Search:
         since_ns = min((copy.since_ns for copy in self._given.values()), default=0)
 
         def is_used(path: bytes) -> bool:
+            """Whether the job may have made this directory or written in it."""
             if path in above or path in self._roots:
                 return False
             status = os.lstat(path)  # the daemon's directories are sticky
@@ -200,7 +207,7 @@ class Search:
                     yield _file_beside(self._named.values(), path, top)
 
     def _among_links(self) -> Iterator[AddedFile]:
-        """The files in the directories of links, where a program ends that shortens a path."""
+        """The files in the directories of links, where a job may write by shortening a path."""
         for top in self._links:
             for path, status in self._walk(top, lambda path: os.path.basename(path) != HUB_CACHE):
                 if stat.S_ISREG(status.st_mode):
@@ -233,6 +240,7 @@ class Search:
 
     @cached_property
     def _editable_replicas(self) -> set[int]:
+        """The inodes of the daemon's own files, in a cache whose copies are writable."""
         own = self._editable and os.path.join(self._editable, os.fsencode(OWN_DIRECTORY))
         return {status.st_ino for _, status in self._walk(own, lambda _: True)}
 
@@ -301,7 +309,10 @@ def mark_unpacked(link_directory: bytes, copy: bytes) -> None:
 def _walk(
     top: bytes, enter: Callable[[bytes], bool], sift: _Sift | None = None
 ) -> Iterator[tuple[bytes, os.stat_result]]:
-    """The files and symbolic links at or below ``top``, except for caches and locks."""
+    """The files and symbolic links at or below ``top``, except for caches and locks.
+
+    ``enter`` decides whether a subdirectory is walked. ``sift`` filters each listing first.
+    """
     with suppress(OSError):
         status = os.lstat(top)
         if not stat.S_ISDIR(status.st_mode):
@@ -346,6 +357,7 @@ def _is_reserved(path: bytes) -> bool:
 
 
 def is_disposable(name: bytes) -> bool:
+    """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own."""
     return name in (b"__pycache__", LMDB_LOCK) or name.startswith(b".swarmcache-")
 
 

@@ -43,7 +43,11 @@ _PATH_SHOWN_MAX_BYTES = 250  # for one line of srun
 
 @dataclass(frozen=True, slots=True)
 class Directories:
-    """``own`` is for the socket. ``kept`` and ``in_memory`` describe the cache."""
+    """A swarm's directories on this node.
+
+    ``own`` has the socket and the log. ``kept``: the cache outlasts the job. ``in_memory``: it is
+    on a tmpfs. ``shared`` is the job's membership in the node's cache of ``--share``.
+    """
 
     own: Path
     cache: Path
@@ -52,6 +56,7 @@ class Directories:
     shared: NodeCache | None = None
 
     def chosen(self, interface: str = "", better: str = "") -> Chosen:
+        """The report that names the cache's place, its free space and the network."""
         disk = os.statvfs(base := self.cache.parents[1])
         shown = bytes(base)[:_PATH_SHOWN_MAX_BYTES].decode(errors="replace")
         return Chosen(shown, disk.f_bavail * disk.f_frsize, interface, better)
@@ -79,6 +84,7 @@ def make_directories(
     """
     if (own := _temporary(parents, plan.name, "", stack)) is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+
     # Memory is charged to the job that has filled it, so each job must have its own.
     if plan.shares_cache and bases and not bases[0].in_memory:
         with suppress(OSError, DirectoryUnusable):
@@ -86,6 +92,7 @@ def make_directories(
                 return shared
     if plan.options.keep_cache and bases and (kept := _kept(bases[0], plan.name, is_needed, stack)):
         return Directories(own[1], kept / "files", True, bases[0].in_memory)
+
     if (cache := _temporary(bases, plan.name, _CACHE_SUFFIX, stack)) is None:
         raise DirectoryUnusable(
             "found no local disk for the cache", remedy="name one with --cache-dir"
@@ -100,7 +107,7 @@ def _shared_name(plan: Plan) -> str:
 
 
 def _checksum(plan: Plan, host: str = "") -> str:
-    """The same for the jobs that can use each other's daemon."""
+    """A key that is the same for the jobs that can use each other's daemon."""
     swarm = ascii((PROTOCOL, plan.meeting_root, plan.options.share, plan.editable, host))
     return f"{zlib.crc32(swarm.encode()):08x}{plan.options.encrypt:d}"
 
@@ -120,6 +127,7 @@ def _shared(plan: Plan, own: Path, base: places.Place, stack: ExitStack) -> Dire
 
 
 def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    """The place that ``--cache-dir`` or ``run.cache_dir`` names, if it is usable; else no place."""
     option = plan.options.cache_dir
     if not (path := os.fsdecode(option) if option else _from_settings(environ)):
         return []
@@ -147,7 +155,7 @@ def _from_settings(environ: Mapping[str, str]) -> str:
 def _temporary(
     parents: Iterable[places.Place], swarm: str, suffix: str, stack: ExitStack
 ) -> tuple[places.Place, Path] | None:
-    """Create a directory in the first parent that is this node's alone."""
+    """Create a directory in the first parent that is this node's alone. Returns (parent, path)."""
     for parent in parents:
         path = parent.path / (swarm + suffix)
         try:
@@ -178,6 +186,7 @@ def stable_directory(parent: Path, suffix: str, swarm: str, stack: ExitStack) ->
 
 
 def _kept(base: places.Place, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> Path | None:
+    """Take the directory of ``--keep-cache``. None, with a warning, if another job uses it."""
     path = base.path / places.kept_name()
     _warn_unless_kept(base, taken=(taken := _take_over(path, swarm, is_needed, stack)))
     return path if taken else None

@@ -58,7 +58,7 @@ def claim(
     """
     claimed: list[Path] = []
     places = list(dict.fromkeys(parents))
-    for place in places:
+    for place in places:  # the loop appends further ones
         names = names_of_swarms(place, os.geteuid())
         if swarm and any(name.startswith(swarm) for name in names):
             continue
@@ -72,7 +72,11 @@ def claim(
 
 
 def remove(claimed: Sequence[Path], on_progress: Callable[[], None] = lambda: None) -> None:
-    """The links go last, so that the next attempt finds the rest if this one is killed too."""
+    """Remove the claimed directories.
+
+    Those with a ``CACHE_BASE_LINK`` go last, so that the next attempt finds the rest if this one is
+    killed too.
+    """
     for path in sorted(claimed, key=lambda path: os.path.lexists(path / CACHE_BASE_LINK)):
         remove_tree(path, on_progress)
 
@@ -93,7 +97,9 @@ def names_of_swarms(parent: Path, uid: int) -> list[str]:
 
 
 def _lock_if_left_over(path: Path, locks: ExitStack, is_needed: IsNeeded) -> bool:
-    """A new job may take a stable name at any time, so all is checked on the open directory.
+    """Return whether a directory is a leftover. If so, it stays locked until ``locks`` ends.
+
+    A new job may take a stable name at any time, so all is checked on the open directory.
 
     Raises OSError, also if the directory is in use.
     """
@@ -116,7 +122,10 @@ def _lock_if_left_over(path: Path, locks: ExitStack, is_needed: IsNeeded) -> boo
 
 
 def renamed(path: Path) -> Path:
-    """The new name has a dot, so that no client looks for a socket there."""
+    """Move a directory aside for removal, and return its path, which stays the same on failure.
+
+    The new name has a dot, so that no client looks for a socket there.
+    """
     name = f"{swarm_prefix(os.geteuid())}{os.urandom(4).hex()}{_CLAIMED_SUFFIX}"
     try:
         return path.rename(path.with_name(name + path.suffix.removeprefix(_CLAIMED_SUFFIX)))

@@ -1,4 +1,8 @@
-"""Creates the directories of ``links`` on a node, and on a coordinator's host that is no node."""
+"""Creates the directories of ``links`` on a node, and on a coordinator's host that is no node.
+
+The job reaches each input through a link in such a directory, so all nodes need one with the same
+path. A *stable* name is reused by consecutive jobs, but may differ among nodes.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,7 @@ def make_links_for_command(plan: Plan, common: Sequence[str], stack: ExitStack) 
 
 
 def _make(path: Path, plan: Plan, stack: ExitStack) -> bool:
+    """Create a directory with links to the originals, and return whether that has worked."""
     try:
         temporary_directory(path, plan.name, stack)
         links.point_at_originals(bytes(path), plan.options.inputs)

@@ -36,7 +36,7 @@ def path_for_job(directory: bytes, each: Input) -> bytes:
 
 
 def point_at_originals(directory: bytes, inputs: Sequence[Input]) -> None:
-    """Raises OSError."""
+    """Create a directory's first links, which lead to the originals. Raises OSError."""
     point_at_cache(directory, b".")
     for each in inputs:
         if each.name and each.original is not None:
@@ -45,7 +45,7 @@ def point_at_originals(directory: bytes, inputs: Sequence[Input]) -> None:
 
 
 def point_at_cache(directory: bytes, cache: bytes) -> None:
-    """Raises OSError."""
+    """Atomically make ``CACHE_LINK`` lead to ``cache``. Raises OSError."""
     link = os.path.join(directory, CACHE_LINK)
     os.symlink(cache, link + b".new")
     os.rename(link + b".new", link)
@@ -54,7 +54,10 @@ def point_at_cache(directory: bytes, cache: bytes) -> None:
 def point_at_copy(
     directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes], index: int
 ) -> None:
-    """``copies``: all that this node has so far, by the index of their input. Raises OSError."""
+    """Turn the link of the input with this index to its copy.
+
+    ``copies``: all that this node has so far, by the index of their input. Raises OSError.
+    """
     if inputs[index].name:
         _point(directory, inputs[index], copies[index])
     if inputs[index].pinned:
@@ -73,12 +76,12 @@ def _update_hub_cache(
 def _point(directory: bytes, each: Input, target: bytes) -> None:
     """Make the path of an input lead to ``target``, without looking at it. Raises OSError."""
     parent, last = os.path.split(target.rstrip(b"/"))
-    own = tempfile.mkdtemp(prefix=b".", dir=directory)
+    private_directory = tempfile.mkdtemp(prefix=b".", dir=directory)
     if last != _last_part(each):
-        os.symlink(target, os.path.join(own, _last_part(each)))
-        parent = own
-    os.symlink(parent, own + b".new")
-    os.rename(own + b".new", os.path.join(directory, _link_name(each)))
+        os.symlink(target, os.path.join(private_directory, _last_part(each)))
+        parent = private_directory
+    os.symlink(parent, private_directory + b".new")
+    os.rename(private_directory + b".new", os.path.join(directory, _link_name(each)))
 
 
 def _link_name(each: Input) -> bytes:

@@ -11,6 +11,9 @@
 Members also hold a shared ``flock`` on the directory, so that it is no ``leftover``.
 
 Invariant: all members have one KEY, and the directory stays while any of their jobs runs.
+
+A *member* is a job that uses the cache, and its *mark* is its ``.member-`` file. KEY is equal for
+jobs that can use each other's daemon.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ class NodeCache:
         self.path, self._swarm, self._kept = path, swarm, kept
         self._prefix = f"{owners.MEMBER_PREFIX}{key}-"
         self.fd = self._daemon_fd = -1
-        self._was_served = False
+        self._was_served = False  # another member has run the daemon for this job
         self._found_members = False
         self._joined_ns = 0
 
@@ -58,6 +61,7 @@ class NodeCache:
                         continue  # the last member has just removed it
                     if not all(name.startswith(self._prefix) for name in others):
                         return False
+
                     self._found_members = bool(others)
                     os.utime(".joining", dir_fd=self.fd)
                     self._joined_ns = self._last_join_ns()
@@ -80,7 +84,10 @@ class NodeCache:
         return os.stat(".joining", dir_fd=self.fd).st_mtime_ns
 
     def lead(self) -> bool:
-        """Whether this member may run the daemon, from now until ``resign``."""
+        """Try to become the member that runs the daemon, until ``resign``.
+
+        Returns whether it has.
+        """
         try:
             fcntl.flock(self._daemon_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -88,6 +95,7 @@ class NodeCache:
             return False
         if os.path.lexists(self.path / SWARM_SOCKET_NAME):
             # A daemon that was killed has not stored its last uses. Its jobs may need any copy.
+            # Backdating their marks protects all copies from eviction.
             for mark in self.path.glob(f"{self._prefix}*"):
                 with suppress(OSError):
                     if self._was_served or not mark.name.endswith(self._swarm):
@@ -120,6 +128,7 @@ class NodeCache:
             file.write(b"".join(path + b"\0" for path in paths))
 
     def _leave(self) -> None:
+        """End the membership. The last member removes the cache, or a kept cache's saved files."""
         removed = None
         with suppress(OSError):
             os.unlink(self._prefix + self._swarm, dir_fd=self.fd)

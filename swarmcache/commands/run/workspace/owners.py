@@ -29,18 +29,21 @@ IsNeeded = Callable[[str], bool]
 
 
 def set_owner(directory: Path, swarm: str) -> None:
-    """Raises OSError."""
+    """Record that a directory belongs to a swarm. Raises OSError."""
     (directory / _OWNER_LINK).symlink_to(swarm)
 
 
 def clear_owner(directory: Path) -> None:
-    """For a directory that outlasts its swarm."""
+    """Remove the record of the owner from a directory that outlasts its swarm."""
     with suppress(OSError):
         (directory / _OWNER_LINK).unlink()
 
 
 def owner_of(directory_fd: int) -> str | None:
-    """None after ``clear_owner`` or a partial removal, or if 0.4.0 or older made the directory."""
+    """The name of the swarm that a directory belongs to.
+
+    None after ``clear_owner`` or a partial removal, or if 0.4.0 or older made the directory.
+    """
     try:
         return os.readlink(_OWNER_LINK, dir_fd=directory_fd)
     except FileNotFoundError:
@@ -67,12 +70,14 @@ def reservations(directory_fd: int, is_needed: IsNeeded) -> list[str]:
 
 
 def needed_unless_of(ended_job: str) -> IsNeeded:
-    """For an epilog, which knows about no other job than its own."""
+    """The test for an epilog: the swarms of all jobs but the ended one count as needed."""
     return lambda swarm: job_of_swarm(swarm, os.geteuid()) != ended_job
 
 
 def needed_by_jobs(own_swarm: str) -> IsNeeded:
-    """For an agent. Between two steps a job has no process on the node, so Slurm is asked too.
+    """The test for an agent: a swarm is needed while its job still runs.
+
+    Between two steps a job has no process on the node, so Slurm is asked too.
 
     The agent's own job says nothing about an earlier swarm in it, as after a requeue.
     """

@@ -51,7 +51,8 @@ class Place:
 
     ``problem``: why it cannot be used, or empty.
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
-    ``full``: it has hardly any space or inodes left. ``avoided``: its room does not count.
+    ``full``: it has hardly any space or inodes left.
+    ``avoided``: it ranks low whatever its room, because it is noexec or TMPDIR replaces it.
     """
 
     path: Path

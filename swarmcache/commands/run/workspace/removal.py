@@ -1,4 +1,8 @@
-"""Removes a tree that a job may have nested deeply or made read-only."""
+"""Removes a tree that a job may have nested deeply or made read-only.
+
+A fast pass unlinks the files by path, in threads if the disk is slow. A thorough pass then removes
+the directories and whatever is left, through descriptors.
+"""
 
 from __future__ import annotations
 
@@ -59,8 +63,11 @@ def remove_tree(path: Path, on_progress: Callable[[], None] = lambda: None) -> N
 
 
 def _unlink_all(batches: Iterator[_Batch]) -> None:
-    """An unlink may wait for the disk to read an inode or discard blocks, so this begins with a
-    round of many threads. It then works alone, until it lags and needs another round."""
+    """Unlink the files of all batches, with threads only while those help.
+
+    An unlink may wait for the disk to read an inode or discard blocks, so this begins with a round
+    of many threads. It then works alone, until it lags and needs another round.
+    """
     for first in batches:
         _unlink_concurrently(islice(chain([first], batches), _ROUND_BATCHES))
         lag_s = 0.0
@@ -102,7 +109,10 @@ def _unlink_concurrently(batches: Iterator[_Batch]) -> None:
 
 
 def _batches(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[_Batch]:
-    """What this cannot reach by its path, or ``_unlink`` fails on, is left to ``_remove``."""
+    """Yield the files below ``top`` on this device, in batches.
+
+    What this cannot reach by its path, or ``_unlink`` fails on, is left to ``_remove``.
+    """
     directories = [bytes(top)]
     while directories:
         with suppress(OSError), os.scandir(directory := directories.pop()) as listing:
@@ -119,6 +129,7 @@ def _batches(top: Path, device: int, on_progress: Callable[[], None]) -> Iterato
 
 
 def _remove(name: str, parent_fd: int, depth: int, top: _Top) -> None:
+    """Remove one entry recursively, making directories accessible. Errors are ignored."""
     top.on_progress()
     with suppress(OSError):
         try:

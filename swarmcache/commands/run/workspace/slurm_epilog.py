@@ -25,7 +25,10 @@ WAIT_MAX_S = 60.0
 
 
 def main() -> int:
-    """Always returns 0, because slurmd drains a node whose epilog fails."""
+    """Start the removal in a child, and wait for it up to ``WAIT_MAX_S``.
+
+    Always returns 0, because slurmd drains a node whose epilog fails.
+    """
     if not (uid := os.environ.get("SLURM_JOB_UID", "")).isdecimal():
         report("slurm epilog: SLURM_JOB_UID is no user id; name this program in Epilog=")
         return 0
@@ -44,7 +47,11 @@ def main() -> int:
 
 
 def _become_remover(uid: int, errors_fd: int) -> NoReturn:
-    """slurmd waits for the end of the epilog's output, and then kills its process group."""
+    """In the child: detach, remove the user's leftovers, and write any error to ``errors_fd``.
+
+    It detaches because slurmd waits for the end of the epilog's output, and then kills its process
+    group.
+    """
     try:
         os.setsid()
         os.chdir("/")
@@ -66,7 +73,10 @@ def _become_remover(uid: int, errors_fd: int) -> NoReturn:
 
 
 def _become_user(uid: int) -> None:
-    """With the user's groups, which the way to a cache may need. Raises KeyError, OSError."""
+    """Take the user's ids and groups, which the path to a cache may need.
+
+    Raises KeyError, OSError.
+    """
     if uid != os.geteuid():
         user = pwd.getpwuid(uid)
         os.initgroups(user.pw_name, user.pw_gid)

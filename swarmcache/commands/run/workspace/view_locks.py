@@ -2,6 +2,9 @@
 
 The fetcher claims it and tells the agent, which holds it until the job's files are saved. The
 daemon removes it after that.
+
+A view is a job's private directory in the cache. Its lock file lists the job's directories of
+links, and is emptied when the view is released.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ def claim_view(user_directory: bytes, link_directories: Sequence[bytes]) -> byte
 
 
 def _claim(view: bytes, link_directories: Sequence[bytes]) -> bool:
+    """Try to take a view. On success its lock becomes shared, so that the agent can hold it too."""
     with ExitStack() as opened:
         fd = os.open(view + LOCK_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644)
         opened.callback(os.close, fd)
@@ -46,6 +50,7 @@ def _claim(view: bytes, link_directories: Sequence[bytes]) -> bool:
 
 
 def _lock(fd: int) -> bool:
+    """Try to lock a view exclusively, waiting briefly for the daemon but not for a job."""
     for _ in range(_LOCK_ATTEMPTS):
         with suppress(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -96,7 +101,10 @@ class HeldViews:
 
 
 def _remove_unshared_files(view: bytes) -> None:
-    """Unlinking a replica would make it look modified, so files with a second name stay."""
+    """Remove the files and links of a view that have no other name.
+
+    Unlinking a replica would make it look modified, so files with a second name stay.
+    """
     pulse = clean_up_pulse()
     directories = [view]
     while directories:
