@@ -50,7 +50,7 @@ def findings(
 
 
 class _Reads:
-    """The reads of all nodes."""
+    """The reads of all nodes, indexed by path."""
 
     def __init__(
         self,
@@ -70,6 +70,7 @@ class _Reads:
         for path in written:
             self._written_by_kind[parent_of(path), _suffix_of(path)].append(path)
 
+        # A mount of a venv covers its base Python, which so needs no advice of its own.
         bases = {prefix for node in reads for prefix in node.base_pythons}
         covered = {prefix + part for prefix in bases for part in (b"/bin", b"/lib")}
         self._environments = {
@@ -104,6 +105,7 @@ class _Reads:
             self._readers[above].add(node)
 
     def findings(self) -> list[Finding]:
+        """Propose environments, directories, patterns and files, and keep the outermost."""
         children: dict[bytes, set[bytes]] = defaultdict(set)  # those with reads at or below them
         for directory in self._sizes:
             for path in with_ancestors(directory):
@@ -126,12 +128,14 @@ class _Reads:
         return sorted(outermost.values(), key=self._rank)
 
     def _rank(self, finding: Finding) -> tuple[bool, bool, int, bytes]:
+        """A sort key: mountable findings first, directories before files, and large files first."""
         directory, _, name = finding.path.rpartition(b"/")
         size_bytes = self._sizes.get(directory, {}).get(name)
         is_file = size_bytes is not None
         return not finding.is_mountable, is_file, -(size_bytes or 0), finding.path
 
     def _whole(self, path: bytes) -> Finding:
+        """The finding for a path with everything below it."""
         is_mountable = path not in self._unmountable and not self._is_in_written_series(path)
         return Finding(path, len(self._readers[path]), is_mountable)
 
@@ -139,6 +143,7 @@ class _Reads:
         return _is_in_any(_series_of(path), self._written_series)
 
     def _is_broad(self, directory: bytes) -> bool:
+        """Whether a directory probably holds much else: a mount point, or the working directory."""
         return directory in self._mount_points or directory == self._working_directory
 
     def _stands_for(self, parent: bytes, read_children: int) -> bool:
@@ -154,7 +159,10 @@ class _Reads:
     def _in_directory(
         self, directory: bytes, sizes: dict[bytes, int], has_read_children: bool
     ) -> list[Finding]:
-        """The directory, a pattern or single files; nothing if little was read."""
+        """What to advise for a directory's read files: the directory, a pattern or single files.
+
+        The list is empty if little was read.
+        """
         if len(sizes) <= _NAMED_FILES_MAX:
             return self._large_files(directory, sizes)
 
@@ -192,7 +200,7 @@ class _Reads:
         return found
 
     def _pattern(self, directory: bytes, sizes: dict[bytes, int]) -> bytes | None:
-        """One that matches most of the files that were read, and none that was written."""
+        """A glob that matches most of the read files and no written one, if there is one."""
         ((suffix, count),) = Counter(map(_suffix_of, sorted(sizes))).most_common(1)
         if not suffix or count <= max(_NAMED_FILES_MAX, len(sizes) // 2):
             return None

@@ -28,7 +28,10 @@ _Used = tuple[Input, Usage]
 def closing_report(
     plan: Plan, outcome: Outcome, surroundings: Surroundings, waited_s: float, *, succeeded: bool
 ) -> list[str]:
-    """``succeeded``: the command has, so it has opened and written all that it needs."""
+    """The report: how long the job waited, its use of each input, and its other reads.
+
+    ``succeeded``: the command has succeeded, so it has opened and written all that it needs.
+    """
     if not outcome.observations:
         return []
 
@@ -44,6 +47,7 @@ def closing_report(
 
 
 def _usages(plan: Plan, outcome: Outcome) -> list[_Used]:
+    """Each observed input, with its use by all nodes together."""
     uses: dict[int, list[InputUse]] = defaultdict(list)
     for observation in outcome.observations:
         for use in observation.uses:
@@ -62,6 +66,7 @@ def _usages(plan: Plan, outcome: Outcome) -> list[_Used]:
 
 
 def _indexes_read_at_server(observations: Sequence[Observation]) -> set[int]:
+    """The indexes of the inputs of which the job has read some original."""
     files = {
         directory.path + b"/" + name
         for observation in observations
@@ -82,6 +87,7 @@ def _has_other_readers(plan: Plan, outcome: Outcome) -> bool:
 
 
 def _lines_of_opened(used: list[_Used]) -> list[str]:
+    """A line for each opened input. If there are many, the smaller ones share a line."""
     others: list[_Used] = []
     if len(used) > _INPUT_LINES_MAX:
         by_size = sorted(used, key=lambda each: -each[1].size_bytes)
@@ -95,6 +101,7 @@ def _lines_of_opened(used: list[_Used]) -> list[str]:
 
 
 def _opened(usage: Usage) -> str:
+    """A phrase such as "opened at least 3 of 10 files", with the sizes if they are known."""
     is_rough = usage.may_be_fewer if usage.may_be_more else usage.is_sampled
     if is_rough:
         bound = "about "
@@ -142,11 +149,12 @@ def _listed(paths: Sequence[bytes]) -> str:
 def _lines_of_other_reads(
     plan: Plan, outcome: Outcome, surroundings: Surroundings, succeeded: bool
 ) -> list[str]:
+    """At most one line: what else the job has read from file servers, and what to mount."""
     input_paths = set(outcome.observations[0].input_paths)
     recent_work = set(plan.options.recent_work) - input_paths
 
     def is_input(path: bytes) -> bool:
-        """Recent work is not, since a ``--mount`` of its own would cache it."""
+        """Whether an input covers a path. Recent work is not covered: it needs its own mount."""
         for above in with_ancestors(path):
             if above in input_paths or above in recent_work:
                 return above in input_paths

@@ -4,6 +4,9 @@
 
 Invariant: all agents are told of the same tracker, and no agent is ended that may still be waiting
 for the job's processes.
+
+A *launcher* is a process that starts agents, such as srun or ssh. In the *trial*, the nodes probe
+the addresses that the tracker's node offers. To *tell* is to print a line for the user.
 """
 
 from __future__ import annotations
@@ -57,9 +60,15 @@ class Phase(IntEnum):
 
 @dataclass(slots=True)
 class _Node:
-    """``output``: the last line that was not a message. ``failure``: why it has no daemon.
+    """What the coordinator knows of one node.
 
-    ``silent_beats``: the coordinator's heartbeats since its last line. ``reply``: its parts so far.
+    ``heard_s``, ``advanced_s``: when it last sent a line other than ``Alive``, and last made
+    progress. ``launched``: its agent has answered. ``chosen``: its cache directory and network.
+
+    ``output``: the last line that was not a message. ``failure``: why it has no daemon.
+
+    ``silent_beats``: the coordinator's heartbeats since its last line.
+    ``reply``: the parts of its answer to ``Activate`` so far.
     ``reached``: its results in the trial of networks.
     """
 
@@ -89,7 +98,10 @@ class _Node:
 
 @dataclass(slots=True)
 class _Launcher:
-    """``replaced``: why it has started no agent, if its fallback takes its place."""
+    """A launcher and its nodes.
+
+    ``replaced``: why it has started no agent, if its fallback takes its place.
+    """
 
     nodes: list[_Node]
     has_fallback: bool
@@ -98,7 +110,9 @@ class _Launcher:
 
 
 class Coordinator:
-    """All launchers must be ``Launched`` before time passes. ``advice`` ends the summary.
+    """Takes a job's swarm through the phases, from the launch to the summary.
+
+    All launchers must be ``Launched`` before time passes. ``advice`` ends the summary.
 
     ``terminated``: an agent has received SIGTERM. ``lost_files``: one could not save what the job
     had written. With ``times``, the user is told how long the phases took.
@@ -208,6 +222,7 @@ class Coordinator:
     # --- phases -----------------------------------------------------------------------------------
 
     def _advance(self, now_s: float) -> list[Effect]:
+        """Enter the next phase if the current one is over, and otherwise update its deadline."""
         match self.phase:
             case Phase.STARTING:
                 hopeless = handover.is_hopeless(self._plan.options.inputs, self.inputs)
@@ -229,7 +244,10 @@ class Coordinator:
         return []
 
     def _awaited_until_s(self, node: _Node) -> float:
-        """Lack of progress counts once another node has finished: the file server works then."""
+        """The time until which the start of the job waits for this node.
+
+        Lack of progress counts once another node has finished: the file server works then.
+        """
         options = self._plan.options
         # A node without a daemon still checks the paths that the job gets.
         if node.ready or node.exited or (node.failure and not options.hands_over):
@@ -241,6 +259,10 @@ class Coordinator:
         return min(node.heard_s + self._silence_max_s, stuck_s, hung_s)
 
     def _start_job(self, now_s: float, *, hopeless: bool) -> list[Effect]:
+        """Stop waiting, and report the nodes that are not ready.
+
+        ``hopeless``: the job cannot start.
+        """
         for node in self._nodes:
             responds = now_s < node.heard_s + self._silence_max_s
             if responds and not (node.ready or node.failure or node.exited):
@@ -278,6 +300,7 @@ class Coordinator:
         return effects + self._advance(now_s)
 
     def _finish(self) -> list[Effect]:
+        """Enter the last phase, and tell the remaining problems and the summary."""
         self.phase, nodes = Phase.DONE, self._nodes
         for node in nodes if self._plan.daemons else ():
             if node.ready and node.exited and not (node.totals or node.failure):
@@ -290,6 +313,7 @@ class Coordinator:
         return [*effects, Tell(f"{total}; {self._advice}" if self._advice else total)]
 
     def _beat(self, now_s: float) -> list[Effect]:
+        """Send a heartbeat if one is due, and note the nodes that have fallen silent."""
         if now_s < self._heartbeat_s:
             return []
         self._heartbeat_s = now_s + HEARTBEAT_S
@@ -304,6 +328,7 @@ class Coordinator:
         return self._to_all(messages.Heartbeat())
 
     def _tell_gathered(self, now_s: float) -> list[Effect]:
+        """Tell the pending problems once they have waited for ``_GATHER_S``."""
         if self._problems.pending and self.phase <= Phase.RUNNING:
             self._tell_s = min(self._tell_s, now_s + _GATHER_S)
         return self._tell() if now_s >= self._tell_s else []
@@ -316,11 +341,13 @@ class Coordinator:
         return [Tell(line) for line in self._times.take()] if self._times else []
 
     def _to_all(self, message: messages.Order | None) -> list[Effect]:
+        """Send a message through all running launchers. None closes their stdin."""
         return [Send(number, message) for number, it in self._launchers.items() if not it.ended]
 
     # --- the disk and the network -----------------------------------------------------------------
 
     def _on_first_offer(self, node: _Node, hello: messages.Hello, now_s: float) -> list[Effect]:
+        """Make this node the tracker. If it offers several addresses, start a trial of them."""
         self._has_tracker = True
         if len(hello.offers) < 2:
             return self._to_all(messages.Join(hello.tracker))
@@ -332,6 +359,7 @@ class Coordinator:
         return self._to_all(messages.Join(hello.tracker, hello.offers))
 
     def _end_trial(self, now_s: float) -> list[Effect]:
+        """Send all nodes the winning address, once the trial is decided."""
         if self._trial is None:
             return []
         # A node that fetches already uses a permanent daemon.
@@ -350,6 +378,7 @@ class Coordinator:
     # --- launchers and nodes ----------------------------------------------------------------------
 
     def _on_launched(self, event: events.Launched, now_s: float) -> list[Effect]:
+        """Register a launcher and send it the plan. A known number means that it is a fallback."""
         if former := self._launchers.get(event.launcher):
             text = f"a cancelled job may leave its cache, for lack of a step: {former.replaced}"
             self._problems.add(event.nodes[0], text)
@@ -446,6 +475,7 @@ class Coordinator:
         return []
 
     def _exited(self, node: _Node, reason: str) -> None:
+        """Note that an agent has exited, which is a failure unless its work was over."""
         node.exited = True
         expected = (
             self.phase > Phase.RUNNING

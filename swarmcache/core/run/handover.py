@@ -62,12 +62,14 @@ def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
                 problems.add(name, f"{inputs[index].option}: {reason}")
     if problems.pending:
         return problems.take()
+
+    # An archive has no original to fall back on, so each node must have unpacked and linked it.
     has_links = bool(common_directories(nodes))
-    for each in inputs:
-        if each.original is None:
+    for given in inputs:
+        if given.original is None:
             lacking = [name for name, node in nodes if not node.fetched]
             for name in lacking or ([] if has_links else without_links(nodes)):
-                problems.add(name, f"{each.option}: the archive is not unpacked there")
+                problems.add(name, f"{given.option}: the archive is not unpacked there")
     return problems.take()
 
 
@@ -94,7 +96,9 @@ def binds(nodes: Nodes, directory: bytes, cache_link: bytes) -> list[Bind]:
     A source must exist on every node. For a cache that does not, it is each node's ``cache_link``.
     """
     counts = Counter(each for _, node in nodes for each in node.caches)
-    caches = [(it if counts[it] == len(nodes) else cache_link, it) for it in sorted(counts)]
+    caches = [
+        (cache if counts[cache] == len(nodes) else cache_link, cache) for cache in sorted(counts)
+    ]
     return [(directory, directory), *caches]
 
 
@@ -119,6 +123,7 @@ def without_links(nodes: Nodes) -> list[str]:
 
 
 def _directory_counts(nodes: Nodes) -> Counter[str]:
+    """How many nodes have each directory of links."""
     return Counter(each for _, node in nodes for each in node.directories)
 
 

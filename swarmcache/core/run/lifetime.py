@@ -23,13 +23,18 @@ SILENCE_MAX_S = 3.0
 
 @dataclass(slots=True)
 class Lifetime:
-    """What an agent knows. ``stopped``: the coordinator has sent ``Stop``."""
+    """What an agent knows. ``stopped``: the coordinator has sent ``Stop``.
+
+    ``heard_s``: when it last heard from the coordinator. ``terminated``: SIGTERM has arrived.
+    """
 
     heard_s: float
     terminated: bool = False
     stdin_ended: bool = False
     stopped: bool = False
-    is_comparer: bool = False  # see ``Stop``
+    is_comparer: bool = (
+        False  # this node compares the mounted files with their originals at the end
+    )
 
     def is_over(self, now_s: float, job_has_process: Callable[[], bool]) -> bool:
         silent = self.terminated and now_s > self.heard_s + SILENCE_MAX_S

@@ -27,6 +27,7 @@ class Directory:
     one_mount: bool = False  # it is mounted whole or not at all
     is_named: bool = False  # it has its own ``--mount``, and so its own budget
 
+    # The results of ``choose``: whether it is mounted whole, and how many mounts it needs in all.
     whole: bool = False
     mounts: int = 0
 
@@ -46,8 +47,8 @@ class Directory:
 def choose(directory: Directory, budget: int = BUDGET, *, is_top: bool = True) -> None:
     """Set ``whole`` on the deepest directories that bring the mounts within the budget.
 
-    A directory stays real if its large subdirectories suffice for that. The top, where jobs put
-    their results, gives up small ones too.
+    A directory is not mounted whole if doing that to its large subdirectories suffices. At the top,
+    where jobs put their results, small subdirectories are tried too.
     """
     for child in directory.children:
         choose(child, budget, is_top=child.is_named)
@@ -68,7 +69,10 @@ def choose(directory: Directory, budget: int = BUDGET, *, is_top: bool = True) -
 
 
 def fit(directories: Sequence[Directory], budget: int, least: int = 1) -> int:
-    """Make whole the largest with more than ``least`` mounts, until all fit. Returns the mounts."""
+    """Mark directories as whole, largest first, until their mounts fit the budget.
+
+    Only those with more than ``least`` mounts qualify. Returns the number of mounts that remain.
+    """
     mounts = sum(directory.mounts for directory in directories)
     for directory in sorted(directories, key=lambda directory: (-directory.mounts, directory.path)):
         if mounts > budget and directory.mounts > least and not directory.blocked:

@@ -19,7 +19,10 @@ _FABRICS, _FABRIC_MBIT, _UNKNOWN_MBIT = ("ib", "hsn"), 100_000, 10_000
 
 @dataclass(frozen=True, slots=True)
 class Interface:
-    """``speed_mbit``: None if unknown; 0 without hardware, as for a bridge of containers."""
+    """A network interface of a node.
+
+    ``speed_mbit``: None if unknown; 0 without hardware, as for a bridge of containers.
+    """
 
     name: str
     address: str
@@ -48,7 +51,10 @@ def _assumed_mbit(interface: Interface) -> int:
 
 
 def _nccl_uses(name: str, value: str) -> bool:
-    """The value lists prefixes. A leading "^" negates it, and then "=" asks for whole names."""
+    """Whether this value of NCCL_SOCKET_IFNAME selects an interface.
+
+    The value lists prefixes. A leading "^" negates it, and then "=" asks for whole names.
+    """
     listed = value.removeprefix("^")
     words = tuple(filter(None, listed.removeprefix("=").split(",")))
     matches = name in words if listed.startswith("=") else name.startswith(words)
@@ -64,13 +70,16 @@ class Trial:
     ends_s: float
 
     def winner(self, results: Collection[dict[str, bool]], now_s: float) -> str | None:
-        """None while it is open. ``results``: which offers each live node has reached, or not."""
-        left = [it for it in self.offers if all(node.get(it, True) for node in results)]
-        if left in ([], [self.default]):
+        """The tracker's address for all nodes, or None while the trial is undecided.
+
+        ``results`` has, for each live node, whether it has reached each offer that it has tried.
+        """
+        viable = [offer for offer in self.offers if all(node.get(offer, True) for node in results)]
+        if viable in ([], [self.default]):
             return self.default
-        if all(left[0] in node for node in results):
-            return left[0]
+        if all(viable[0] in node for node in results):
+            return viable[0]
         if now_s < self.ends_s:
             return None
         # A node that comes later is most likely to have the network of the host names.
-        return self.default if self.default in left else left[0]
+        return self.default if self.default in viable else viable[0]

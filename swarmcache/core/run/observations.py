@@ -72,6 +72,7 @@ class Observation(msgspec.Struct):
 
 def opened_of(sizes: Mapping[int, int], opened_keys: Collection[int]) -> Opened:
     """Describe the opened files. A key is a number that stands for the same file on all nodes."""
+    # By size, and then by key, so that each file has the same bit on all nodes.
     keys = sorted(sorted(sizes), key=sizes.__getitem__)
     digits = "".join("1" if key in opened_keys else "0" for key in reversed(keys))
     bitmap = int(digits or "0", 2).to_bytes(-(-len(keys) // 8), "little")
@@ -96,7 +97,7 @@ def encode(observation: Observation) -> bytes:
 
 
 def decode(data: bytes) -> Observation | None:
-    """None if a part has been lost."""
+    """The inverse of ``encode``; None if a part of the data has been lost."""
     try:
         return msgspec.msgpack.decode(zlib.decompress(data), type=Observation)
     except (zlib.error, msgspec.DecodeError):

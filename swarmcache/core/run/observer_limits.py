@@ -12,7 +12,9 @@ _TIDYING_PAUSE_MIN_S, _TIDYING_PAUSE_MAX_S = 5.0, 60.0
 
 
 class Pace:
-    """When an observer does what. Costs are CPU time.
+    """Schedules an observer's work: reading inotify events, sampling /proc, and removing watches.
+
+    Costs are CPU time.
 
     A job of a few seconds gets hundreds of samples. After 100 s they take 0.03 % of a core.
     """
@@ -26,6 +28,7 @@ class Pace:
         return min(max(0.0, self._sample_at_s - now_s), _PAUSE_MAX_S)
 
     def may_take_events(self, now_s: float) -> bool:
+        """Refill the token bucket, and return whether it has CPU time for reading events."""
         earned_s = (now_s - self._credited_at_s) * EVENTS_SHARE
         self._credit_s = min(EVENTS_RESERVE_S, self._credit_s + earned_s)
         self._credited_at_s = now_s
@@ -38,6 +41,7 @@ class Pace:
         return now_s >= self._sample_at_s
 
     def note_sample(self, cost_s: float, now_s: float) -> None:
+        """Schedule the next sample. The pause grows with the job's age and this sample's cost."""
         age_s = now_s - self._began_s
         usual_pause_s = min(max(_PAUSE_MIN_S, age_s / 100), _SAMPLING_PAUSE_MAX_S)
         self._sample_at_s = now_s + usual_pause_s * max(1.0, cost_s / _USUAL_SAMPLE_S)

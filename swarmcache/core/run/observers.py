@@ -2,6 +2,9 @@
 
 Invariant: the command waits for them at most ``START_MAX_S``, and the outcome says if that was too
 short.
+
+An observer is the process that notes which files the job opens on one node. The *explorers* are the
+few that also search the file server for directories to watch.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ class Observers:
         return bool(self._awaited) and now_s < self._awaited_until_s
 
     def hear(self, node: NodeId, line: messages.Report | str, now_s: float) -> None:
+        """Note an agent's report of its observer's start, its result, or lost copies."""
         match line:
             case messages.Observing() | messages.Exited() if now_s < self._awaited_until_s:
                 self._awaited.discard(node)

@@ -27,7 +27,10 @@ class Problems:
         return bool(self._pending)
 
     def add(self, node: str, text: str, kind: str = "") -> None:
-        """Without a ``kind``, texts are of one kind if they differ in the node's name at most."""
+        """Note a node's problem, unless its kind has been printed already.
+
+        Without a ``kind``, texts are of one kind if they differ in the node's name at most.
+        """
         kind = kind or text.replace(node, "")
         if kind not in self._told and len(self._told) <= LINES_MAX:
             self._pending.setdefault(kind, {}).setdefault(node, text)
@@ -70,7 +73,7 @@ def isolated(totals: Mapping[str, Totals]) -> list[str]:
 
 
 def choices(chosen: Collection[Chosen], *, shared: bool) -> str:
-    """The directories and interfaces of one or more nodes, with the least free space."""
+    """The line that names the nodes' cache directories, least free space and interfaces."""
     free = rounded_size(min(each.free_bytes for each in chosen))
     line = f"cache in {_listed({each.directory for each in chosen})} ({free} free)"
     if used := {each.interface for each in chosen} - {""}:

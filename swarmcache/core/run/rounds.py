@@ -209,6 +209,7 @@ class Rounds(Generic[Input]):
         return [self._round]
 
     def _switch(self, inputs: Sequence[Input], *, last: bool) -> list[Effect[Input]]:
+        """Switch these inputs, or retry later if the job may have written to them unseen."""
         assert self._round is not None, "a copy has arrived between two rounds"
         missed_writes = self._job_runs and not self._round.guarded
         if missed_writes and any(wanted.is_exposed for wanted in inputs):
@@ -227,6 +228,7 @@ class Rounds(Generic[Input]):
         return [CloseRound()]
 
     def _on_closed(self, event: RoundClosed, now_s: float) -> list[Effect[Input]]:
+        """Let the job start after the first round, and go on to the next after any other."""
         if not self.is_ready:
             self.is_ready = True
             self._job_runs = True
@@ -246,6 +248,7 @@ class Rounds(Generic[Input]):
                 self._queued.append(list(inputs))
 
     def _continue(self, now_s: float) -> list[Effect[Input]]:
+        """Start the next round, or else schedule a retry, or else finish."""
         if self._queued:
             return self._start(self._queued.popleft())
 

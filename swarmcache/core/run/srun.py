@@ -107,6 +107,7 @@ class Component(NamedTuple):
         return Component(options, self.command)
 
     def _settings(self, environ: Mapping[str, str]) -> set[str]:
+        """The names of the given options, and of the set variables as ``$NAME``."""
         variables = {f"${name}" for name, value in environ.items() if value}
         return variables | {option.name for option in self.options}
 
@@ -154,6 +155,7 @@ def _long_option(words: list[str]) -> Option:
 
 
 def _full_name(typed: str) -> str | None:
+    """The long option that an abbreviation stands for; None if it is unknown or ambiguous."""
     if typed in _TAKES_VALUE:
         return typed
     matches = {name for name in _TAKES_VALUE if name.startswith(typed)}

@@ -1,4 +1,4 @@
-"""Unites the nodes' uses of one input. Pure logic.
+"""Combines what each node has opened of one input into figures for the whole job. Pure logic.
 
 Invariant: a figure that may be too low or too high says so.
 """
@@ -14,7 +14,12 @@ from swarmcache.core.run.observations import InputUse, Opened
 
 @dataclass(slots=True)
 class Usage:
-    """What the whole job has opened of one or more inputs."""
+    """What the whole job has opened of one or more inputs.
+
+    ``may_be_more``: opens may have been missed. ``may_be_fewer``: some opens may not be the job's.
+    ``is_partial``: only a part is cached. ``has_other_uses``: the job can have used the input
+    without opening a listed file.
+    """
 
     opened_files: int = 0
     files: int = 0
@@ -63,6 +68,7 @@ def total_of(usages: Sequence[Usage]) -> Usage:
 
 
 def _united_alike(uses: Sequence[InputUse]) -> Usage:
+    """The union for nodes that have listed the same files. A sample's count is scaled up."""
     union = 0
     for use in uses:
         union |= _bits_of(use.opened)
@@ -85,7 +91,10 @@ def _bits_of(opened: Opened) -> int:
 
 
 def _bytes_of(bits: int, size_classes: Sequence[tuple[int, int]]) -> int:
-    """Each file counts with the mean size of its class."""
+    """Estimate the total size of the files in a bitmap.
+
+    Each file counts with the mean size of its class.
+    """
     total_bytes = 0
     for count, class_bytes in size_classes:
         opened_files = (bits & ((1 << count) - 1)).bit_count()

@@ -127,6 +127,7 @@ class Watch:
                 self.links[switch.index] = switch
 
     def _abandon(self, disk: bytes) -> Abandon:
+        """Forget the mounts and links on a failed disk, and return the effect that undoes them."""
         mounts = [mount for mount in self.mounts.values() if mount.disk == disk]
         links = [link for link in self.links.values() if link.disk == disk]
         in_place = [mount for mount in mounts if mount.point not in self._vanished]
@@ -140,6 +141,7 @@ class Watch:
         return Abandon(disk, in_place, links)
 
     def _note_vanished(self, points: Collection[bytes], now_s: float) -> None:
+        """Note the mounts that are missing from ``points``. A new loss restarts the backoff."""
         vanished = {point for point in self.mounts if point not in points}
         if not vanished <= self._vanished:
             self._pauses_s = pauses_s()
