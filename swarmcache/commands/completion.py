@@ -51,11 +51,13 @@ def complete(words: list[str]) -> Completion:
         command, **{"help_option_names": ["-h", "--help"], **command.context_settings}
     )
     options = {
-        name: each
-        for each in command.get_params(context)
-        if each.param_type_name == "option" and not each.hidden
-        for name in each.opts + each.secondary_opts
+        name: item
+        for item in command.get_params(context)
+        if item.param_type_name == "option" and not item.hidden
+        for name in item.opts + item.secondary_opts
     }
+
+    # Go through the earlier words, to see whether the last is an option's value or a program's.
     runs_program = bool(before) and not context.allow_interspersed_args
     rest = iter(before[1:])
     for word in rest:
@@ -66,20 +68,24 @@ def complete(words: list[str]) -> Completion:
                 return _values(command, options[word], typed)
         elif runs_program and not (options and word.startswith("-")):
             return Completion("files")  # the arguments of that program
+
     name, equals, value = typed.partition("=")
     if equals and name in options:
         return _values(command, options[name], value)
-    arguments = any(each.param_type_name == "argument" for each in command.params)
-    if options and (typed.startswith("-") or (before and not arguments)):
-        return _matching(((name, each.help) for name, each in options.items()), typed)
+    takes_arguments = any(item.param_type_name == "argument" for item in command.params)
+    if options and (typed.startswith("-") or (before and not takes_arguments)):
+        return _matching(((name, item.help) for name, item in options.items()), typed)
     if not before:
         commands = command.commands.items()
-        return _matching(((name, each.help) for name, each in commands if not each.hidden), typed)
+        return _matching(((name, item.help) for name, item in commands if not item.hidden), typed)
     return Completion("programs" if runs_program else "files")
 
 
 def _values(command: Any, option: Any, typed: str) -> Completion:
-    """The type comes from the command's annotation, since each version of typer has other types."""
+    """Complete the value of an option.
+
+    The type comes from the command's annotation, since each version of typer has other types.
+    """
     kind = get_type_hints(inspect.unwrap(command.callback))[option.name]
     while get_args(kind):  # a list, or a union with None
         kind = get_args(kind)[0]

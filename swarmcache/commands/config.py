@@ -35,8 +35,12 @@ def config(as_json: JsonOption = False, config_file: ConfigOption = None) -> Non
     with printing():
         if as_json:
             settings = {
-                format_key(it.key): {"value": it.value, "origin": it.origin, "place": it.place}
-                for it in entries(loaded)
+                format_key(entry.key): {
+                    "value": entry.value,
+                    "origin": entry.origin,
+                    "place": entry.place,
+                }
+                for entry in entries(loaded)
             }
             document = {
                 "file": loaded.config.file and str(loaded.config.file),

@@ -114,7 +114,7 @@ def parse(arguments: list[str]) -> dict[str, Any] | None:
     """Return the arguments for ``prepare``, or None to leave the command line to typer."""
     if not arguments or arguments[0] not in COMMANDS:
         return None
-    _, options, parameter, several = COMMANDS[arguments[0]]
+    _, options, operand_parameter, several = COMMANDS[arguments[0]]
     values: dict[str, Any] = {}
     operands: list[str] = []
     words = iter(arguments[1:])
@@ -123,28 +123,29 @@ def parse(arguments: list[str]) -> dict[str, Any] | None:
             operands += words
         elif not word.startswith("-"):
             operands.append(word)
-            if parameter == "command":  # the options that follow are its own
+            if operand_parameter == "command":  # the options that follow are its own
                 operands += words
         else:
             option, equals, text = word.partition("=")
             if option not in options:
                 return None
-            name, kind = options[option]
-            if isinstance(kind, bool):
+            name, flag_or_parser = options[option]
+            if isinstance(flag_or_parser, bool):
                 if equals:
                     return None
-                values[name] = kind
+                values[name] = flag_or_parser
                 continue
             try:
-                value = kind(text if equals else next(words))
+                value = flag_or_parser(text if equals else next(words))
             except (StopIteration, ValueError):
                 return None
             values[name] = [*values.get(name, ()), value] if name in _REPEATABLE else value
-    if not parameter:
+
+    if not operand_parameter:
         return None if operands else values
     if not operands or (operands[1:] and not several):
         return None
-    return {**values, parameter: operands if several else operands[0]}
+    return {**values, operand_parameter: operands if several else operands[0]}
 
 
 def prepare(command: str, values: dict[str, Any]) -> Callable[[], int]:

@@ -29,7 +29,7 @@ def named(name: str) -> Interface:
 
 
 def running() -> list[Interface]:
-    """Those with a link and an address that other machines may reach."""
+    """The interfaces that have a link, and an address that other machines may reach."""
     found = []
     with suppress(OSError):
         for name in filter(str.isascii, _names()):
@@ -39,10 +39,14 @@ def running() -> list[Interface]:
 
 
 def of_host_name(interfaces: Sequence[Interface]) -> Interface:
-    """The one with the host name's address, or else the first. Raises LocalError."""
+    """The interface with the host name's address, or else the first that others may reach.
+
+    Raises LocalError.
+    """
     # Many systems map their host name to 127.0.1.1.
     for address in [*_resolved(socket.gethostname()), *filter(None, map(_address_of, _names()))]:
         if _is_external(address):
+            # Binding succeeds only for an address of this machine.
             with suppress(OSError), bind(HostPort(address, 0)):
                 secondary = Interface(address, address)
                 return next((each for each in interfaces if each.address == address), secondary)
@@ -50,7 +54,7 @@ def of_host_name(interfaces: Sequence[Interface]) -> Interface:
 
 
 def advice_on_advertised(host: str) -> str:
-    """Points out an interface that is faster than the one with this name or address; or empty."""
+    """A hint if an interface is faster than the one with this name or address; else empty."""
     if len(interfaces := running()) < 2:
         return ""
     addresses = _resolved(host)
@@ -68,7 +72,7 @@ def _names() -> list[str]:
 
 
 def _resolved(host: str) -> list[str]:
-    """IPv4 first."""
+    """The addresses of a host, IPv4 first; none if the lookup fails."""
     with suppress(OSError, UnicodeError):
         found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
         return [str(each[4][0]) for each in sorted(found, key=lambda each: each[0])]
@@ -81,7 +85,10 @@ def _is_external(address: str) -> bool:
 
 
 def _speed_mbit(entry: Path) -> int | None:
-    """A bond, VLAN or bridge counts as the hardware below it, since a veth claims 10 Gbit/s."""
+    """The speed of the interface with this sysfs entry: None if unknown, 0 without hardware.
+
+    A bond, VLAN or bridge counts as the hardware below it, since a veth claims 10 Gbit/s.
+    """
     with suppress(OSError, ValueError):
         names = os.listdir(entry)
         if "device" in names:
@@ -92,7 +99,10 @@ def _speed_mbit(entry: Path) -> int | None:
 
 
 def _has_link(interface: str) -> bool:
-    """Not by IFF_RUNNING, which lags a second behind a new link, such as a container's."""
+    """Whether an interface has a carrier or, if sysfs does not say, is up.
+
+    IFF_RUNNING would lag a second behind a new link, such as a container's.
+    """
     with suppress(OSError):
         return (_SYSFS / interface / "carrier").read_text() == "1\n"
     with suppress(OSError):
@@ -101,7 +111,7 @@ def _has_link(interface: str) -> bool:
 
 
 def _ask(interface: str, request: int) -> bytes:
-    """Returns a struct ifreq: netdevice(7). Raises OSError."""
+    """Make an ioctl on an interface, and return its struct ifreq: netdevice(7). Raises OSError."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         return fcntl.ioctl(sock, request, struct.pack("40s", os.fsencode(interface)))
 

@@ -54,6 +54,7 @@ def run_until_signal(command: Callable[[], int], *, copies: bool = False) -> int
     try:
         try:
             former = _install(handle, _ENDING + _ENDING_A_COPY if copies else _ENDING)
+            # The main thread only waits here, so a signal can interrupt it.
             call = Call(supervises=True)
             (code,) = call.results(lambda _: (command(),), None, None, cleanup_s + CLEANUP_S)
         finally:
@@ -67,6 +68,7 @@ def run_until_signal(command: Callable[[], int], *, copies: bool = False) -> int
         close_before_exit()
         for number, handler in former.items():
             _signal.signal(number, handler)
+
     if not received:
         return code
     if not copies and received[0] != _signal.SIGINT:
@@ -81,7 +83,10 @@ def die_of(number: int) -> None:
 
 
 def _install(handle: Callable[[int, object], None], ending: tuple[int, ...]) -> dict[int, object]:
-    """Handle the signals that are neither ignored, as under nohup, nor handled by the program."""
+    """Handle the signals that are neither ignored, as under nohup, nor handled by the program.
+
+    Returns the former handlers, by signal.
+    """
     numbers = [number for number in ending if _signal.getsignal(number) in _DEFAULTS]
     try:
         return {number: _signal.signal(number, handle) for number in numbers}

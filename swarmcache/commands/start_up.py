@@ -31,8 +31,11 @@ def lasting_imports() -> Iterator[None]:
 
 @contextmanager
 def _without_certificates() -> Iterator[None]:
-    """The import of aiohttp parses all the system's CA certificates twice, which takes as long as
-    the rest of it. swarmcache uses no TLS."""
+    """Hide the system's CA certificates from OpenSSL during the block.
+
+    The import of aiohttp parses them all twice, which takes as long as the rest of that import.
+    swarmcache uses no TLS.
+    """
     former = os.environ.get(_CERTIFICATES)
     os.environ[_CERTIFICATES] = os.devnull
     try:

@@ -173,6 +173,7 @@ class Nodes(ExitStatus):
             self.names.setdefault(each["node"], str(each.get("name") or each["node"]))
         if cluster is None and len(self.names) == 1:
             self.fail(f"only this node can be queried: {status.get('reason')}")
+        # If two nodes have the same name, show all by their addresses.
         if len(set(self.names.values())) < len(self.names):
             self.names = {node: node for node in self.names}
 
@@ -216,7 +217,10 @@ class Survey:
 def _survey_directly(
     no_daemon: DaemonUnavailable, paths: list[bytes], socket: Path | None, config_file: Path | None
 ) -> Survey:
-    """On a head node, access to the secret replaces the daemon's check of the user."""
+    """Ask the tracker and the nodes without a local daemon.
+
+    On a head node, access to the secret replaces the daemon's check of the user.
+    """
     from swarmcache.commands.status.head_node import ask_tracker_instead
     from swarmcache.net.direct import survey_replicas
 
@@ -230,10 +234,10 @@ def _survey_directly(
 
 def _print_files(files: dict[str, File], *, as_json: bool) -> None:
     # Sort by path, with unknown paths last.
-    order = sorted(files.items(), key=lambda item: (not item[1].path, item[1].path, item[0]))
+    sorted_files = sorted(files.items(), key=lambda item: (not item[1].path, item[1].path, item[0]))
     with printing(), ExitStack() as stack:
         array = stack.enter_context(JsonArray()) if as_json else None
-        for number, (version_id, file) in enumerate(order):
+        for number, (version_id, file) in enumerate(sorted_files):
             if array is not None:
                 array.add(
                     {
@@ -266,6 +270,7 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
             nodes.report(answer)
         elif isinstance(answer, NodeReplicas):
             known |= {each.version_id: each.path for each in answer.replicas}
+
     totals = {node: Totals() for node in nodes.names}
     for answer in nodes.ask(client, request):
         if isinstance(answer, NodeSilent):

@@ -178,6 +178,11 @@ def run_prefetch(
 
 
 class _Run:
+    """One prefetch: sends its requests to this node's daemon, and collects each node's results.
+
+    ``copies`` is the number of nodes wanted. ``array`` receives the output of ``--json``.
+    """
+
     def __init__(
         self,
         client: Client,
@@ -235,7 +240,7 @@ class _Run:
                     yield from self._send_tree(each)
 
     def _resolved(self, paths: Sequence[bytes]) -> Iterator[bytes]:
-        """The paths, with that of its snapshot for each ``hf://`` name."""
+        """Yield the paths, with each ``hf://`` name replaced by its path in the Hub cache."""
         for path in paths:
             if not is_hub_name(path):
                 yield path
@@ -253,11 +258,17 @@ class _Run:
             yield os.fsencode(resolved.path)
 
     def _send_tree(self, tree: Tree) -> Iterator[bytes]:
+        """Prefetch a directory's small files as a whole, and yield the files to send singly.
+
+        Those are the large files, or all files if a reply asks for them one by one.
+        """
         root, snapshot = tree.root.path, tree.snapshot
         replies = list(self._ask([tree.root.fd], directories=True))
         if any(isinstance(reply, Placed) and reply.per_file for reply in replies):
             self._choose_nodes([each for each in replies if isinstance(each, Placed)], 1)
-            yield from (e.real_path(root) for e in snapshot.entries() if e.kind is Kind.FILE)
+            yield from (
+                entry.real_path(root) for entry in snapshot.entries() if entry.kind is Kind.FILE
+            )
             return
 
         def small_files() -> Iterator[File]:
@@ -312,10 +323,11 @@ class _Run:
                 self._add(parts() if parts else files, Placed(0, reply.node, reason=reply.reason))
                 continue
             file = files[reply.file]
-            if not reply.node:
+            if not reply.node:  # the problem is with the source, not with a node
                 self._count -= file.count
                 self._cannot_read(file.path, reply.reason)
                 continue
+
             result = self._results.setdefault(reply.node, NodeResult(reply.name))
             if reply.reason:
                 self._failed = True
@@ -339,6 +351,7 @@ class _Run:
             self._nodes = former + [node for node in complete if node not in former]
 
     def _add(self, files: Iterable[File], reply: Placed) -> None:
+        """Add a node's result for each of these files to the JSON output, if there is one."""
         if self._array is None:
             return
         with suppress(OSError):  # keep prefetching; ``printing`` reports the error

@@ -23,7 +23,10 @@ PATH_MIN_COLUMNS = 48
 
 
 class FileTable:
-    """``width``: that of the terminal. With None, all columns and whole paths are shown."""
+    """Formats cached files as rows. The ``first`` file decides which columns exist.
+
+    ``width`` is the terminal's. With None, all columns and whole paths are shown.
+    """
 
     def __init__(self, first: CachedFile, width: int | None) -> None:
         formats = FORMATS if width is None else TERMINAL_FORMATS
@@ -37,7 +40,7 @@ class FileTable:
         return self._heading() + "path"
 
     def row(self, file: CachedFile) -> str:
-        """``-`` means no pins, or an unknown replica count."""
+        """The line of one file. ``-`` means no pins, or an unknown replica count."""
         cells, path, kind = _cells(file), shown_path(file.path), _kind_text(file)
         if file.pinned_by and "pinned by" not in self._formats and file.verified:
             cells["state"] = "pinned"
@@ -67,6 +70,7 @@ def _cells(file: CachedFile) -> dict[str, str]:
 
 
 def _kind_text(file: CachedFile) -> str:
+    """What follows the path of a directory or an unpacked archive; empty for a plain file."""
     if file.files is None:
         return " (unpacked)" if file.unpacked is True else ""
     return (

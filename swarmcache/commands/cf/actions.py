@@ -127,6 +127,7 @@ def _is_same(source: bytes, destination: bytes) -> bool:
 
 
 def _log_outcome(outcome: CopyOutcome) -> bool:
+    """Log the result of one copy in CacheManager's words, and return whether it succeeded."""
     names = f"{os.fsdecode(outcome.source)} to {os.fsdecode(outcome.destination)}"
     for note in outcome.notes:
         print_stderr(f"LOG: {note}")
@@ -205,7 +206,10 @@ def show_destination(client: Client, asked: bytes, config: CfConfig) -> int:
 
 
 def _output_path(client: Client, real_path: bytes, config: CfConfig) -> bytes:
-    """Create the parent directories of an output. Raises OSError, ValueError, SwarmcacheError."""
+    """Return the local path for an output file, after creating its parent directories.
+
+    Raises OSError, ValueError, SwarmcacheError.
+    """
     if not real_path.startswith(b"/"):
         raise ValueError("there is no current directory")
     base, mode = config.cache_dir, 0o700

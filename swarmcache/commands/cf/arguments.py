@@ -60,6 +60,8 @@ class Arguments:
 
     ``bundle`` is None unless an option sets it. ``limit`` is the maximum number of copies to list
     per file, or None for all. ``warnings`` are lines for stderr.
+
+    ``conjunct``: cache all files of a bundle or none. ``register``: ``-cp`` also caches the file.
     """
 
     __slots__ = (

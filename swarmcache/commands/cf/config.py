@@ -101,6 +101,7 @@ def _read(file: bytes) -> str:
 
 
 def _read_lines(config: CfConfig, text: str, shown: str) -> None:
+    """Apply the file's lines to ``config``. ``shown`` is the file's name for warnings."""
     directories: dict[str, str] = {}
     obsolete: list[str] = []
     for number, line in enumerate(text.splitlines(), 1):

@@ -36,7 +36,7 @@ class TransferLog:
     def __init__(self, shown: str) -> None:
         self._shown = shown
         self._started = False
-        self._joined = False
+        self._joined = False  # another request had begun the transfer
         self._waited = False
 
     def update(self, progress: Progress) -> None:

@@ -37,7 +37,10 @@ def prepare_cp(
     socket: AnyPath | None = None,
     config_file: AnyPath | None = None,
 ) -> Callable[[], int]:
-    """Return the function that runs the command. Both raise BadOption, before anything is done."""
+    """Validate the operands, and return the function that runs the command.
+
+    That function can raise BadOption too, but only before anything is copied.
+    """
     if len(paths) < 2:
         raise BadOption("SRC... DST", "expected SRC and DST")
     *sources, destination = map(os.fsencode, paths)

@@ -93,7 +93,7 @@ class Demo:
     """One run of the demo, in its own temporary directory."""
 
     def __init__(self, size_bytes: int, console: Console, signals: Signals, *, stay: bool) -> None:
-        """Raises DemoFailed if no disk has enough free space."""
+        """Choose the paths. Raises DemoFailed if no disk has enough free space."""
         self._directory = _choose_directory(2 * size_bytes if stay else size_bytes)
         self._size_bytes = size_bytes
         self._stay = stay
@@ -111,23 +111,29 @@ class Demo:
         self._node_names: dict[str, str] = {}  # by address
 
     def run(self) -> None:
-        """Raises DemoFailed if a step or a check fails."""
+        """Write the file, start the swarm, fetch the file on all nodes, and check the copies.
+
+        Raises DemoFailed if a step or a check fails.
+        """
         show_line = self._console.print
         size = rounded_size(self._size_bytes)
         show_line(f"Writing {size} of random bytes, the file on the file server:")
         show_line(f"  {self._file}", markup=False, soft_wrap=True)
         digest = self._write_file()
+
         show_line(f"Starting a tracker and {NODES} daemons on the loopback")
         self._start_servers()
         dashboard = self._servers[0].dashboard
         hint = "uploads are slowed down" if self._stay else "--stay keeps it up"
         show_line(f"Dashboard: {dashboard} ({hint})", markup=False, soft_wrap=True)
+
         show_line(f"On each of the {NODES} nodes concurrently: swarmcache get {self._file.name}")
         started_s = time.monotonic()
         self._start_gets()
         with self._shown() as show:
             self._wait_for_gets(show)
         elapsed_s = time.monotonic() - started_s
+
         paths = self._check_paths()
         self._check_digests(paths, digest)
         self._show_sources()
@@ -219,6 +225,7 @@ class Demo:
 
     @contextmanager
     def _shown(self) -> Iterator[Display]:
+        """Yield the progress display, which is live on a terminal during the block."""
         display = Display(self._size_bytes, NODES)
         if not self._console.is_terminal:
             display.print_line = lambda line: self._console.print(line, markup=False)

@@ -35,6 +35,7 @@ def check_advertised(config: Config, node: Node | None) -> Found:
         what = f"the advertised name does not resolve: {error.strerror}"
         yield Finding(what, str(address), RENAME)
         return
+
     where = str(address) if hosts == {address.host} else f"{address} ({name_list(hosts)})"
     if advice := advice_on_advertised(address.host):
         yield Note(advice, where)
@@ -57,13 +58,16 @@ def check_advertised(config: Config, node: Node | None) -> Found:
 
 
 def _resolve(address: HostPort) -> set[str]:
-    """Raises OSError."""
+    """The IP addresses of a host. Raises OSError."""
     found = socket.getaddrinfo(address.host, 0, type=socket.SOCK_STREAM)
     return {str(each[4][0]) for each in found}
 
 
 def _check_foreign(config: Config, address: HostPort, where: str, node: Node | None) -> Found:
-    """Port forwarding may lead such an address to this node, so ask who answers there."""
+    """Check an advertised address that is not one of this machine's.
+
+    Port forwarding may lead such an address to this node, so ask who answers there.
+    """
     what = "the advertised address is not an address of this machine"
     if node is None:
         yield Note(f"{what}; it works only if it is forwarded here", where)

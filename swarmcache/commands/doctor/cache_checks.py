@@ -2,6 +2,8 @@
 
 Users control the contents of their directories. The scan therefore opens only directories, relative
 to a file descriptor, and follows no symlinks.
+
+An *object* is a replica's file in ``.swarmcache/objects``; users' copies are hard links to it.
 """
 
 from __future__ import annotations
@@ -85,20 +87,24 @@ class _Directory:
         self._inodes: set[int] = set()  # of all objects
 
     def examine(self, *, single: bool) -> Found:
-        """Run the checks. Raises LocalError, OSError."""
+        """Run the checks.
+
+        ``single``: it is the only cache directory. Raises LocalError, OSError.
+        """
         if misplaced := misplaced_cache(os.path.realpath(self._root)):
             yield error_finding(misplaced, self._root)
         if single and not os.path.lexists(self._root):
             yield Note("the cache directory will be created when the daemon starts", self._root)
             return
+
         daemon_uid = self._daemon_uid
         if daemon_uid is None:
             daemon_uid = socket_owner(self._config.daemon.socket)
         if os.geteuid() not in (0, daemon_uid):
             yield Note("run this as root to check the cache directory", self._root)
             return
-        there = os.path.lexists(self._root)
-        owner_uid = os.lstat(self._root).st_uid if there else daemon_uid
+        exists = os.path.lexists(self._root)
+        owner_uid = os.lstat(self._root).st_uid if exists else daemon_uid
         if not self._running and owner_uid != daemon_uid:
             yield Finding(
                 f"it belongs to uid {owner_uid}, not to uid {daemon_uid}",
@@ -107,6 +113,7 @@ class _Directory:
                 "directory in cache.dir",
             )
             return
+
         _, root_fd = open_cache_root(self._root, make=False, daemon_uid=daemon_uid)
         try:
             own_fd = self._open_own(root_fd, daemon_uid)
@@ -153,6 +160,7 @@ class _Directory:
             os.rmdir(name, dir_fd=own_fd)
 
     def _probe(self, scratch_fd: int) -> Found:
+        """Test for hard links, fallocate, write leases and ACLs."""
         fd = os.open("file", os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=scratch_fd)
         try:
             try:
@@ -182,6 +190,7 @@ class _Directory:
                 )
 
     def _space(self, root_fd: int) -> Found:
+        """Report the disk's space. It runs last, since the other checks add up the cache's size."""
         disk = os.fstatvfs(root_fd)
         capacity_bytes = disk.f_blocks * disk.f_frsize
         free_bytes = disk.f_bavail * disk.f_frsize
@@ -204,6 +213,7 @@ class _Directory:
     # Leftovers
 
     def _partials(self) -> Found:
+        """Find partial files that cannot be resumed, since they are old or lack a journal."""
         oldest_s = self._started_s - PARTIAL_AGE_MAX_S
         names = dict(_entries(f"{self._own}/partial"))
         kept: set[str] = set()
@@ -239,7 +249,7 @@ class _Directory:
             readable = not self._running
             for first_byte in range(256):
                 # List objects first: a row is added before its object and deleted after it.
-                there = self._list_objects(first_byte)
+                on_disk = self._list_objects(first_byte)
                 if not readable:
                     continue
                 try:
@@ -255,8 +265,10 @@ class _Directory:
                         "restart the daemon: it rebuilds the index from the files",
                     )
                 else:
-                    unlisted += there - trusts.keys()
-                    absent += [n for n in trusts.keys() - there if trusts[n] != Trust.DOUBTFUL]
+                    unlisted += on_disk - trusts.keys()
+                    absent += [n for n in trusts.keys() - on_disk if trusts[n] != Trust.DOUBTFUL]
+
+        # Report only the differences that still exist after the scan.
         objects = f"{self._own}/objects"
         places = {name: f"{objects}/{name[:2]}/{name}" for name in (*unlisted, *absent)}
         for what, names, should_exist in (
@@ -272,6 +284,7 @@ class _Directory:
                 )
 
     def _list_objects(self, first_byte: int) -> set[str]:
+        """The version ids in one directory of objects. Also notes their sizes and inodes."""
         names: set[str] = set()
         try:
             for name, status in _entries(f"{self._own}/objects/{first_byte:02x}"):
@@ -290,6 +303,8 @@ class _Directory:
         gone: list[str] = []
         unseen: list[str] = []
         foreign_bytes = 0
+
+        # Cached directories are counted by their records, and not walked.
         records = list(read_records(self._root))
         charges = Charges(os.fstatvfs(root_fd).f_frsize)
         for record in records:
@@ -303,9 +318,13 @@ class _Directory:
                 unseen.append(os.path.normpath(os.path.join(self._root, str(error.filename))))
 
         for path, directories, names, fd in walk(".", note, root_fd):
-            below = path[2:]
-            above, *within = below.split("/")
-            if above == ".swarmcache" or within[:1] == [RESULTS_DIRECTORY] or below in cached_dirs:
+            relative_path = path[2:]  # without "./"
+            top, *within = relative_path.split("/")
+            if (
+                top == ".swarmcache"
+                or within[:1] == [RESULTS_DIRECTORY]
+                or relative_path in cached_dirs
+            ):
                 directories.clear()
                 continue
             for name in names:
@@ -318,7 +337,7 @@ class _Directory:
                 # The copy of a directory keeps the symlinks of its source.
                 if status.st_ino in self._inodes or stat.S_ISLNK(status.st_mode):
                     continue
-                place = os.path.join(self._root, below, name)
+                place = os.path.join(self._root, relative_path, name)
                 ours = status.st_uid == owner_uid and stat.S_ISREG(status.st_mode)
                 if ours and status.st_mode & 0o222 == 0:
                     # A newer file may have been cached during the scan.
@@ -327,6 +346,7 @@ class _Directory:
                 else:
                     foreign.append(place)
                     foreign_bytes += 512 * status.st_blocks
+
         if unseen:
             yield Note("directories that could not be scanned", name_list(unseen))
         if foreign:

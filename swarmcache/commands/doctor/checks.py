@@ -69,6 +69,8 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     report.add(Finding(each.problem, each.place, each.remedy) for each in loaded.warnings)
     where = str(config.file) if config.file else "no file: all settings have their defaults"
     report.add([Note("the source of the settings", where), *check_namespaces()])
+
+    # ``listener_uid`` is set if the socket accepts, and ``daemon_uid`` if the daemon answers too.
     status: Document | None = None
     listener_uid: int | None = None
     daemon_uid: int | None = None
@@ -115,6 +117,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             cluster = status.get("cluster")
             if cluster and status["node"]["tracker_connected"] and is_head(config):
                 report.add(check_tracker_encryption(config, cluster))
+
     report.add(check_advertised(config, status["node"] if status else None))
     # Another user's daemon has its own settings.
     own = status if os.geteuid() in (0, daemon_uid) else None
@@ -140,6 +143,7 @@ def _without_installation(
 
 
 def _start_remedy(config: Config, may_be_head: bool) -> str:
+    """What to do about a daemon that is not running."""
     try:
         check_socket_directory(config.daemon.socket)
     except DirectoryUnusable as error:

@@ -80,4 +80,5 @@ def _below(
 
 
 def _owner_filter() -> int | None:
+    """The uid whose files may be removed; None for root, who removes everyone's."""
     return None if os.geteuid() == 0 else os.geteuid()

@@ -54,14 +54,17 @@ def refusing_nodes(node: Node, cluster: Cluster) -> list[str]:
 
 def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
     """Say what is not encrypted yet, unless nothing is meant to be."""
-    own = node.get("encryption", "off") if node else "off"
-    trackers = cluster.get("encryption", "off") if cluster else "off"
-    if node and own != "off":
+    node_mode = node.get("encryption", "off") if node else "off"
+    tracker_mode = cluster.get("encryption", "off") if cluster else "off"
+    if node and node_mode != "off":
         counts = node["connections"]
         text = f"since its start, the daemon had {counts['plain']} plain connections"
-        yield Note(f"{text} and {counts['refused']} refused ones", f'cluster.encryption = "{own}"')
-        if cluster and trackers == "off":
+        yield Note(
+            f"{text} and {counts['refused']} refused ones", f'cluster.encryption = "{node_mode}"'
+        )
+        if cluster and tracker_mode == "off":
             yield Note("the tracker does not encrypt", node["tracker"])
+
     if refused := refused_plain_nodes(node or {}, cluster):
         yield Finding(
             "these nodes do not encrypt; without the tracker, they may exchange files with each"
@@ -69,14 +72,15 @@ def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
             name_list(refused),
             'stop their daemons, or set cluster.encryption = "require" there; upgrade 0.3.0 first',
         )
-    if not cluster or trackers == "off":
+
+    if not cluster or tracker_mode == "off":
         return
-    where = f'the tracker\'s cluster.encryption = "{trackers}"'
+    where = f'the tracker\'s cluster.encryption = "{tracker_mode}"'
     if plain := [each["node"] for each in cluster["nodes"] if not each["encrypted"]]:
         yield Note(f"nodes that do not encrypt: {len(plain)}", name_list(plain))
     elif node and not node["tracker_connected"]:
         yield Note("only the tracker can list all nodes that do not encrypt", node["tracker"])
-    elif not refused and trackers == "prefer":
+    elif not refused and tracker_mode == "prefer":
         yield Note('all connected nodes encrypt; only "require" refuses one that does not', where)
     elif not refused:
         yield Note("all connected nodes encrypt", where)
@@ -84,7 +88,7 @@ def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
 
 
 def _check_modes(cluster: Cluster) -> Found:
-    """Find the nodes that a conversion has left behind."""
+    """Find nodes whose encryption setting lags behind that of the other nodes or the tracker."""
     plain, strict = nodes_with("off", cluster), nodes_with("require", cluster)
     if plain and strict:
         yield Finding(

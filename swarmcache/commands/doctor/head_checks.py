@@ -54,6 +54,7 @@ def check_head(config: Config) -> Found:
 
 
 def _check_cluster(config: Config, cluster: Cluster) -> Found:
+    """Check the status that the tracker has reported, also against this machine's settings."""
     if nodes := [each["node"] for each in cluster["nodes"]]:
         yield Note(f"nodes that are connected to the tracker: {len(nodes)}", name_list(nodes))
     else:

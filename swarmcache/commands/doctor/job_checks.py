@@ -20,7 +20,7 @@ from swarmcache.protocol.run import NCCL_VARIABLE
 
 
 def check_job(config: Config) -> Found:
-    """Yields only notes, and none outside a job."""
+    """Inside a job, yield notes on the disk and the network that ``run`` would choose."""
     if (job := job_of(os.environ)) != NO_JOB:
         yield from _check_disk(config.run.cache_dir, job)
         yield from _check_network(config.run.interface)
@@ -45,7 +45,10 @@ def _check_disk(setting: str | None, job: str) -> Found:
 
 
 def _place_of(setting: str, job: str) -> places.Place:
-    """``run`` creates a missing directory, so the nearest one above it counts."""
+    """Examine the directory that ``run.cache_dir`` names.
+
+    ``run`` creates a missing directory, so the nearest one above it counts.
+    """
     try:
         path = Path("/", expand_path(setting, os.environ, os.geteuid()))
     except ValueError as error:

@@ -27,6 +27,8 @@ def check_mounts(config: Config, status: Document) -> Found:
         yield Finding(what, name_list([each["file_server"]]), REMEDY)
     if cluster is None:
         return
+
+    # Probe the file servers that the cluster uses, except those that were just reported.
     reported = {
         file_server_of(it["file_server"], config.file_servers) for it in node.get("hung", [])
     }

@@ -13,21 +13,30 @@ from swarmcache.protocol.status import Node
 
 
 def check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found:
-    """Compare with the file of this command or, if it has none, with the daemon's own."""
+    """Report the settings in which the running daemon differs from a settings file.
+
+    That file is this command's or, if it has none, the one that the daemon has read.
+    """
     running = node.get("settings")
     if running is None:  # a daemon of 0.2.0
         what = "this daemon does not report its settings, so they were not compared"
         yield Note(what, str(config.daemon.socket))
         return
-    read = running["file"]
-    file = os.path.abspath(config.file) if config.file and os.path.isfile(config.file) else read
+    daemon_file = running["file"]
+    file = (
+        os.path.abspath(config.file) if config.file and os.path.isfile(config.file) else daemon_file
+    )
     if file is None:
         return
+
     remedy = "restart the daemon, or undo the change"
-    if read is None:
+    if daemon_file is None:
         remedy = "restart the daemon, which started without a settings file"
-    elif os.path.realpath(read) != os.path.realpath(file):
-        remedy = f"the daemon reads {read}: give it and this command the same file (--config)"
+    elif os.path.realpath(daemon_file) != os.path.realpath(file):
+        remedy = (
+            f"the daemon reads {daemon_file}: give it and this command the same file (--config)"
+        )
+
     try:
         found = list(differences(running, Path(file), os.environ, daemon_uid))
     except ConfigError as error:

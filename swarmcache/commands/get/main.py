@@ -53,6 +53,7 @@ def prepare_get(
         raise BadOption("--extract-limit", "needs --extract")
     if extract and (bundle or all_or_nothing or max_stale is not None):
         raise BadOption("--extract", "is not for bundles or directories")
+
     paths, options = list(map(os.fsencode, files)), directory_options(max_stale, writable)
     limit_bytes = extract_limit_bytes(extract_limit)
     connections = Connections(*(os.fsencode(it) if it else None for it in (socket, config_file)))
@@ -84,7 +85,7 @@ def directory_options(max_stale: str | None, writable: list[str] | None) -> Dire
 
 
 def extract_limit_bytes(text: str | None) -> int | None:
-    """Raises BadOption."""
+    """Parse the value of ``--extract-limit``, if given. Raises BadOption."""
     if text is None:
         return None
     from swarmcache.base.quantities import parse_size
@@ -128,6 +129,7 @@ def print_answers(
 
 
 def _extracted(request: Request, limit_bytes: int | None) -> Iterator[Answer]:
+    """Unpack each archive and yield its answer. A failure gives an answer that is not usable."""
     from swarmcache.client.archives.get import extract_archive
     from swarmcache.client.archives.variants import SHARED, Writable
 

@@ -16,7 +16,9 @@ from swarmcache.errors import ConfigError, LocalError
 
 @dataclass(frozen=True)
 class Machine:
-    """All paths are as the servers will see them; ``staged`` gives the place to write to.
+    """The target of ``setup``: this machine, or a node image below ``--root``.
+
+    All paths are as the servers will see them; ``staged`` gives the place to write to.
 
     ``uid`` runs the servers. ``root`` is "/", or the directory of an image.
     """
@@ -31,7 +33,10 @@ class Machine:
 
     @classmethod
     def detect(cls, environ: Mapping[str, str], root: Path | None, command: Path | None) -> Machine:
-        """``root``, ``command``: the options. Raises ConfigError, LocalError."""
+        """Describe the target, given ``--root`` and ``--command``.
+
+        Raises ConfigError, LocalError.
+        """
         uid = 0 if root else os.geteuid()
         settings_file, units_dir = Path(SYSTEM_CONFIG), Path("/etc/systemd/system")
         if uid != 0:

@@ -35,7 +35,10 @@ PUBLIC_MODE = 0o644  # every client reads the settings
 
 @dataclass(frozen=True)
 class File:
-    """One file at its staged path. ``conflict``: why an existing one is replaced."""
+    """What happens to one file. ``conflict`` says why an existing one is replaced.
+
+    ``path`` is where this process writes it, which for an image is below ``--root``.
+    """
 
     path: Path
     action: Literal["create", "keep", "replace"]
@@ -50,7 +53,10 @@ class File:
 
 @dataclass(frozen=True)
 class Plan:
-    """``config``: the settings in force afterwards. ``files`` lacks a node's missing secret."""
+    """All that ``setup`` is going to write.
+
+    ``config``: the settings in force afterwards. ``files`` lacks a node's missing secret.
+    """
 
     machine: Machine
     request: Request
@@ -58,7 +64,7 @@ class Plan:
     files: list[File]
 
     def write(self) -> None:
-        """Raises LocalError."""
+        """Write the new files, and backups of those that they replace. Raises LocalError."""
         contents = {}
         try:
             for file in self.files:
@@ -81,6 +87,7 @@ def make_plan(machine: Machine, request: Request, *, force: bool) -> Plan:
         check_places(config.cache.dirs)
     if not machine.is_image:
         check_command(machine.command, without_capabilities=machine.is_system and request.is_head)
+
     units = [
         _unit(machine.staged(machine.units_dir / name), text)
         for name, text in unit_files(machine, request, config).items()
@@ -91,6 +98,7 @@ def make_plan(machine: Machine, request: Request, *, force: bool) -> Plan:
             raise LocalError(f"a symbolic link leads {file.path} out of {machine.root}")
         if os.path.isdir(file.path):
             raise LocalError(f"{file.path} is a directory", remedy="move it away")
+
     conflicts = [file.conflict for file in files if file.conflict]
     if conflicts and not force:
         error = UsageError("nothing was written, because these files conflict:")
@@ -102,6 +110,7 @@ def make_plan(machine: Machine, request: Request, *, force: bool) -> Plan:
 
 
 def _settings(machine: Machine, request: Request) -> tuple[Config, File]:
+    """The settings that will be in force, and whether their file is created, kept or replaced."""
     path = machine.staged(machine.settings_file)
     new = new_settings(machine, request)
     if not os.path.lexists(path):
@@ -118,7 +127,10 @@ def _settings(machine: Machine, request: Request) -> tuple[Config, File]:
 
 
 def _secret(machine: Machine, request: Request, config: Config) -> list[File]:
-    """Raises ConfigError if the servers would refuse an existing secret."""
+    """Keep an existing secret, or create one on the head. A node without one gets no file.
+
+    Raises ConfigError if the servers would refuse an existing secret.
+    """
     assert config.cluster.secret_file is not None
     path = machine.staged(config.cluster.secret_file)
     if os.path.lexists(path):
@@ -130,6 +142,7 @@ def _secret(machine: Machine, request: Request, config: Config) -> list[File]:
 
 
 def _unit(path: Path, text: str) -> File:
+    """Plan a unit file. An existing one stays if it differs only in comments and white space."""
     if not os.path.lexists(path):
         return File(path, "create", text)
     try:

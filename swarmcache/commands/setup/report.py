@@ -49,6 +49,7 @@ def _wrapped(text: str, indent: str = "") -> str:
 
 
 def _notes(plan: Plan) -> Iterator[str]:
+    """Yield the warnings and hints that precede the remaining steps."""
     machine, tracker = plan.machine, plan.config.cluster.tracker
     if tracker.is_loopback:
         yield f"Other machines cannot reach the tracker at {tracker}, a loopback address."
@@ -56,6 +57,7 @@ def _notes(plan: Plan) -> Iterator[str]:
         own = advertised(plan.request, machine.host_name, 0)
         if advice := advice_on_advertised(own.host):
             yield f"{advice}."
+
     written = str(machine.settings_file)
     found = find_config_file(
         machine.environ, machine.uid, lambda file: file == written or os.path.exists(file)
@@ -67,6 +69,7 @@ def _notes(plan: Plan) -> Iterator[str]:
             "These are user units, which serve only you. If machines share this home directory, a"
             " unit starts only on those where you ran setup."
         )
+
     metrics = plan.config.tracker.metrics
     if not plan.request.is_head or metrics is None:
         return
@@ -98,7 +101,10 @@ def _scp(plan: Plan, destination: Path | None = None) -> str:
 
 
 def _make_directories(plan: Plan) -> Steps:
-    """The daemon creates a single cache directory itself, but none of several."""
+    """The step that creates missing cache directories.
+
+    The daemon creates a single cache directory itself, but none of several.
+    """
     directories = plan.config.cache.dirs
     missing = [str(each) for each in directories if not os.path.isdir(plan.machine.staged(each))]
     if plan.request.runs_daemon and len(directories) > 1 and missing:
@@ -157,6 +163,7 @@ def _start(plan: Plan) -> Steps:
 
 
 def _join(plan: Plan) -> Steps:
+    """On the head: the step with the commands that set up the other nodes."""
     if not plan.request.is_head:
         return
     words = ["swarmcache", "setup", "--join", str(plan.config.cluster.tracker)]

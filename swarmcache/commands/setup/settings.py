@@ -52,7 +52,10 @@ listen = {daemon_listen}
 
 @dataclass(frozen=True)
 class Request:
-    """The options that describe the cluster. ``join`` is None on the head."""
+    """The options that describe the cluster. ``join`` is None on the head.
+
+    ``join`` is the head's address. In ``advertise``, ``%H`` stands for the host name.
+    """
 
     join: str | None
     runs_daemon: bool
@@ -143,6 +146,7 @@ def advertised(request: Request, host_name: str, port: int) -> HostPort:
 
 
 def _tracker_address(machine: Machine, request: Request) -> HostPort:
+    """The address in ``--join``, or on the head its own. Raises ConfigError."""
     user_port = USER_PORT_MIN + machine.uid % USER_PORT_RANGES * PORTS_PER_CLUSTER
     port = TRACKER_PORT if machine.is_system else user_port
     own = advertised(request, machine.host_name, port)

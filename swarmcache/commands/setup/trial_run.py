@@ -16,7 +16,10 @@ _CAPABILITIES = 64
 
 
 def check_command(command: Path, *, without_capabilities: bool) -> None:
-    """``without_capabilities``: as in the system unit of the tracker. Raises LocalError."""
+    """Raise LocalError unless ``command --version`` works under the conditions of a unit.
+
+    ``without_capabilities``: drop root's capabilities, as the tracker's system unit does.
+    """
     try:
         done = subprocess.run(
             [command, "--version"],

@@ -119,12 +119,14 @@ class View:
         return list(render(answer, Limits(sys.maxsize) if self.everything else limits))
 
     def update_json(self) -> None:
+        """Print one update of ``--watch --json``. An error is reported, and the watch goes on."""
         try:
             _print_json({**self.query(), "time_s": round(time.time(), 3)})
         except RemoteError as error:
             report(str(error))
 
     def update_text(self) -> None:
+        """Show one update of ``--watch``: the status, or the error in its place."""
         screen = Screen()  # the terminal may have been resized
         try:
             lines = self.lines(self.query(), screen)

@@ -1,4 +1,8 @@
-"""Which nodes ``status`` and ``doctor`` name as not encrypting, besides those a tracker lists."""
+"""Finds the *plain* nodes, which do not encrypt, for ``status`` and ``doctor``.
+
+The tracker lists those that contact it. This node knows of others from their gossip, and from what
+the tracker said before it went down.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,11 @@ RECENT_S = 30.0
 
 
 def refused_plain_nodes(node: Mapping[str, Any], cluster: Mapping[str, Any] | None) -> list[str]:
-    """Addresses, with the age of any gossip. Omits the nodes that ``cluster`` reports."""
+    """The addresses of the refused plain nodes that the tracker does not list.
+
+    ``node`` and ``cluster`` are the daemon's and the tracker's status. An address is followed by
+    the age of its last gossip, if there was any.
+    """
     cluster = cluster or {}
     ages_s = (node.get("gossip") or {}).get("plain_nodes", {})
     if not node.get("tracker_connected"):

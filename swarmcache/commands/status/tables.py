@@ -43,12 +43,13 @@ class Limits:
 
 
 def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
-    """Summaries and warnings first, and the long table of nodes last."""
+    """The whole status: summaries and warnings first, and the long table of nodes last."""
     node, cluster = status.get("node"), status.get("cluster")
     if node is None:
         yield from limits.text("This host runs the tracker and no daemon.")
     else:
         yield from _this_node(node, limits)
+
     connected = (cluster or {}).get("nodes", [])
     nodes = _all_nodes(status.get("members") or [], connected, node or {})
     if nodes or cluster is not None:
@@ -58,11 +59,13 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         reason = status.get("reason") or "no tracker"
         yield from limits.text(f"{what} cannot be shown: {reason}", WARNING)
         cluster = {}
+
     yield from _encryption(node, cluster, limits)
     yield from _fallbacks("in the cluster", cluster.get("statistics", {}), limits)
     yield from _evictions("in the cluster", cluster.get("statistics", {}), limits)
     for each in cluster.get("turned_away", []):
         yield from limits.text(f"Rejected by the tracker: {each['reason']}", ERROR)
+
     names = _node_names(nodes)
     corrupt = [Row([it.get("node"), it.get("reports")], ERROR) for it in cluster.get("corrupt", [])]
     servers = sorted(cluster.get("file_servers", []), key=lambda it: not it.get("slots_used"))
@@ -99,28 +102,31 @@ def _this_node(node: Fields, limits: Limits) -> Iterator[Line]:
 
 
 def _encryption(node: Fields | None, cluster: Fields, limits: Limits) -> Iterator[Line]:
-    """Nothing, if neither this node nor the tracker is set to encrypt."""
-    own, trackers = ((each or {}).get("encryption", "off") for each in (node, cluster))
-    if own == trackers == "off":
+    """The lines on encryption; none if neither this node nor the tracker is set to encrypt."""
+    node_mode, tracker_mode = ((each or {}).get("encryption", "off") for each in (node, cluster))
+    if node_mode == tracker_mode == "off":
         return
     if node is not None:
         counts = ", ".join(f"{n} {kind}" for kind, n in node.get("connections", {}).items())
         since = f"; connections since its start: {counts}" if counts else ""
-        yield from limits.text(f"Encryption on this node: {own}{since}")
+        yield from limits.text(f"Encryption on this node: {node_mode}{since}")
         if refused := ", ".join(refused_plain_nodes(node, cluster)):
             yield from limits.text(f"Refused because they do not encrypt: {refused}", ERROR)
     if cluster:
         plain = sum(not each.get("encrypted") for each in cluster.get("nodes", []))
         counted = f"; {_count(plain, 'node')} with a plain connection"
         if node is not None and node.get("stand_in"):  # it does not know who else is running
-            text = f"Encryption on the acting tracker: {trackers}{counted if plain else ''}"
+            text = f"Encryption on the acting tracker: {tracker_mode}{counted if plain else ''}"
         else:
-            text = f"Encryption on the tracker: {trackers}{counted}"
+            text = f"Encryption on the tracker: {tracker_mode}{counted}"
         yield from limits.text(text, WARNING if plain else "")
 
 
 def _disk_text(owner: Fields, directories: Sequence[Fields]) -> str:
-    """``owner``: a node with its cache ``directories``, or one of those."""
+    """Describe a cache's content and its disk's free space.
+
+    ``owner``: a node with its cache ``directories``, or one of those.
+    """
     disk = owner.get("disk", {})
     used_bytes = disk.get("used_bytes") or 0
     unfinished_bytes = min(used_bytes, sum(it.get("unfinished_bytes", 0) for it in directories))
@@ -133,14 +139,17 @@ def _disk_text(owner: Fields, directories: Sequence[Fields]) -> str:
 
 
 def _fallbacks(where: str, counters: Fields, limits: Limits) -> Iterator[Line]:
-    """Reasons keep the spelling of the metrics, under which the manual explains them."""
-    if counts := +Counter[str](counters.get("fallbacks", {})):
+    """A line that counts the fallbacks by reason, if there were any.
+
+    Reasons keep the spelling of the metrics, under which the manual explains them.
+    """
+    if counts := +Counter[str](counters.get("fallbacks", {})):  # "+" drops the zeros
         reasons = ", ".join(f"{count} {reason}" for reason, count in counts.most_common())
         yield from limits.text(f"Fallbacks to the original path {where}: {reasons}", WARNING)
 
 
 def _evictions(where: str, counters: Fields, limits: Limits) -> Iterator[Line]:
-    """Nothing, if there were none."""
+    """A line that sums up the evictions, if there were any."""
     evictions = counters.get("evictions", {})
     count = evictions.get("count", 0)
     if not (count or evictions.get("refetched_bytes")):
@@ -202,12 +211,16 @@ def _all_nodes(members: Sequence[Fields], connected: Sequence[Fields], own: Fiel
 
 
 def _problem(node: Fields) -> str:
+    """The worst of ``PROBLEMS`` that a node has, or ""."""
     states = (node.get("state"), node.get("disk"), "lost" if node.get("disks_lost") else None)
     return next((each for each in PROBLEMS if each in states), "")
 
 
 def _disk_state(node: Fields) -> str | None:
-    """Gossip calls a node's disk sick only when none is left, and otherwise describes the rest."""
+    """The text of a node's column "disk".
+
+    Gossip calls a node's disk sick only when none is left, and otherwise describes the rest.
+    """
     if node.get("disks_lost") and node.get("disk") != "sick":
         return f"{node['disks_lost']} lost"
     return node.get("disk")
@@ -221,8 +234,11 @@ def _node_order(node: Fields) -> tuple[int, list[str | int]]:
 
 
 def _node_names(nodes: Sequence[Fields]) -> dict[str, str]:
-    """By address: the first that is unique of the short host name, that with the port, and the
-    address. Jobs that share a swarm may run on one host."""
+    """The name to show for each node, by its address.
+
+    It is the first unique one of: the short host name, that name with the port, and the address.
+    Jobs that share a swarm may run on one host.
+    """
     hosts = {each["node"]: str(each.get("name") or "").partition(".")[0] for each in nodes}
     choices = {
         node: [host, f"{host}:{node.rpartition(':')[2]}"] if host else []
@@ -305,7 +321,10 @@ def _file_server_row(server: Fields, names: Mapping[str, str]) -> Row:
 
 
 def _transfers(node: Fields, swarms: Sequence[Fields], limits: Limits) -> Iterator[Line]:
-    """A directory has one row among the downloads, and its parts have none in either table."""
+    """The tables of this node's downloads and of the cluster's transfers.
+
+    A directory has one row among the downloads, and its parts have none in either table.
+    """
     directories = node.get("directory_downloads", [])
     parts = {version_id for each in directories for version_id in each["version_ids"]}
     files = [each for each in node.get("downloads", []) if each.get("version_id") not in parts]
@@ -383,6 +402,7 @@ def statistics_lines(statistics: Fields, limits: Limits) -> Iterator[Line]:
         ["replicas per file, max", statistics["replicas_per_file_max"], None],
     ]
     yield from limits.table(STATISTICS_COLUMNS, [Row(cells) for cells in totals])
+
     leases, waits = [], []
     for each in statistics["file_servers"]:
         name, counts = each["name"], map(each.get, ("writes", "ran_out", "failed"))

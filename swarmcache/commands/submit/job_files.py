@@ -112,6 +112,8 @@ class DryRun:
         """
         deadline_s = time.monotonic() + timeout_s
         found: dict[bytes, None] = {}
+        # A restricted bash cannot change its directory. So a ``cd`` ends the run, and the script is
+        # started again in the new directory.
         where, cds_done = self._directory, 0
         for _ in range(DIRECTORIES_MAX + 1):
             moved = False
@@ -193,6 +195,7 @@ def check_shell(script: JobScript) -> None:
 
 
 def _install_tools(tools: Path, text: bytes) -> None:
+    """Fill the dry run's only directory in PATH with the script and the allowed programs."""
     (tools / "job").write_bytes(text)
     for name, program in [*((name, name) for name in TOOLS), *WRAPPED_TOOLS.items()]:
         place = shutil.which(program)
@@ -267,6 +270,7 @@ _WORD = (
     + b"|".join([rb"\\.", _SINGLE_QUOTED, _SUBSTITUTED, _DOUBLE_QUOTED, rb"\$\{[^{}]*+\}"])
     + rb"|[^\s;|&()<>\"'`\\])++"
 )
+# An output redirection, or a piece of text in which ">" is no redirection.
 _PIECE = re.compile(
     b"|".join(
         [
@@ -283,6 +287,7 @@ _PIECE = re.compile(
 )
 _INNER = re.compile(_SUBSTITUTED, re.DOTALL)
 _COMMAND_STARTS = rb"(^|[;&|(`{]|\b(?:then|do|else|elif|if|while|until|time|exec)\b|!)([ \t]*)"
+# An allowed program that is called by its path, which a restricted bash would refuse.
 _WITH_SLASH = re.compile(
     _COMMAND_STARTS
     + rb"\"?(?:\$\{?\w+\}?|~|[\w.+-]*)(?:/(?:[\w.+-]+|\$\{?\w+\}?))*/("
@@ -307,6 +312,7 @@ def rewrite(text: bytes) -> bytes:
 
 
 def _without_output(piece: re.Match[bytes]) -> bytes:
+    """Redirect the output in a match of ``_PIECE`` to descriptor 199, which is /dev/null."""
     if piece["double"]:
         return _INNER.sub(
             lambda inner: b"$(" + _PIECE.sub(_without_output, inner[0][2:-1]) + b")", piece[0]

@@ -53,6 +53,7 @@ def run_submit(
         raise UsageError(f"expected sbatch or qsub, not {words[0]!r}")
     if prefetch and program != "sbatch":
         raise UsageError("--prefetch is for sbatch")
+
     kind = SCHEDULERS[program]
     try:
         submission = read_submission(
@@ -64,6 +65,7 @@ def run_submit(
     except NoPreference as error:
         report(f"{error}: no node is preferred")
         return _show(words) if dry_run else submit(words, None)
+
     scheduler, placement = kind(submission), Placement([], "")
     try:
         wanted = _files_of_tasks(scheduler)
@@ -76,6 +78,7 @@ def run_submit(
         report(placement.summary)
     except (SwarmcacheError, OSError) as error:  # a full /tmp must not prevent submission
         report(f"{error}: no node is preferred")
+
     words = scheduler.with_options(placement.options)
     if dry_run:
         return _show(words, placement.task_nodes)
@@ -90,6 +93,7 @@ def run_submit(
 
 
 def _show(words: list[str], task_nodes: Mapping[int, str] | None = None) -> int:
+    """For ``--dry-run``: print the command and the nodes of its tasks. Returns the exit code."""
     with printing():
         print(shlex.join(words))
     for task, node in (task_nodes or {}).items():
@@ -138,10 +142,11 @@ def _report_unreadable(path: bytes, reason: str) -> None:
 def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Rankings:
     """Rank nodes by their cached bytes. Raises NoPreference and the errors of ``locate``."""
     paths = {path: None for files in wanted.values() for path in files}  # an ordered set
+    # Expand directories and bundles into their files, and locate each file once.
     members = call(
         lambda _: {path: list(files_of(path, None, _report_unreadable)) for path in paths}, ()
     )
-    files = list(dict.fromkeys(file for some in members.values() for file in some))
+    files = list(dict.fromkeys(file for expanded in members.values() for file in expanded))
     located = call(
         lambda _: list(locate(client.connections, files, on_notice=report, bundle=False)), ()
     )
@@ -157,6 +162,7 @@ def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Ranking
     if not whole:
         reasons = {file.reason: None for file in found.values() if file.reason}
         raise NoPreference("; ".join(["no node holds files of the job", *reasons]))
+    # Tasks need rankings of their own only if their files differ.
     if len({tuple(sorted(paths)) for paths in wanted.values()}) == 1:
         return Rankings(whole)
     return Rankings(

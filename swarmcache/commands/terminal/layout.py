@@ -29,7 +29,10 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """An ``optional`` column is hidden if it does not fit, or is empty or zero in all rows."""
+    """A column of a table, aligned right unless ``left``.
+
+    An ``optional`` column is hidden if it does not fit, or is empty or zero in all rows.
+    """
 
     heading: str
     left: bool = False
@@ -59,6 +62,8 @@ def table(columns: Sequence[Column], rows: Sequence[Row], width: int) -> Iterato
     headings = [column.heading for column in columns]
     texts = [["" if cell is None else _escaped(str(cell)) for cell in row.cells] for row in rows]
     widths = [max(map(cell_len, cells)) for cells in zip(headings, *texts, strict=True)]
+
+    # Room goes to the required columns first, then to the names, then to the optional columns.
     shown = [index for index in range(1, len(columns)) if not columns[index].optional]
     room = width - sum(len(GAP) + widths[index] for index in shown)
     name_widths = (cell_len(cells[0]) for cells in texts)
@@ -95,6 +100,7 @@ def shortened(name: str, width: int) -> str:
 
 
 def _beginning(text: str, width: int) -> str:
+    """The longest start of a text that fits into this many terminal cells."""
     text = text[: max(width, 0)]
     while text and cell_len(text) > width:
         text = text[:-1]

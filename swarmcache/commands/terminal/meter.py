@@ -27,6 +27,7 @@ class ProgressLines:
         self._since: tuple[float, int] | None = None  # a time, and the bytes done by then
 
     def line(self, figures: Figures, now_s: float) -> str | None:
+        """The line for these figures, or None if the next one is not due yet."""
         if self._since is None:
             self._since = (now_s, figures.done_bytes)
         since_s, before_bytes = self._since
@@ -36,6 +37,7 @@ class ProgressLines:
         if now_s < since_s + LINE_EVERY_S:
             return None
         self._since = (now_s, figures.done_bytes)
+
         rate = (figures.done_bytes - before_bytes) / max(now_s - since_s, 1e-3)
         text = f"{figures.what}: {rounded_size(figures.done_bytes)}"
         if figures.total_bytes is not None:

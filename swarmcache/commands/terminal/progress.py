@@ -23,7 +23,7 @@ from swarmcache.base.quantities import rounded_size
 
 
 class _RateColumn(ProgressColumn):
-    """In binary units like the sizes beside it, which rich's own column is not."""
+    """The transfer rate in binary units, like the sizes beside it. rich's own column is decimal."""
 
     def render(self, task: Task) -> Text:
         rate = task.finished_speed or task.speed

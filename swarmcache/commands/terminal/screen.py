@@ -19,8 +19,10 @@ HOME, CLEAR_LINE, CLEAR_BELOW = "\x1b[H", "\x1b[2K", "\x1b[J"
 
 
 class Screen:
-    """The size of stdout at this moment. Redrawing changes no mode of the terminal, so a command
-    may be stopped or killed at any time."""
+    """Writes to stdout, whose size it reads once, when it is created.
+
+    Redrawing changes no mode of the terminal, so a command may be stopped or killed at any time.
+    """
 
     def __init__(self) -> None:
         self.is_terminal = sys.stdout is not None and sys.stdout.isatty()

@@ -46,10 +46,15 @@ class GetTally:
         self._all = _ZERO
 
     def add(self, progress: Progress) -> Figures:
+        """Take the latest progress of one path, and return the figures of the whole command.
+
+        Only an archive's progress has ``unpacked_bytes``, and a directory's has ``files``.
+        """
         if (unpacked_bytes := getattr(progress, "unpacked_bytes", None)) is not None:
             details = f"unpacking: {getattr(progress, 'done_files', 0):,} files"
             name = _name_text(progress.asked, 1)
             return Figures(name, unpacked_bytes, progress.size_bytes, details)
+
         key = (progress.index, progress.asked)
         if hasattr(progress, "files"):
             self._entries[key] = (getattr(progress, "done_files", 0), progress.files)
@@ -59,7 +64,7 @@ class GetTally:
         self._all = _ByteCounts(*map(sum, zip(self._all, latest, map(neg, previous), strict=True)))
         return Figures(
             _name_text(progress.asked, len(self._files), "paths" if self._entries else "files"),
-            sum(self._all[1:]),
+            sum(self._all[1:]),  # the bytes from all origins
             self._all.size_bytes or None,  # unknown during the scan of a directory
             self._files_text() + _sources_text(self._all, progress),
         )
@@ -78,6 +83,7 @@ class CopyTally:
         self._size_bytes = self._done_bytes = 0
 
     def add(self, progress: CopyProgress) -> Figures:
+        """Take the latest progress of one file, and return the figures of the whole command."""
         key = (progress.index, progress.source)
         size_bytes, done_bytes = self._files.get(key, (0, 0))
         self._files[key] = (progress.size_bytes, progress.done_bytes)
@@ -93,6 +99,7 @@ class CopyTally:
 
 
 def _name_text(asked: str, count: int, noun: str = "files") -> str:
+    """The label of the progress: a short name for one path, or the number of several."""
     if count > 1:
         return f"{count} {noun}"
     name = os.path.basename(asked.rstrip("/")).encode(errors="replace").decode()
