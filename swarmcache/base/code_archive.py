@@ -81,7 +81,10 @@ def is_in_use() -> bool:
 
 
 def _is_archivable() -> bool:
-    """The files of an editable installation change without an installer, so no stamp shows it."""
+    """Whether this is a regular installation on a file server, run without ``-O``.
+
+    The files of an editable installation change without an installer, so no stamp shows it.
+    """
     is_installed = SITE_DIRECTORY.endswith(("/site-packages", "/dist-packages"))
     return is_installed and not sys.flags.optimize and is_on_file_server(SITE_DIRECTORY)
 
@@ -133,6 +136,7 @@ def section(body: bytes) -> bytes:
 
 
 def _bodies(content: bytes) -> Iterator[memoryview]:
+    """Yield the body of each section of a file that has been checked."""
     rest = memoryview(content)
     while rest:
         end = _PREFIX_BYTES + int.from_bytes(rest[:_NUMBER_BYTES])
@@ -166,6 +170,7 @@ class _Stale(Exception):
 
 
 def _read_section(read: Callable[[int], bytes]) -> Iterator[bytes]:
+    """Yield the next section in blocks. Raises _Corrupt, possibly after the last block."""
     prefix = read(_PREFIX_BYTES)
     yield prefix
 
@@ -182,6 +187,7 @@ def _read_section(read: Callable[[int], bytes]) -> Iterator[bytes]:
 
 
 def _check_current(header: bytes) -> None:
+    """Raise _Stale unless the header describes this installation as it is now."""
     installation, stamps = marshal.loads(header)  # noqa: S302
     if installation != INSTALLATION:
         raise _Stale
@@ -246,6 +252,7 @@ def _become_producer(produce: Callable[[], Iterable[bytes]], write_end: int) -> 
 
 
 def _read_to_end(read_end: int) -> bytes:
+    """Read the child's whole output. Raises TimeoutError if the child hangs."""
     pipe = select.poll()
     pipe.register(read_end, select.POLLIN)
 

@@ -17,7 +17,10 @@ _SAME_MOMENT_NS = 5 * 10**6
 
 
 def was_written(status: os.stat_result) -> bool:
-    """Whether a file's last change was a write. That of a copy is to get the source's mtime."""
+    """Whether a file's last change was a write, which sets ctime and mtime together.
+
+    The last change of an untouched copy gave it the source's mtime, so its two times differ.
+    """
     return 0 <= status.st_ctime_ns - status.st_mtime_ns < _SAME_MOMENT_NS
 
 
@@ -39,7 +42,11 @@ def user_directory_of(directory: bytes) -> bytes:
 
 
 def is_user_directory(directory: bytes) -> bool:
-    """Whether this is ``<cache.dir>/<user>``. Another user cannot make a directory look like it."""
+    """Whether this is ``<cache.dir>/<user>``. Another user cannot make a directory look like it.
+
+    Such a directory is sticky and closed to others. It has the same owner as the daemon's directory
+    beside it: root, or this user.
+    """
     try:
         status = os.lstat(directory)
         if status.st_mode & (stat.S_ISVTX | stat.S_IRWXO) != stat.S_ISVTX:

@@ -26,7 +26,7 @@ def namespace_of(process: int | str) -> str:
 
 
 def read_points(directory: str) -> dict[bytes, int]:
-    """The mode of each, oldest first."""
+    """The job's mount points, oldest first, each with the mode of its original."""
     try:
         with open(f"{directory}/{_POINTS}", "rb") as file:
             entries = [each.partition(b" ") for each in file.read().split(b"\0")[:-1]]
@@ -36,7 +36,7 @@ def read_points(directory: str) -> dict[bytes, int]:
 
 
 def add_points(directory: str, modes: dict[bytes, int]) -> None:
-    """Raises OSError."""
+    """Record further mount points, each with the mode of its original. Raises OSError."""
     with open(f"{directory}/{_POINTS}", "ab") as file:
         file.write(b"".join(b"%o %s\0" % (mode, path) for path, mode in modes.items()))
 
@@ -48,7 +48,10 @@ def own_points() -> dict[bytes, int]:
 
 
 def find_record(swarm: str) -> tuple[str, int, str] | None:
-    """Return its directory, the process that holds the namespace, and the namespace's name."""
+    """Find a swarm's namespace on this node; None if it has none.
+
+    Returns the record's directory, the process that holds the namespace, and the namespace's name.
+    """
     for parent in SWARMS_DIRS:
         directory = f"{parent}/{swarm}{LINKS_SUFFIX}"
         try:

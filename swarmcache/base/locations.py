@@ -99,10 +99,12 @@ def jobs_of(environ: Mapping[str, str]) -> list[str]:
     if not job and "SGE_TASK_ID" in environ:
         job = f"{environ.get('JOB_ID', '')}_{environ['SGE_TASK_ID']}"
     found = slurm_components(environ)[:1] or [job]
+
     # A Flux id is unique within the enclosing job, whose batch script has no FLUX_JOB_ID.
     flux = [environ.get(name, "") for name in ("FLUX_JOB_ID", "FLUX_ENCLOSING_ID")]
     flux = [each.removeprefix("\u0192") for each in flux if each]
     found += ["_".join(["flux", *flux[index:]]) for index in range(len(flux))]
+
     if job := environ.get("LSB_JOBID", ""):
         found.append(f"lsf_{job}_{environ.get('LSB_JOBINDEX', '0')}")
     return [
@@ -127,7 +129,10 @@ def swarm_prefix(uid: int) -> str:
 
 
 def swarm_owner(environ: Mapping[str, str], session: int) -> str:
-    """The job. Without a job id it is the session, since schedulers give each job its own."""
+    """Whom a new swarm belongs to: the job or, without a job id, the session.
+
+    Schedulers give each job its own session.
+    """
     job = job_of(environ)
     return f"{NO_JOB}-{session}" if job == NO_JOB else job
 
@@ -190,7 +195,10 @@ def is_of_another_job(swarm: str, environ: Mapping[str, str], uid: int) -> bool:
 
 
 def _is_another_job(owner: str, jobs: list[str]) -> bool:
-    """Only ids of one scheduler can be compared: a Flux job may be part of any Slurm job."""
+    """Whether a swarm's owner is certainly none of these jobs.
+
+    Only ids of one scheduler can be compared: a Flux job may be part of any Slurm job.
+    """
     if owner in jobs or owner.partition("-")[0] == NO_JOB:
         return False
     return any(scheduler_and_id(job)[0] == scheduler_and_id(owner)[0] for job in jobs)

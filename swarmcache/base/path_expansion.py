@@ -58,7 +58,7 @@ def _substitute(text: str, environ: Mapping[str, str], uid: int) -> tuple[str, s
 
 
 def _known_value(name: str, uid: int) -> str | None:
-    """The variables of a login shell that systemd, cron and schedulers often leave out."""
+    """The value of a login shell's variable that systemd, cron and schedulers often leave out."""
     match name:
         case "USER" | "LOGNAME":
             return user_name(uid)

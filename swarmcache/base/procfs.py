@@ -12,6 +12,7 @@ from typing import NamedTuple
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
 # After the address, rights, offset and device of a mapping: its inode and path.
 _MAPPED = re.compile(rb":[0-9a-f]+ ([1-9][0-9]*) +(.*)")
+# In the status of a thread that is not running: its two counts of context switches.
 _AT_REST = re.compile(rb"(?s)\nState:\t[^R].*\n(voluntary_ctxt_switches:\t[1-9]\d*\n[^\n]*)")
 
 
@@ -35,7 +36,7 @@ def parse_mountinfo(text: bytes) -> Iterator[MountInfo]:
 
 
 def read_mountinfo(process: str = "/proc/self") -> list[MountInfo]:
-    """Raises OSError."""
+    """The mount table of the process with this directory. Raises OSError."""
     with open(f"{process}/mountinfo", "rb") as file:
         return list(parse_mountinfo(file.read()))
 
@@ -92,7 +93,7 @@ def rest_mark(process: str) -> list[bytes] | None:
 
     Also None where the kernel does not count context switches. Raises OSError.
     """
-    mark = _read(f"{process}/stat").rpartition(b")")[2].split()[19:20]  # its start
+    mark = _read(f"{process}/stat").rpartition(b")")[2].split()[19:20]  # the process's start time
     for thread in os.listdir(f"{process}/task"):
         found = _AT_REST.search(_read(f"{process}/task/{thread}/status"))
         if found is None:
@@ -123,7 +124,9 @@ class Process(NamedTuple):
 
 
 def read_process(pid: int) -> Process | None:
-    """None if the process has exited."""
+    """Describe a process; None if it has exited."""
+    # After the command's name: 0 is the state, 1 the parent, 3 the session, 17 the number of
+    # threads, and 19 the start time.
     fields = _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
     # A zombie with further threads is a process whose main thread has exited.
     if not fields or (fields[0] == b"Z" and fields[17] == b"1"):
@@ -171,6 +174,7 @@ def memory_limit_bytes(proc: str = "/proc") -> int:
                 file = b"memory.limit_in_bytes"
             else:
                 continue
+
             names = cgroup.removeprefix(mount.root.rstrip(b"/")).split(b"/")
             for depth in range(len(names)):  # the limit of a job is above that of its step
                 text = _read(b"/".join([mount.point, *names[: depth + 1], file])).strip()
@@ -179,7 +183,7 @@ def memory_limit_bytes(proc: str = "/proc") -> int:
 
 
 def _read(path: str | bytes) -> bytes:
-    """Empty if the file is gone or hidden."""
+    """The content of a file; empty if it is gone or hidden."""
     with suppress(OSError), open(path, "rb") as file:
         return file.read()
     return b""

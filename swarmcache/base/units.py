@@ -152,11 +152,13 @@ class DiskLimit(Struct, frozen=True):
     @classmethod
     def parse(cls, value: object) -> DiskLimit:
         """Parse "5%" or a size. Raises ValueError, also for a bare 50 that probably means "50%"."""
+        # Refuse a bare number up to 100, and suggest the percentage: "50%" for both 50 and 0.5.
         number = _match(r"[0-9]+(?:\.[0-9]+)?", value)
         if number and 0 < (amount := Decimal(number[0])) <= 100:
             fraction = amount < 1 or (amount == 1 and "." in number[0])
             meant = cls(None, float(amount * 100 if fraction else amount))
             raise ValueError(f'"{meant}" of the disk, or a size with its unit')
+
         match = _match(r"([0-9]+(?:\.[0-9]+)?)\s*%", value)
         if match and float(match[1]) <= 100:
             return cls(None, float(match[1]))
