@@ -45,7 +45,10 @@ _Result = TypeVar("_Result")
 
 class _Transaction(Transaction):  # type: ignore[misc]
     def complete(self, commit: bool = True) -> None:
-        """After a failed commit, older versions of fsspec defer all later writes for ever."""
+        """Commit or discard the files, and end the transaction even if that fails.
+
+        After a failed commit, older versions of fsspec defer all later writes for ever.
+        """
         try:
             super().complete(commit)
         finally:
@@ -99,6 +102,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return call(lambda _: function(path, *args), [os.fsencode(path)], self._timeout_s)
 
     def _on_both(self, function: Callable[[str, str], object], path1: str, path2: str) -> None:
+        """Call ``function(path1, path2)`` within the timeout. Raises TimedOut."""
         paths = self._strip_protocol([path1, path2])
         call(lambda _: function(*paths), list(map(os.fsencode, paths)), self._timeout_s)
 
@@ -140,17 +144,26 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return layer
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> Any:
+        """Open a file in a binary mode.
+
+        A write goes to a local *spool* file, which is published when it is closed or committed.
+        Appends outside a transaction, devices and FIFOs are written in place.
+        """
         path = self._strip_protocol(path)
         if sorted(mode.replace("+", "", 1)) not in (sorted(f"{kind}b") for kind in "rwxa"):
             raise ValueError(f"invalid mode: {mode!r}")
         if "r" in mode and "+" not in mode:
             return self._read(path)
+
         if self.auto_mkdir and "r" not in mode:
             self.makedirs(self._parent(path), exist_ok=True)
         if ("a" in mode and autocommit) or not self._in_time(destinations.check, path, mode):
             return self._open_in_place(path, mode)
-        keep = "r" in mode or ("a" in mode and self.exists(path))
-        spool = writers.make_spool(path, mode, partial(self.get_file, path) if keep else None)
+
+        keeps_content = "r" in mode or ("a" in mode and self.exists(path))
+        spool = writers.make_spool(
+            path, mode, partial(self.get_file, path) if keeps_content else None
+        )
         if "a" in mode:
             publish = partial(self._append, path, spool.tell())
         else:
@@ -162,6 +175,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return writers.open_append(raw, self, path, size_bytes)
 
     def _read(self, path: str) -> Reader:
+        """Open the cached copy of a file, or its original after a fallback."""
         asked = os.fsencode(path)
 
         def get(_: object) -> Answer:
@@ -186,12 +200,13 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return call(open_original, [asked], None if self._timeout_s is None else 0.0)
 
     def _append(self, path: str, offset: int, local: str) -> None:
+        """Publish a spool file by appending its bytes from ``offset`` on to ``path``."""
         with open(local, "rb") as source, self._open_in_place(path, "ab") as destination:
             source.seek(offset)
             shutil.copyfileobj(source, destination, STEP_BYTES)
 
     def _replace(self, path: str, exclusive: bool, local: str) -> None:
-        """Like a file that is overwritten in place, ``path`` keeps its mode."""
+        """Publish the spool file ``local`` as ``path``. An existing file keeps its mode."""
         try:
             with suppress(OSError):  # the file is new, or else ``cp`` reports the cause
                 os.chmod(local, stat.S_IMODE(self._in_time(os.stat, path).st_mode))
@@ -200,7 +215,10 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise writers.WriteFailed(f"cannot write {path!r}: {error}") from error
 
     def _cp(self, local: str, path: str, exclusive: bool) -> None:
-        """``exclusive``: raise FileExistsError if another writer creates ``path`` first."""
+        """Copy a local file to ``path`` with ``cp``. Raises WriteFailed.
+
+        ``exclusive``: raise FileExistsError if another writer creates ``path`` first.
+        """
         self._in_time(destinations.check_name, path, exclusive)
         target = f"{os.path.dirname(path)}/.{secrets.token_hex(8)}.new" if exclusive else path
         try:
@@ -263,7 +281,10 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
     # --- calls that take patterns -----------------------------------------------------------------
 
     def glob(self, path: str, maxdepth: int | None = None, **options: Any) -> Any:
-        """``fsspec.open_files`` passes its names here too, so one that exists is no pattern."""
+        """Expand a pattern, taking the part of it that exists literally.
+
+        ``fsspec.open_files`` passes its names here too, so one that exists is no pattern.
+        """
         slash = "/" if stringify_path(path).endswith("/") else ""
         path = self._strip_protocol(path)
         literal = patterns.literal_part(self, path)
@@ -339,6 +360,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self._move_matches(stringify_path(path1), path2, recursive, maxdepth)
 
     def _move_matches(self, pattern: str, into: str, recursive: bool, maxdepth: int | None) -> None:
+        """Move a pattern's matches entry by entry, and remove the directories that become empty."""
         pairs = list(zip(*patterns.pair(self, pattern, into, recursive, maxdepth), strict=True))
         into = self._strip_protocol(into)
         if any(source == into for source, _ in pairs):  # as in ``mv * old``

@@ -1,4 +1,7 @@
-"""What a write does on the file server, apart from ``cp``. Each function must run in a call."""
+"""The checks and renames that ``swarmcache://`` makes on the file server around a write.
+
+Any of them may hang, so each must run in a thread that its caller can abandon (``call``).
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ def _error(code: int, path: str) -> OSError:
 
 
 def check_name(path: str, exclusive: bool) -> None:
+    """Raise OSError if the path is a directory or, with ``exclusive``, exists at all."""
     if exclusive and os.path.lexists(path):
         raise _error(errno.EEXIST, path)
     with suppress(FileNotFoundError):
@@ -56,7 +60,10 @@ def check_distinct(source: str, destination: str) -> None:
 
 
 def rename_to_new(temporary: str, path: str) -> None:
-    """Raises FileExistsError. ``temporary`` is gone afterwards in any case."""
+    """Rename a file to a path that must not exist yet.
+
+    Raises FileExistsError. ``temporary`` is gone afterwards in any case.
+    """
     try:
         # Unlike ``link``, this is exclusive on every file system.
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
@@ -71,6 +78,7 @@ def move(source: str, destination: str) -> None:
     if os.path.isdir(source) and not os.path.islink(source):
         os.makedirs(destination, exist_ok=True)
         return
+    # This raises for a missing source, before any directory is created.
     os.lstat(source)
     if os.path.isdir(destination):
         raise _error(errno.EISDIR, destination)

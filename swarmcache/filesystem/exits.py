@@ -1,4 +1,9 @@
-"""Detects what ends a file other than ``close``: an exception, garbage collection or the exit."""
+"""Detects what ends a file other than ``close``: an exception, garbage collection or the exit.
+
+A file of ``swarmcache://`` is uploaded when it is closed, unless the program has failed and the
+content may be incomplete. A *wrapper* is an object that buffers data for such a file, such as a
+compressor. It must be closed first.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,8 @@ def failing_block() -> tuple[int, int] | None:
     their block ends. ``sys.exception()`` alone does not tell: it is also set in an ``except``
     clause, where a program may well close a complete file. Such a clause is below the line that
     raised, whereas a block is left on the line of its ``with`` or ``async with`` (PEP 626).
+
+    Returns the id of the block's frame and its line, or None if there is no such block.
     """
     raised_at: dict[FrameType, int] = {}
     error, seen = sys.exception(), set()
@@ -46,6 +53,7 @@ def failing_block() -> tuple[int, int] | None:
         for frame, line in traceback.walk_tb(error.__traceback__):
             raised_at.setdefault(frame, line)
         error = error.__context__
+
     for frame, line in traceback.walk_stack(inspect.currentframe()) if raised_at else ():
         if line and line <= (raised_at.get(frame) or 0):
             return id(frame), line
@@ -64,7 +72,10 @@ def close_wrappers(file: Any) -> None:
 
 
 def _parquet_writers(file: Any) -> list[Any]:
-    """These refer to their file from C++, where the garbage collector does not look."""
+    """The pyarrow ``ParquetWriter`` objects that write to this file's path.
+
+    These refer to their file from C++, where the garbage collector does not look.
+    """
     kind = getattr(sys.modules.get("pyarrow.parquet"), "ParquetWriter", None)
     return [
         writer
@@ -76,7 +87,9 @@ def _parquet_writers(file: Any) -> list[Any]:
 
 
 def _wrappers(file: object, seen: set[int]) -> list[Any]:
+    """The objects that write to ``file``, also through each other, outermost first."""
     holders = gc.get_referrers(file)
+    # An object may refer to the file through its ``__dict__``.
     if attributes := [each for each in holders if type(each) is dict]:
         holders += gc.get_referrers(*attributes)
     found = []
@@ -116,6 +129,7 @@ def after_wrappers(file: object, finish: Callable[[], None]) -> None:
 
 
 def _finish_collected(*_: object) -> None:
+    """The garbage collector's callback: finish the files that ``after_wrappers`` deferred."""
     with suppress(ValueError):
         gc.callbacks.remove(_finish_collected)
     while _collected:
@@ -143,7 +157,10 @@ def _finish_all() -> None:
 
 
 class _AfterExitHandlers:
-    """``atexit`` releases its arguments after the last handler, which may still write to a file."""
+    """Finishes the open files after all exit handlers have run.
+
+    ``atexit`` releases its arguments after the last handler, which may still write to a file.
+    """
 
     def __del__(self) -> None:
         _finish_all()

@@ -20,8 +20,11 @@ def literal_part(fs: Any, path: str) -> str:
 
 
 def is_pattern(fs: Any, path: str, *, removing: bool = False) -> bool:
-    """``removing``: brackets alone make no pattern, or else the removal of a ``run[1]`` that is
-    already gone would remove ``run1``."""
+    """Whether a path has wildcards after its part that exists.
+
+    With ``removing``, brackets alone make no pattern. Otherwise the removal of a ``run[1]`` that is
+    already gone would remove ``run1``.
+    """
     path = fs._strip_protocol(path)
     rest = path.removeprefix(literal_part(fs, path))
     return "*" in rest or "?" in rest or ("[" in rest and not removing)
@@ -36,7 +39,10 @@ def expand(
     literal: bool = False,
     removing: bool = False,
 ) -> list[str]:
-    """See fsspec's ``expand_path``. Raises FileNotFoundError if nothing is left."""
+    """The sorted paths that names and patterns stand for, as from fsspec's ``expand_path``.
+
+    With ``literal``, nothing is a pattern. Raises FileNotFoundError if no path is left.
+    """
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
     paths = fs._strip_protocol([paths] if isinstance(paths, str | os.PathLike) else list(paths))
@@ -70,6 +76,8 @@ def pair(
         sources = [each for each in sources if not fs.isdir(each)]
     if not sources:
         return [], []
+
+    # Decide whether the source goes into the destination under its own name, or becomes it.
     destination = stringify_path(destination)
     if not single or not isinstance(destination, str):
         keeps_name = False

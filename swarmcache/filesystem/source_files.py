@@ -1,4 +1,7 @@
-"""Open files that need no upload: those that are read, and the raw file on a file server."""
+"""Open files that need no upload: those that are read, and the raw file on a file server.
+
+A *call* runs an access in a thread, which is abandoned if the timeout expires.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ class TimedFile(io.RawIOBase):
         self._timeout_s = timeout_s
         self._seekable = file.seekable()
         self._offset = file.tell() if self._seekable else 0
-        self._uncertain = False  # whether the last write has happened
+        self._uncertain = False  # it is unknown whether the last write has happened
         self._fd = os.dup(file.fileno())
         if not self._writable:  # ``exits.py`` closes the others, after their last write
             open_files.track(self._fd)
@@ -91,7 +94,10 @@ class TimedFile(io.RawIOBase):
         return offset
 
     def _read(self, size_bytes: int) -> bytes:
-        """An abandoned read changes neither the offset nor a buffer of the caller."""
+        """Read up to ``STEP_BYTES`` at the current offset.
+
+        An abandoned read changes neither the offset nor a buffer of the caller.
+        """
         data = self._in_time(os.pread, min(size_bytes, STEP_BYTES), self._offset)
         self._offset += len(data)
         return data
@@ -105,7 +111,10 @@ class TimedFile(io.RawIOBase):
         return b"".join(iter(lambda: self._read(STEP_BYTES), b""))
 
     def write(self, data: Any) -> int:
-        """Refuses to go on after an abandoned write, which a retry could append twice."""
+        """Append up to ``STEP_BYTES``, and return how many bytes were written.
+
+        Refuses to go on after an abandoned write, which a retry could append twice.
+        """
         if self._uncertain:
             raise OSError(errno.EIO, "an earlier write timed out or was interrupted", self.name)
         self._uncertain = True

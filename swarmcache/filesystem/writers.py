@@ -2,6 +2,10 @@
 
 Invariant: an upload changes its destination at most once, and only with all that was written to
 it. If it does not, the caller gets an exception or has called ``discard``, or the cause is logged.
+
+An *upload* is written to a local *spool* file, and *published* by copying that to the file server.
+An *append* is written there in place. A file is *dropped* if the program never closes it, so that a
+finalizer or the exit has to.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ _log = logging.getLogger("swarmcache.filesystem")
 
 
 class WriteFailed(CopyFailed, OSError):
-    """Also an OSError, which is what programs expect from a file."""
+    """A file could not be published. It is also an OSError, which programs expect from a file."""
 
 
 class _Writer(_Buffered):
@@ -83,6 +87,7 @@ class _Writer(_Buffered):
         _log.error("swarmcache: cannot write %r, which was left open: %s", self.path, error)
 
     def _close_layers(self) -> None:
+        """Close the compressor, if any, and then the buffer and the raw file."""
         compressor, self.compressor = self.compressor, None
         try:
             if compressor is not None:
@@ -112,7 +117,7 @@ class _Append(_Writer):
         self.close()
 
     def discard(self) -> None:
-        """What was written in place cannot be taken back."""
+        """Only close the file: what was written in place cannot be taken back."""
         self.close()
 
 
@@ -165,6 +170,10 @@ class _Upload(_Writer):
             self._give_up(f"its block ended with {kind.__name__}")
 
     def _finish(self) -> None:
+        """Close the spool file and, with ``autocommit``, publish it.
+
+        After a failure, discard it.
+        """
         if exits.failing_block() not in (None, self._opened_in):
             self._give_up(f"its block ended with {type(sys.exception()).__name__}")
             return
@@ -176,12 +185,16 @@ class _Upload(_Writer):
             self._commit_unless_unused()
 
     def _commit_unless_unused(self) -> None:
-        """pyarrow drops its file, still empty, when it rejects a schema."""
+        """Publish the file, unless it was dropped while still empty.
+
+        pyarrow drops its file, still empty, when it rejects a schema.
+        """
         if self._pending and self._dropped and not os.path.getsize(self.raw.name):
             self._give_up("it is empty and was never closed")
         self.commit()
 
     def _close_spool(self) -> None:
+        """Close the spool file. If any write to it was lost, discard it and raise the cause."""
         try:
             self._close_layers()
             if self.raw.failure is not None:
@@ -219,11 +232,13 @@ class _Upload(_Writer):
             shutil.rmtree(os.path.dirname(self.raw.name), ignore_errors=True)
 
     def _give_up(self, reason: str) -> None:
+        """Discard the file, and log why."""
         if self._pending and self._pid == os.getpid():
             _log.warning("swarmcache: %r was not written: %s", self.path, reason)
         self.discard()
 
     def finish_at_exit(self) -> None:
+        """Publish a file that is still open at the exit, unless it may be incomplete."""
         self._dropped = True
         if self.closed or not self.autocommit:
             self._give_up("it was never committed")
@@ -265,7 +280,10 @@ def open_append(raw: io.RawIOBase, fs: Any, path: str, size: int) -> _Append:
 
 
 def make_spool(path: str, mode: str, fill: Callable[[str], None] | None) -> _Spool:
-    """``fill`` writes the initial content to the name that it is given."""
+    """Create the local file for an upload to ``path``, in a temporary directory of its own.
+
+    ``fill`` writes the initial content to the name that it is given.
+    """
     directory = tempfile.mkdtemp(prefix="swarmcache-")
     name = os.path.join(directory, os.path.basename(path))  # gzip stores the name
     try:
@@ -280,7 +298,10 @@ def make_spool(path: str, mode: str, fill: Callable[[str], None] | None) -> _Spo
 def open_upload(
     raw: _Spool, fs: Any, path: str, publish: Callable[[str], None], autocommit: bool
 ) -> _Upload:
-    """``publish`` is given the name of the complete local file."""
+    """Wrap a spool file in the upload class for its mode.
+
+    ``publish`` is given the name of the complete local file.
+    """
     return (ReadableUpload if raw.readable() else Upload)(raw, fs, path, publish, autocommit)
 
 
