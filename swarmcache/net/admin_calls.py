@@ -1,6 +1,9 @@
 """The calling side of the ``admin`` RPC, for a daemon or for a command on a host without one.
 
 ``daemon/handlers/admin.py`` describes the RPC and serves it.
+
+With it, ``replicas`` lists and ``forget`` removes the replicas of other nodes. A node answers in
+*pages*, and sends the next one after ``GoOn``.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ async def ask_each(
 
 
 async def remote_pages(rpc: Rpc, query: Query, node: str) -> AsyncIterator[NodeReply]:
-    """Call one node. Raises RemoteError."""
+    """Send a query to one node, and yield the pages of its answer. Raises RemoteError."""
     async with rpc.call(node, "admin", decode_to_admin) as channel:
         channel.send(query)
         while True:
@@ -77,6 +80,7 @@ async def remote_pages(rpc: Rpc, query: Query, node: str) -> AsyncIterator[NodeR
 
 
 def _reply(node: str, message: ReplicasSurveyed | ReplicasForgotten) -> NodeReply:
+    """Convert a page from the protocol between nodes to that between client and daemon."""
     if isinstance(message, ReplicasForgotten):
         kept = [NotForgotten(each.version_id.hex(), each.why) for each in message.kept]
         return NodeForgot(node, message.dropped, message.dropped_bytes, kept)

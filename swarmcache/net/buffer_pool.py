@@ -49,13 +49,14 @@ class BufferPool:
         no longer counts against the budget.
         """
         buffer = self._take(size_bytes)
-        lent, counts = True, True
+        lent, is_in_budget = True, True
 
         def call_ended(_: object) -> None:
-            nonlocal counts
+            """A call that ends with the buffer still lent was abandoned: stop counting that."""
+            nonlocal is_in_budget
             with self._changed:
                 if lent:
-                    counts = False
+                    is_in_budget = False
                     self._mapped_bytes -= len(buffer)
                     self._changed.notify()
 
@@ -67,17 +68,19 @@ class BufferPool:
         finally:
             with self._changed:
                 lent = False
-                if counts:
+                if is_in_budget:
                     self._free.append(buffer)
-                    if sum(map(len, self._free)) == self._mapped_bytes:
+                    if sum(map(len, self._free)) == self._mapped_bytes:  # none is lent
                         self._shrink_to(IDLE_MAX_BYTES)
                     self._changed.notify()
 
     def _shrink_to(self, size_bytes: int) -> None:
+        """Drop free buffers, oldest first, until all buffers fit this size or none is free."""
         while self._free and self._mapped_bytes > size_bytes:
             self._mapped_bytes -= len(self._free.pop(0))
 
     def _take(self, size_bytes: int) -> mmap.mmap:
+        """Reuse or map a buffer of at least this size, waiting until the budget allows it."""
         assert 0 < size_bytes <= CHUNK_SIZE_MAX_BYTES, "no chunk is larger"
         capacity = max(CHUNK_SIZE_MIN_BYTES, 1 << (size_bytes - 1).bit_length())
         with self._turn, self._changed:

@@ -65,7 +65,10 @@ def _single_digest(data: memoryview) -> bytes:
 
 
 class Timing(NamedTuple):
-    """The fields of ``ChunkArrived`` with these names."""
+    """How long a fetch took.
+
+    ``turnaround_s``: a round trip, plus hashing and writing. ``receive_s``: receiving the data.
+    """
 
     turnaround_s: float
     receive_s: float
@@ -139,6 +142,7 @@ class _Pipeline:
             raise PeerUnavailable(f"{host}:{port}: {error}") from error
         finally:
             self._end_request()
+
         if status == BUSY:
             raise PeerBusy("all upload slots of the peer are taken")
         if status == ABSENT and isinstance(request, ChunkRequest):
@@ -155,6 +159,7 @@ class _Pipeline:
     def _receive(
         self, timeout: Timeout, read: Callable[[Connection, int], None]
     ) -> tuple[int, float]:
+        """Return a response's status and the round trip time. A stale connection is replaced."""
         while self.error is None:
             connection = self._connection or self._connect(timeout)
             try:
@@ -184,6 +189,7 @@ class _Pipeline:
         return connection
 
     def _end_request(self) -> None:
+        """Remove the oldest request, and release the connection after the last one."""
         with self._lock:
             self._requests.popleft()
             if not self._requests and self._connection is not None:
@@ -194,7 +200,10 @@ class _Pipeline:
 
 @dataclass(slots=True, weakref_slot=True)
 class _Stream:
-    """``fetches``: those that no thread has taken yet. ``turn``: held while receiving."""
+    """A pipeline, and what the threads that serve it share.
+
+    ``fetches``: those that no thread has taken yet. ``turn``: held while receiving.
+    """
 
     pipeline: _Pipeline
     fetches: deque[_Fetch] = field(default_factory=deque)
@@ -239,7 +248,7 @@ class ChunkFetcher:
         keeps: bool = False,
         on_progress: Callable[[], None] | None = None,
     ) -> Future[Timing]:
-        """Fetch a run from a peer's data port. Never blocks; call it from one thread only.
+        """Fetch consecutive chunks from a peer. Never blocks; call it from one thread only.
 
         Requests with the same peer, file version and ``stream_number`` share a connection.
         ``write`` is called once, in a thread, if ``digest_of`` the data is ``digest``; by default
@@ -247,7 +256,7 @@ class ChunkFetcher:
         previous response has arrived, and exclude waits for a thread and for
         ``download_rate_max_bytes_per_s``.
 
-        ``on_progress``: see ``Timeout``.
+        ``on_progress`` is called now and then while bytes arrive.
 
         The future fails with PeerUnavailable
         (unreachable, wrong secret, timeout, closed or wrong protocol), PeerBusy,
@@ -317,6 +326,10 @@ class ChunkFetcher:
         self._threads.close(SHUTDOWN_S)
 
     def _fetch_next(self, stream: _Stream, taken: list[_Fetch]) -> Timing:
+        """In a thread: receive, verify and write the stream's next response.
+
+        The fetch is added to ``taken``, from which ``_resolve`` learns whose future to complete.
+        """
         view, began_s = memoryview(b""), 0.0
 
         def read(connection: Connection, length: int) -> None:
@@ -340,6 +353,7 @@ class ChunkFetcher:
                     raise
                 timeout = Timeout(fetch.deadline_s, fetch.stall_s, fetch.on_progress)
                 round_trip_s = stream.pipeline.receive(timeout, read)
+
             received_s = time.monotonic()
             if (fetch.digest_of or _single_digest)(view) != fetch.digest:
                 raise ChunkCorrupt(f"chunk {fetch.request.chunk} is corrupt")

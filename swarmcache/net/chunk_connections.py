@@ -192,6 +192,7 @@ class Connection:
         self._fill_part(into, timeout)
 
     def _fill_part(self, into: memoryview, timeout: Timeout) -> None:
+        """Receive until the buffer is full, checking the timeouts at each wake-up."""
         size_bytes = len(into)
         filled = 0
         while filled < size_bytes:
@@ -200,7 +201,7 @@ class Connection:
                     into[filled:] if filled else into, 0, socket.MSG_WAITALL
                 )
             except BlockingIOError:
-                timeout.left_s()
+                timeout.left_s()  # raises if a timeout has expired
                 continue
             if count == 0:
                 raise ConnectionResetError("the peer closed the connection")
@@ -316,6 +317,7 @@ class ConnectionPool:
         self._forget_empty(connection.bucket)
 
     def _close_old(self) -> None:
+        """Close the connections that are idle too long, and the oldest beyond ``IDLE_MAX``."""
         too_old_s = time.monotonic() - IDLE_CLIENT_S
         while self._idle:
             oldest = next(iter(self._idle))

@@ -5,6 +5,9 @@ connections stay in the event loop, so they cannot occupy a thread.
 ``core/node/swarming/upload_slots.py`` decides which requests are served, queued or refused.
 
 Invariant: a connection has one owner at a time, the event loop or one thread.
+
+A *run* is a range of consecutive chunks in one request. A peer that is refused for lack of an
+upload slot is *choked*, until it is told of a free one.
 """
 
 from __future__ import annotations
@@ -197,6 +200,8 @@ class _Inbound:
             if kind != KIND_FILES or not 0 < number <= FILES_MAX:
                 raise RemoteError(f"unknown request of kind {kind}")
             self._announced = (version_id, number)
+
+        # A request for small files is followed by their version ids.
         digest, count = self._announced
         records, size_bytes = self.records, count * DIGEST_BYTES
         ids = self.receive(size_bytes if records is None else sealed_bytes(size_bytes))
@@ -363,6 +368,7 @@ class ChunkServer:
         self._loop.add_reader(sock.fileno(), self._handshake, connection)
 
     def _handshake(self, connection: _Inbound) -> None:
+        """Advance a handshake with the bytes that have arrived, and then wait for requests."""
         acceptor = connection.acceptor
         try:
             while not acceptor.done:
@@ -393,6 +399,7 @@ class ChunkServer:
         self._loop.add_reader(connection.sock.fileno(), self._take_request, connection)
 
     def _take_request(self, connection: _Inbound) -> None:
+        """Read an idle connection's request, and give it to a thread or answer ``BUSY``."""
         try:
             request = connection.next_request()
             if request is None:
@@ -409,9 +416,9 @@ class ChunkServer:
     def _admit(self, upload: Upload) -> bool:
         """Whether the upload gets a slot or may wait for one."""
         if self._slots.full:
-            left = self._expected.take_slot()
-            if left is not None:
-                self._slots.leave(left)
+            displaced = self._expected.take_slot()
+            if displaced is not None:
+                self._slots.leave(displaced)
         return self._slots.admit(upload)
 
     def _begin(
@@ -436,6 +443,7 @@ class ChunkServer:
         return True
 
     def _served(self, connection: _Inbound, upload: Upload, future: asyncio.Future[bool]) -> None:
+        """Take a connection back from its thread, and offer the free slot to choked peers."""
         del self._busy[connection]
         self._slots.leave(upload)
         keep = not future.cancelled() and future.exception() is None and future.result()
@@ -558,14 +566,16 @@ class ChunkServer:
             _log.warning("cannot serve small files: %s", error)
             connection.send_header(ERROR, 0, 0)
             return
-        here: dict[bytes, SmallFile] = {}
+        included: dict[bytes, SmallFile] = {}
         length = 0
         for file in files:
             if length + len(file.data) <= FILES_BYTES_MAX:
-                here[file.version_id] = file
+                included[file.version_id] = file
                 length += len(file.data)
-        sent = [here[version_id] for version_id in version_ids if version_id in here]
-        digests = [here[each].digest if each in here else ABSENT_FILE for each in version_ids]
+        sent = [included[version_id] for version_id in version_ids if version_id in included]
+        digests = [
+            included[each].digest if each in included else ABSENT_FILE for each in version_ids
+        ]
         assert connection.keys is not None, "answers come after the handshake"
         connection.send_header(OK, length, socket.MSG_MORE)
         connection.sock.sendall(connection.keys.seal(b"".join(digests)), socket.MSG_MORE)
@@ -579,10 +589,12 @@ class ChunkServer:
 
 
 def _in_memory(source: ChunkSource, offset_bytes: int) -> memoryview | None:
+    """The source's bytes from this offset on, if it has them in memory."""
     return source.view(offset_bytes) if isinstance(source, BufferedSource) else None
 
 
 def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_bytes: int) -> int:
+    """Send up to ``size_bytes``, from memory or with ``sendfile``. Returns the number sent."""
     view = _in_memory(source, offset_bytes)
     if view is not None:
         return sock.send(view[:size_bytes])

@@ -109,7 +109,10 @@ async def direct_rpc(config: Config) -> AsyncIterator[Rpc]:
 
 
 def _secret_owner(config: Config) -> int | None:
-    """The servers may run as another user, whose secret root can use too."""
+    """The uid that owns the secret file, if it can be found.
+
+    The servers may run as another user, whose secret root can use too.
+    """
     with suppress(OSError):  # reported when the file is read
         if config.cluster.secret_file is not None:
             return os.stat(config.cluster.secret_file).st_uid

@@ -77,6 +77,7 @@ class Resolver:
             use(address)
         if not expired:
             return
+
         waiting = self._pending.get(node)
         if waiting is None and len(self._pending) < PENDING_MAX:
             waiting = self._pending[node] = []
@@ -85,6 +86,10 @@ class Resolver:
             waiting.append(use)
 
     async def _look_up(self, node: str) -> None:
+        """Resolve a node and call those who wait for it.
+
+        After a failure the former address stays.
+        """
         try:
             address = await self._query(node)
         finally:

@@ -32,8 +32,11 @@ def send_encrypted(
     read: Callable[[int, memoryview], memoryview],
     send: Callable[[memoryview], None],
 ) -> None:
-    """``read(offset_bytes, buffer)`` returns as much of the data as the buffer holds, which it may
-    use for that. ``send`` sends all that it is given."""
+    """Read, encrypt and send ``size_bytes`` of data, part by part.
+
+    ``read(offset_bytes, buffer)`` returns as many bytes as the buffer holds, in that buffer or in
+    other memory. ``send`` sends all that it is given.
+    """
     for offset_bytes, part_bytes, sealed in _parts(size_bytes):
         records.seal_part(read(offset_bytes, _buffer("plain", part_bytes)), sealed)
         send(sealed)
@@ -42,14 +45,20 @@ def send_encrypted(
 def receive_encrypted(
     records: Records, into: memoryview, receive: Callable[[memoryview], None]
 ) -> None:
-    """``receive`` fills the buffer that it is given. Raises AuthenticationFailed."""
+    """Receive and decrypt data, part by part, until ``into`` is full.
+
+    ``receive`` fills the buffer that it is given. Raises AuthenticationFailed.
+    """
     for offset_bytes, part_bytes, sealed in _parts(len(into)):
         receive(sealed)
         records.open_part(sealed, into[offset_bytes : offset_bytes + part_bytes])
 
 
 def _parts(size_bytes: int) -> Iterator[tuple[int, int, memoryview]]:
-    """The offset and size of each part, and a buffer for its records."""
+    """The offset and size of each part, and a buffer for its records.
+
+    The last part is always shorter than ``PART_BYTES``, and may be empty: that marks the end.
+    """
     for offset_bytes in range(0, size_bytes + 1, PART_BYTES):
         part_bytes = min(size_bytes - offset_bytes, PART_BYTES)
         size_sealed = sealed_bytes(part_bytes, last=part_bytes < PART_BYTES)

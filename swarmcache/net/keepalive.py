@@ -44,6 +44,10 @@ class Keepalive:
         self._timer.cancel()
 
     def _check(self, pinged_s: float | None) -> None:
+        """Measure the silence, and then wait, ping or give up.
+
+        ``pinged_s``: when a ping was just sent.
+        """
         now_s, reply_s = self._loop.time(), self._interval_s / 2
         silent_s = now_s - self.heard_s
         due_s = self._interval_s - SLACK_S
@@ -53,6 +57,7 @@ class Keepalive:
                 return
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECV.size)
             silent_s = _LAST_DATA_RECV.unpack(info)[0] / 1000
+
         # Relative to the ping, because this process may have been stopped since the reply came.
         if pinged_s is not None and silent_s > now_s - pinged_s + reply_s:
             self.timed_out = True
@@ -69,7 +74,7 @@ class Keepalive:
 
 
 def _shut_down(descriptor: int) -> None:
-    """uvloop's transport sockets have no ``shutdown``."""
+    """Shut a socket down by its descriptor. uvloop's transport sockets have no ``shutdown``."""
     sock = socket.socket(fileno=descriptor)
     with suppress(OSError):  # already reset
         sock.shutdown(socket.SHUT_RDWR)

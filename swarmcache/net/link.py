@@ -156,6 +156,7 @@ class Link:
             self._keepalive.stop()
 
     async def _written(self) -> None:
+        """Start writing the queue, and wait until that ends or the link begins to close."""
         self._write_soon()
         self._idle = self._idle or asyncio.Event()
         await self._idle.wait()
@@ -344,6 +345,7 @@ async def _closing_on_error(socket: WebSocket, handshake: Awaitable[Link]) -> Li
 async def _initiate(
     socket: aiohttp.ClientWebSocketResponse, keyring: Keyring, purpose: Purpose, identity: bytes
 ) -> Link:
+    """Run the connecting side of the handshake."""
     side = Initiator(keyring, purpose, os.urandom(NONCE_BYTES), identity)
     await socket.send_bytes(side.first())
     await _exchange(socket, side)
@@ -357,6 +359,7 @@ async def _accept(
     identity: bytes,
     reject: Reject | None,
 ) -> Link:
+    """Run the accepting side of the handshake, and send any refusal that ``reject`` returns."""
     side = Acceptor(keyring, purpose, os.urandom(NONCE_BYTES), identity)
     await _exchange(socket, side)
     try:

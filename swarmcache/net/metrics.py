@@ -237,6 +237,7 @@ def _of_servers(
     servers: Sequence[Mapping[str, Any]],
     field: str,
 ) -> Metric:
+    """A metric with one ``field`` of each file server. Servers that share a label are added up."""
     sums: dict[str, float] = {}
     for server in servers:
         label = metric_label(server["name"])
@@ -252,6 +253,7 @@ def _labelled(
     labels: Sequence[str],
     rows: Iterable[tuple[Sequence[str], float]],
 ) -> Metric:
+    """A metric with a sample for each row, which has the labels' values and the number."""
     made = family(f"swarmcache_{name}", text, labels=labels)
     for values, value in rows:
         made.add_metric(values, value)

@@ -51,6 +51,10 @@ class Channel(Generic[Incoming]):
         await self._link.receive(lambda data: self._inbox.put_nowait(self._decode(data)))
 
     async def _read_replies(self) -> None:
+        """Fill the inbox.
+
+        The end of the connection is queued as an error, for ``receive`` to raise.
+        """
         try:
             await self._read()
             raise PeerUnavailable("it closed the connection before its reply was complete")
@@ -125,6 +129,7 @@ class Rpc:
         handler: Callable[[Channel[Incoming]], Awaitable[None]],
         link: Link,
     ) -> None:
+        """Serve one call: run the handler while reading the caller's messages."""
         channel = Channel(link, decode)
         errors: list[SwarmcacheError] = []
 

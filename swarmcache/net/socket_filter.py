@@ -29,6 +29,7 @@ _WHOLE = 0xFFFFFFFF
 def drop_others(sock: socket.socket, size_min: int, size_max: int, first_bytes: range) -> None:
     """Accept only payloads within this size range that start with one of ``first_bytes``. Raises
     OSError if the kernel refuses the filter."""
+    # Each failed test jumps to the last instruction, which keeps no byte of the datagram.
     program = b"".join(
         [
             _INSTRUCTION.pack(_LOAD_LENGTH, 0, 0, 0),

@@ -80,7 +80,7 @@ class TrackerServer:
         return self._completed(self._state.status(now_s()))
 
     def reject(self, identity: bytes) -> Refused | None:
-        """The ``Reject`` of ``link.serve``: list a daemon whose encryption does not match."""
+        """Record a daemon whose encryption does not match, and return the refusal to send it."""
         try:
             node = msgspec.msgpack.decode(identity, type=NodeAddress).node
         except msgspec.MsgspecError:  # a command
@@ -95,6 +95,7 @@ class TrackerServer:
         return Refused(str(why), remedy=why.remedy)
 
     def is_idle(self, but_for: str) -> bool:
+        """Whether no lease is outstanding, and no node other than ``but_for`` is connected."""
         return self._state.is_idle(but_for)
 
     async def talk(self, link: Link) -> None:
@@ -171,7 +172,7 @@ class TrackerServer:
         self._told_rejected[session] = self._rejected
 
     def _completed(self, status: Cluster) -> Cluster:
-        """Add what only the connections know."""
+        """Add the keys and the encryption to a status, in place. Only the connections know them."""
         status["key_tags"] = self._keyring.tags()
         status["encryption"] = self._keyring.encryption
         status["connections"] = dict(self._keyring.connections)
@@ -183,6 +184,7 @@ class TrackerServer:
         return status
 
     def _send(self, link: Link, message: Message, delay_max_s: float) -> None:
+        """Send a message. For a lease that could not be journalled, close the link instead."""
         if isinstance(message, (Lease, WriteLease)) and message.lease_id in self._unjournalled:
             self._unjournalled.remove(message.lease_id)
             link.close()  # the lease expires unused, so no successor needs to know of it
@@ -192,6 +194,7 @@ class TrackerServer:
     def _write_journal(self, journal: LeaseJournal, effect: JournalEffect) -> None:
         match effect:
             case JournalGrant():
+                # The lease stays in this set if the write raises an exception.
                 self._unjournalled.add(effect.lease_id)
                 journal.grant(effect.lease_id, effect.node)
                 self._unjournalled.remove(effect.lease_id)

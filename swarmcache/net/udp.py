@@ -114,6 +114,7 @@ class Datagrams(Generic[Accepted]):
                 return accepted
 
     async def _open(self) -> _Stream:
+        """Create a transport on a duplicate of the socket, which so outlives the transport."""
         received = _Inbox(self.counts)
         writable = asyncio.Event()
         errors: asyncio.Queue[Exception] = asyncio.Queue()
@@ -126,6 +127,7 @@ class Datagrams(Generic[Accepted]):
         return _Stream(transport, received, errors, writable)
 
     async def _replace(self, stream: _Stream, why: str) -> None:
+        """Replace a broken transport, retrying until a new one opens."""
         async with self._replacing:
             if stream is not self._stream:
                 return  # another task has replaced it
