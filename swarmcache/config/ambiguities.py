@@ -23,16 +23,19 @@ _SEPARATOR = re.compile(r"[:,;\s]+(?=/)")
 
 
 class Ambiguity(NamedTuple):
-    """``reading`` completes "is read as", and ``remedy`` has the unambiguous spellings."""
+    """The warning about one value.
+
+    ``reading`` completes "is read as", and ``remedy`` has the unambiguous spellings.
+    """
 
     reading: str
     remedy: str
 
 
 def ambiguous_quantity(key: Key, setting: Setting, value: object) -> Ambiguity | None:
-    """Check a raw value that the setting's parser has accepted."""
+    """Check a valid raw value for a missing or doubtful unit, as in "100Mb/s" or "3M"."""
     text = str(value).strip()
-    bare = float(text) if re.fullmatch(_NUMBER, text) else 0
+    bare_number = float(text) if re.fullmatch(_NUMBER, text) else 0
     if setting.unit == "bytes_per_s":
         if match := re.fullmatch(_NUMBER + r"([kmgtpKMGTP]i?)b(?:/s|/sec)?", text):
             amount = match[1] + match[2].capitalize()
@@ -40,7 +43,7 @@ def ambiguous_quantity(key: Key, setting: Setting, value: object) -> Ambiguity |
                 f"{parse_size(amount + 'B')} bytes per second",
                 f'write "{amount}bit/s" for bits, or "{amount}B/s" for bytes',
             )
-        if 0 < bare < BARE_RATE_MIN_BYTES_PER_S:
+        if 0 < bare_number < BARE_RATE_MIN_BYTES_PER_S:
             return Ambiguity(f"{text} bytes per second", f'add a unit, such as "{text}MB/s"')
     elif setting.unit == "s":
         if match := re.fullmatch(_NUMBER + "M", text):
@@ -48,11 +51,11 @@ def ambiguous_quantity(key: Key, setting: Setting, value: object) -> Ambiguity |
                 _counted(match[1], "minute"),
                 f'write "{_counted(match[1], "month")}" or "{match[1]}min"',
             )
-        if key == ("cache", "max_age") and 0 < bare < BARE_MAX_AGE_MIN_S:
+        if key == ("cache", "max_age") and 0 < bare_number < BARE_MAX_AGE_MIN_S:
             return Ambiguity(
                 _counted(text, "second"), f'write "{text}d" for days, or "{text}s" for seconds'
             )
-    elif DiskLimit in setting.types and 0 < bare < BARE_DISK_LIMIT_MIN_BYTES:
+    elif DiskLimit in setting.types and 0 < bare_number < BARE_DISK_LIMIT_MIN_BYTES:
         return Ambiguity(f"{text} bytes", f'add a unit, such as "{text}GiB"')
     return None
 

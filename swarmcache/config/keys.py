@@ -56,7 +56,7 @@ SETTING_NAMES = {name for settings in SETTINGS.values() for name in settings}
 
 
 def find_setting(key: Key, place: str) -> Setting:
-    """Raises ConfigError if there is no such setting."""
+    """Look up a setting. Raises ConfigError, which names the ``place`` where the key was given."""
     setting = SETTINGS.get(key[0], {}).get(key[-1])
     if setting is None or len(key) != (3 if key[0] == "file_servers" else 2):
         raise unknown_key(key, place)

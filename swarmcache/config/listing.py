@@ -34,12 +34,18 @@ def entries(loaded: Loaded) -> Iterator[Entry]:
     """Yield all settings. Loading their values gives the same ``Config``."""
     for section, settings in SETTINGS.items():
         found = getattr(loaded.config, section)
-        named = section == "file_servers"
-        tables = {(section, name): found[name] for name in found} if named else {(section,): found}
+        has_named_tables = section == "file_servers"
+        tables = (
+            {(section, name): found[name] for name in found}
+            if has_named_tables
+            else {(section,): found}
+        )
         for prefix, table in tables.items():
             for name, setting in settings.items():
                 value = getattr(table, setting.attribute)
-                if named and value == ():  # a file server's ``paths`` cannot be set to empty
+                if (
+                    has_named_tables and value == ()
+                ):  # a file server's ``paths`` cannot be set to empty
                     continue
                 key, spelling = (*prefix, name), _spelling(setting, value)
                 # A file server inherits from "default".
@@ -96,6 +102,7 @@ def _size(size_bytes: int) -> str:
 
 
 def _unsets(setting: Setting, word: str) -> bool:
+    """Whether the setting's parser turns this word into None."""
     try:
         return setting.parse(word) is None
     except ValueError:

@@ -141,12 +141,14 @@ class _Reader:
                 found = list(filter(None, [ambiguous_quantity(key, setting, given.value)]))
         except ValueError as error:
             raise ConfigError(f"{given.place}: {shown}: expected {error}") from error
+
         for reading, remedy in found:
             problem = f"{shown} is read as {reading}"
             self.warnings.append(SettingWarning(problem, given.place, remedy))
         return value
 
     def _expanded(self, value: object) -> object:
+        """Expand ``~`` and variables in a raw path, or in a list of them."""
         if isinstance(value, (list, tuple)):
             return [self._expanded_path(each) for each in value]
         return self._expanded_path(value)
@@ -163,6 +165,7 @@ def _absolute(path: Path, given: Given) -> Path:
 
 
 def _section(name: str, values: Mapping[Key, object]) -> Any:
+    """Build the settings of one table from the parsed values."""
     keys = {setting.attribute: (name, each) for each, setting in SETTINGS[name].items()}
     return SECTIONS[name](**{field: values[key] for field, key in keys.items() if key in values})
 
@@ -206,12 +209,14 @@ def _check(config: Config, given: Mapping[Key, Given]) -> None:
                 address,
                 "a port up to 65534, because the next one is the data port",
             )
+
     if len(os.fsencode(config.daemon.socket)) > SOCKET_PATH_MAX_BYTES:
         raise refuse(
             ("daemon", "socket"),
             config.daemon.socket,
             f"a path of at most {SOCKET_PATH_MAX_BYTES} bytes (a limit of UNIX sockets)",
         )
+
     owners: dict[Path, str] = {}
     for name, settings in config.file_servers.items():
         for prefix in settings.paths:

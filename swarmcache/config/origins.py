@@ -49,6 +49,7 @@ class Given:
 
 
 def from_defaults(uid: int) -> dict[Key, Given]:
+    """The defaults that depend on the user. The schema has the others."""
     defaults = {
         ("daemon", "socket"): default_socket_candidates(uid)[0],
         ("cache", "dir"): default_cache_dir(uid),
@@ -64,6 +65,7 @@ def from_file(file: Path) -> dict[Key, Given]:
 
 
 def _flatten(tables: Mapping[str, Any], place: str) -> Iterator[tuple[Key, object]]:
+    """Yield each value of the file's tables with its key. Raises ConfigError."""
     for section, table in tables.items():
         if section not in SECTIONS:
             raise unknown_key((section,), place)
@@ -93,6 +95,7 @@ def from_environment(environ: Mapping[str, str]) -> dict[Key, Given]:
         if "__" not in variable:
             _refuse_single_underscore(variable, place)
             continue
+
         names = variable.removeprefix(ENVIRONMENT_PREFIX).split("__")
         lower = [name.lower() for name in names]
         if lower[0] == "file_servers":  # file server names keep their case

@@ -72,7 +72,7 @@ def parse_label(value: object) -> str:
 
 
 def parse_encryption(value: object) -> Encryption:
-    """Raises ValueError."""
+    """Parse "off", "prefer" or "require". Raises ValueError."""
     modes: tuple[Encryption, ...] = get_args(Encryption)
     for mode in modes:
         if _is_one_of(value, (mode,)):
@@ -88,7 +88,10 @@ def parse_rack(value: object) -> str:
 
 
 def _name(value: object, max_bytes: int) -> str | None:
-    """A string or an integer as text. A float is refused, because 1.10 would become "1.1"."""
+    """A string or an integer as text; None for another type or more than ``max_bytes``.
+
+    A float is refused, because 1.10 would become "1.1".
+    """
     text = str(value) if type(value) is int else value
     return text if isinstance(text, str) and len(text.encode()) <= max_bytes else None
 
@@ -106,12 +109,12 @@ def parse_address(value: object, default_port: int | None = None) -> HostPort:
 
 
 def parse_tracker_address(value: object) -> HostPort:
-    """Raises ValueError."""
+    """Parse an address whose port defaults to the tracker's. Raises ValueError."""
     return parse_address(value, TRACKER_PORT)
 
 
 def parse_daemon_address(value: object) -> HostPort:
-    """Raises ValueError."""
+    """Parse an address whose port defaults to the daemon's. Raises ValueError."""
     return parse_address(value, DAEMON_PORT)
 
 

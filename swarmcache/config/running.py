@@ -16,12 +16,16 @@ from swarmcache.config.origins import from_file, without_settings
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.status import RunningSettings
 
+# The sections that a daemon does not use.
 NOT_THE_DAEMONS = ("tracker", "cf", "run")
 UNSET = "nothing"
 
 
 class Difference(NamedTuple):
-    """The values are in TOML. ``override``: the option or variable that hides the file's value."""
+    """A setting whose value in the running daemon is not the one in the file.
+
+    The values are in TOML. ``override``: the option or variable that hides the file's value.
+    """
 
     name: str
     running: str
@@ -59,14 +63,18 @@ def differences(
     environ = without_settings(environ) | running["variables"]
     wanted = _values(load_with_origins(options, environ, file, uid))
     written = {".".join(key): toml_value(given.value) for key, given in from_file(file).items()}
+
     for name in sorted(values.keys() | wanted.keys()):
-        now, then = values.get(name, UNSET), wanted.get(name, UNSET)
+        now, after_restart = values.get(name, UNSET), wanted.get(name, UNSET)
         if name in overrides:
+            # The file may give a list of one path without the brackets.
             if written.get(name, now) not in (now, now.strip("[]")):
                 yield Difference(name, now, written[name], overrides[name])
         # Another version has other settings, and a file server's table implies inherited ones.
-        elif now != then and (UNSET not in (now, then) or name in written or _is_table(name, now)):
-            yield Difference(name, now, then)
+        elif now != after_restart and (
+            UNSET not in (now, after_restart) or name in written or _is_table(name, now)
+        ):
+            yield Difference(name, now, after_restart)
 
 
 def _is_table(name: str, now: str) -> bool:
@@ -75,6 +83,7 @@ def _is_table(name: str, now: str) -> bool:
 
 
 def _values(loaded: Loaded) -> dict[str, str]:
+    """The daemon's settings in TOML, by dotted name."""
     return {
         ".".join(entry.key): toml_value(entry.value)
         for entry in entries(loaded)

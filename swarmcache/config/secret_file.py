@@ -36,6 +36,7 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
         raise ConfigError(f"{path}: cannot read the secret: {error.strerror}") from error
     if len(content) > SECRETS_MAX_BYTES:
         raise ConfigError(f"{path}: longer than {SECRETS_MAX_BYTES} bytes")
+
     secrets = _lines(content)
     if min(map(len, secrets), default=0) < SECRET_MIN_BYTES:
         secrets = _lines(to_unix_text(content))
@@ -73,6 +74,7 @@ def _lines(content: bytes) -> list[bytes]:
 
 
 def _check_secret_file(path: Path, status: os.stat_result, uid: int) -> None:
+    """Raise ConfigError unless it is a regular, private file of ``uid`` or root."""
     name = shlex.quote(str(path))
     if not stat.S_ISREG(status.st_mode):
         raise ConfigError(f"{path}: the secret must be in a regular file")

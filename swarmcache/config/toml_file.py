@@ -22,7 +22,7 @@ _QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"  # including those of word process
 
 
 def read_tables(file: Path) -> dict[str, Any]:
-    """Raises ConfigError."""
+    """Read and parse the settings file. Raises ConfigError."""
     try:
         with open(file, "rb") as opened:
             data = opened.read(CONFIG_FILE_MAX_BYTES + 1)
