@@ -9,6 +9,11 @@ Chunk bit masks are little-endian bytes (``chunks.mask_to_bytes``).
 
 A message has at most ``MESSAGE_MAX_BYTES``, and a ``Have`` at most ``HAVE_CHUNKS_MAX`` chunks;
 senders split longer ones.
+
+Here a *swarm* is the nodes that hold or download one file version (a torrent), and a node's
+*neighbours* are those with which it exchanges chunks. A *run* is a range of consecutive chunks in
+one request. A *split* group is read from the file server in parts that are smaller than its files
+or packs.
 """
 
 from __future__ import annotations
@@ -319,7 +324,7 @@ class RangeFailed(Message, tag="range_failed"):
     """Ends a lease early: only the chunks in ``held`` were read. ``reason`` is for display.
 
     ``hung``: reads are still outstanding, as the preceding ``Heartbeat`` has reported.
-    ``unreadable``: the change of the source is that a file of a pack cannot be read.
+    ``unreadable`` refines ``source_changed``: a file of a pack can no longer be read.
     """
 
     lease_id: Count
@@ -446,7 +451,7 @@ class PauseReading(Message, tag="pause_reading"):
 class WantScan(Message, tag="want_scan"):
     """Asks for a snapshot whose scan began at most ``max_age_s`` ago, or for the turn to scan.
 
-    ``key``: see ``DirectorySource``. Only for a tracker that has announced ``coordinates_scans``.
+    ``key`` identifies the directory. Only for a tracker that has announced ``coordinates_scans``.
     """
 
     request_id: Count
@@ -591,8 +596,11 @@ class Located(Message, tag="located"):
 
 
 class HeldBy(Message, tag="held_by", omit_defaults=True):
-    """Reply to ``WhoHas``. Each version is assigned to at most one of ``holders``, ``groups`` (each
-    to be downloaded as one) and ``later`` (to be asked for again). ``split``: the last group is."""
+    """Reply to ``WhoHas``: where to get each version.
+
+    Each is assigned to at most one of ``holders``, ``groups`` (each to be downloaded as one) and
+    ``later`` (to be asked for again). ``split``: the last of ``groups`` is a split group.
+    """
 
     request_id: Count
     holders: Annotated[list[BatchHolder], Meta(max_length=BATCH_HOLDERS_MAX)]
@@ -766,7 +774,7 @@ class SurveyFailed(Message, tag="survey_failed"):
 
 
 class PlacedTree(Struct, frozen=True):
-    """A ``DirectorySource``, the digest of a snapshot of it, and the age of its scan."""
+    """A directory to prefetch: its source, the digest of its snapshot, and the scan's age."""
 
     root: Annotated[bytes, Meta(min_length=2, max_length=PATH_MAX_BYTES)]
     uid: Annotated[int, Meta(ge=0, lt=2**32 - 1)]
@@ -792,7 +800,8 @@ class PlaceReplica(Message, tag="place_replica"):
     origin: Name = ""  # the default is what older daemons mean
     executable: bool | None = None  # these two as in ``FileVersion``
     data_bytes: Count | None = None
-    tree: PlacedTree | None = None  # this is its snapshot: also unpack its small files for the user
+    # Set if the version is a directory's snapshot: also unpack its small files for the user.
+    tree: PlacedTree | None = None
 
 
 class Placing(Message, tag="placing"):

@@ -69,7 +69,7 @@ class ChunkRequest:
 
     @classmethod
     def of_run(cls, version_id: bytes, chunk: int, held_and_count: int) -> ChunkRequest:
-        """From the fields of a request of kind 3."""
+        """Decode a request of kind 3, whose last field has the count in its lowest byte."""
         return cls(version_id, chunk, *divmod(held_and_count, 256))
 
     def encode(self) -> bytes:

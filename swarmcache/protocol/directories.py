@@ -55,9 +55,12 @@ class Quota(Struct, frozen=True, omit_defaults=True):
 
 
 class Open(Message):
-    """``elapsed_s``: since the call began. ``wait_s``: its remaining timeout.
+    """The client's first message: how it wants the directory cached.
 
-    ``selection``: see ``DirectorySource``. ``writable``: globs of files that get a private copy.
+    ``elapsed_s``: since the call began. ``wait_s``: its remaining timeout.
+
+    ``selection``: the digest of a list of file names; empty for the whole directory.
+    ``writable``: globs of files that get a private copy.
     ``unneeded``: subdirectories that may be links to the original, unless they are cached already.
     ``excluded``: globs of further such entries, which daemons up to 0.5.0 copy nevertheless.
     Those daemons also ignore a ``quota``.
@@ -78,17 +81,22 @@ class Open(Message):
 
 
 class Alive(Message):
-    """``steps`` grows with each file read into a pack, and while a scan advances or waits for a
-    slot."""
+    """The client's answer to a ``Tick``.
+
+    ``steps`` grows with each file read into a pack, and while a scan advances or waits for a
+    slot.
+    """
 
     clock_s: float
     steps: int = 0
 
 
 class Reply(Message):
-    """The result of a ``Task``. ``changed``: it failed because the source differs from the
-    snapshot; ``unreadable``: in that a file cannot be read. The byte counts are those of
-    ``GetFiles``."""
+    """The result of the ``Task`` with the number ``task``.
+
+    ``changed``: it failed because the source differs from the snapshot. ``unreadable``: the
+    difference is that a file cannot be read. The byte counts are set only for ``GetFiles``.
+    """
 
     task: int
     error: str = ""
@@ -117,7 +125,7 @@ class Scan(Task):
 
     ``careful``: try to read each file rather than trust its mode. ``local_types``: the file systems
     that only this node sees. ``shared``: other nodes will use the snapshot. ``stable_inodes``: they
-    see the same inode numbers. ``unneeded``: see ``DirectorySource``.
+    see the same inode numbers. ``unneeded``: globs of entries to skip.
     """
 
     use_slot: bool

@@ -1,4 +1,8 @@
-"""Where the client puts the layer of an environment, and where the daemon finds its base Python."""
+"""Where the client puts the layer of an environment, and where the daemon finds its base Python.
+
+The *layer* is a directory inside the copy of a Python environment, from which the environment runs.
+It has the files whose embedded paths were rewritten, and links to the rest.
+"""
 
 LAYER_NAME = b".swarmcache-env"  # in the copy of an environment
 BASE_NAME = b".base"  # in the layer of a venv: the Python installation that it was made from

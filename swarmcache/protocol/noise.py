@@ -70,7 +70,7 @@ class CipherState:
         return self._aead.encrypt(nonce, plaintext, ad)
 
     def encrypt_into(self, plaintext: memoryview, into: memoryview) -> None:
-        """``into`` is ``TAG_BYTES`` longer."""
+        """Encrypt the next message into a buffer, ``TAG_BYTES`` longer than the plaintext."""
         assert len(into) <= MESSAGE_MAX_BYTES, "too long for one message"
         nonce = self._next_nonce()
         if _HAS_INTO:
@@ -79,7 +79,10 @@ class CipherState:
             into[:] = self._aead.encrypt(nonce, plaintext, None)
 
     def decrypt(self, ciphertext: bytes | memoryview, ad: bytes = b"") -> bytes:
-        """Raises AuthenticationFailed."""
+        """Decrypt the next message, with the associated data ``ad``.
+
+        Raises AuthenticationFailed.
+        """
         nonce = self._next_nonce()
         try:
             return self._aead.decrypt(nonce, ciphertext, ad)
@@ -87,7 +90,10 @@ class CipherState:
             raise self._failed() from error
 
     def decrypt_into(self, ciphertext: memoryview, into: memoryview) -> None:
-        """``into`` is ``TAG_BYTES`` shorter. Raises AuthenticationFailed, and leaves it invalid."""
+        """Decrypt the next message into a buffer that is ``TAG_BYTES`` shorter than the ciphertext.
+
+        Raises AuthenticationFailed, after which the buffer's content is invalid.
+        """
         nonce = self._next_nonce()
         try:
             if _HAS_INTO:
@@ -98,6 +104,7 @@ class CipherState:
             raise self._failed() from error
 
     def _next_nonce(self) -> bytes:
+        """Take the next nonce, and replace the key after every ``REKEY_MESSAGES`` messages."""
         n = self._n
         if n == NONCE_MAX:
             raise AuthenticationFailed("the keys of this connection can no longer be used")
@@ -109,6 +116,7 @@ class CipherState:
         return _nonce(n)
 
     def _failed(self) -> AuthenticationFailed:
+        """Make this state unusable, and return the error for the message that did not decrypt."""
         number, self._n = self._n - 1, NONCE_MAX
         return AuthenticationFailed(
             f"record {number} cannot be decrypted: altered, replayed or out of order"
@@ -120,6 +128,8 @@ class Handshake:
 
     The initiator calls ``write`` and ``read``, the responder ``read`` and ``write``, and both then
     ``split``. ``ephemeral`` is the private key of a test vector.
+
+    ``_e`` is this side's ephemeral key, ``_re`` the other side's, and ``_ck`` the chaining key.
     """
 
     def __init__(
@@ -169,7 +179,10 @@ class Handshake:
         return (first, second) if self._initiator else (second, first)
 
     def _begin(self, step: str) -> list[str]:
-        """The steps after this one. There are none unless it succeeds."""
+        """Check that ``step`` is due, and return the later steps.
+
+        The caller stores them only on success, so that a failed handshake cannot go on.
+        """
         steps, self._steps = self._steps, []
         assert steps[:1] == [step], f"the handshake cannot {step} now"
         return steps[1:]
@@ -191,7 +204,7 @@ class Handshake:
 
 
 def _hkdf(chaining_key: bytes, material: bytes, count: int) -> list[bytes]:
-    """Section 4.3."""
+    """Derive ``count`` keys with HKDF (section 4.3)."""
     temp_key = hmac.digest(chaining_key, material, "sha256")
     outputs = [b""]
     for number in range(1, count + 1):

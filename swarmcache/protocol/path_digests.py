@@ -33,6 +33,7 @@ class PathMatcher:
         return self._inside(os.path.dirname(path))
 
     def _inside(self, directory: bytes) -> bool:
+        """Whether a directory is at or below one of the paths. The answers are cached."""
         known = self._below.get(directory)
         if known is None:
             known = path_digest(directory) in self._digests

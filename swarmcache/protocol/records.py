@@ -27,7 +27,9 @@ def sealed_bytes(size_bytes: int, *, last: bool = True) -> int:
 
 
 class Records:
-    """Offers ``seal`` and ``open`` like ``SessionKeys``, and the same for a long payload in parts.
+    """Encrypts (``seal``) and decrypts (``open``) a connection's messages, whole or in parts.
+
+    It takes the place of ``SessionKeys``, which only authenticates them.
 
     One thread may seal while another opens.
     """

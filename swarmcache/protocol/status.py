@@ -19,6 +19,8 @@ class Disk(TypedDict):
 
 
 class Directory(TypedDict):
+    """One cache directory of a node."""
+
     path: str
     disk: Disk
     lost: str  # why it is not in use; empty if it is
@@ -28,7 +30,7 @@ class Directory(TypedDict):
 class Peer(TypedDict):
     node: str
     connected: bool
-    distrusted: bool
+    distrusted: bool  # it has recently sent a corrupt chunk
 
 
 class Download(TypedDict):
@@ -55,8 +57,8 @@ class DirectoryDownload(TypedDict):
 
 
 class Gossip(TypedDict):
-    others: int
-    refused: dict[str, int]
+    others: int  # the other nodes that are alive
+    refused: dict[str, int]  # rejected datagrams, by reason
     plain_nodes: dict[str, float]  # refused for not encrypting: seconds since each was last heard
 
 
@@ -76,11 +78,13 @@ class Evictions(TypedDict):
 
 
 class TrackerSession(TypedDict):
+    """A daemon's connection to the tracker."""
+
     tracker: str
     tracker_connected: bool
-    tracker_mend: str
-    stand_in: str | None
-    other_settings: list[str]
+    tracker_mend: str  # the remedy if the tracker is unavailable
+    stand_in: str | None  # the acting tracker, during a failover
+    other_settings: list[str]  # the file servers whose slot limit differs on the tracker
     rejected_nodes: list[str]  # for not encrypting, as the tracker last said
 
 
@@ -103,7 +107,7 @@ class Shortage(TypedDict):
 
 
 class HungMount(TypedDict):
-    """As ``control.HungMount``."""
+    """A file server at which this node's transfers hang, the oldest of them for ``hung_s``."""
 
     file_server: str
     transfers: int
@@ -158,7 +162,7 @@ class Member(TypedDict):
     pinned_bytes: int | None
     uploads: int | None
     downloads: int | None
-    standing_in: bool
+    standing_in: bool  # it is an acting tracker
 
 
 class ConnectedNode(Disk):
@@ -206,6 +210,8 @@ class FileServer(TypedDict):
 
 
 class Swarm(TypedDict):
+    """The nodes that exchange one file version. ``complete`` of the ``members`` have all of it."""
+
     version_id: str
     size_bytes: int
     chunk_count: int
@@ -228,6 +234,8 @@ class RejectedNode(TypedDict):
 
 
 class ServerReport(TypedDict):
+    """The leases of one file server, and the waits for its slots. ``ran_out``: expired leases."""
+
     name: str
     reads: int
     read_bytes: int
