@@ -132,10 +132,9 @@ class _Pipeline:
             status, round_trip_s = self._receive(timeout, read)
         except BaseException as error:
             self.error = self.error or str(error)
-            # UnicodeError: invalid host name
-            if isinstance(error, ChunkCorrupt) or not isinstance(
-                error, OSError | RemoteError | UnicodeError
-            ):
+            # An invalid host name causes a UnicodeError.
+            is_peer_failure = isinstance(error, OSError | RemoteError | UnicodeError)
+            if isinstance(error, ChunkCorrupt) or not is_peer_failure:
                 raise
             # The peer's idle connections are probably broken too, and each would cost a timeout.
             self._pool.forget(self._peer)

@@ -192,11 +192,10 @@ class _Inbound:
             kind, version_id, number, held_chunks = REQUEST.unpack(self.keys.open(frame))
             if kind == KIND_CHUNK:
                 return ChunkRequest(version_id, number, held_chunks)
-            if (
-                kind == KIND_RUN
-                and (run := ChunkRequest.of_run(version_id, number, held_chunks)).count
-            ):
-                return run
+            if kind == KIND_RUN:
+                run = ChunkRequest.of_run(version_id, number, held_chunks)
+                if run.count:
+                    return run
             if kind != KIND_FILES or not 0 < number <= FILES_MAX:
                 raise RemoteError(f"unknown request of kind {kind}")
             self._announced = (version_id, number)

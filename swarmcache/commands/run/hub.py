@@ -61,10 +61,10 @@ def variables(
     """The variables with which the job finds its Hub inputs. Reports what else they change."""
     pins = [_pin(each) for each in inputs if each.pinned]
     answered = all(each.hub_answered for each in pins)
-    # Loading by name must work, unless the Hub has answered and the command has each {NAME}.
-    by_name = not (
-        answered and {each.name for each in inputs if each.pinned} <= placeholders(command)
-    )
+    names = {each.name for each in inputs if each.pinned}
+    has_all_paths = names <= placeholders(command)  # the command gets each input as {NAME}
+    by_name = not (answered and has_all_paths)  # loading by repository name must work
+
     cache = directory and os.path.join(directory, HUB_CACHE)
     result = job_variables(pins, cache, environ, by_name=by_name)
     if by_name and not Variables(environ).offline:

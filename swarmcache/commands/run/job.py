@@ -83,12 +83,11 @@ def _wait_for(child: subprocess.Popen[bytes]) -> Ending:
         typed = info.si_code == _SI_KERNEL and info.si_signo in (signal.SIGINT, signal.SIGQUIT)
         if info.si_signo != signal.SIGCHLD and not typed:
             child.send_signal(info.si_signo)
+
     # A scheduler signals one process after the other, and the command may have been first.
-    return Ending(
-        # A shell exits with 128 + N after signal N.
-        status,
-        signal.SIGTERM in {*received, *signal.sigpending(), -status, status - 128},
-    )
+    got_sigterm = signal.SIGTERM in {*received, *signal.sigpending()}
+    died_of_sigterm = status in (-signal.SIGTERM, 128 + signal.SIGTERM)  # the latter from a shell
+    return Ending(status, got_sigterm or died_of_sigterm)
 
 
 def die_of(number: int) -> None:

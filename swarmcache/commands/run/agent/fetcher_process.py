@@ -92,9 +92,9 @@ class FetcherProcess:
         for fd in self.fds:
             with suppress(BlockingIOError):
                 self._relay(os.read(fd, 1 << 16))
-        if (
-            self.fds and not self.done and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S
-        ):  # it may hang
+
+        is_fetching = bool(self.fds) and not self.done
+        if is_fetching and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:  # it may hang
             self._send(messages.Serving(advanced=False))
 
     def close(self) -> None:

@@ -44,9 +44,12 @@ def _options_of_srun(command: Sequence[str], environ: Mapping[str, str]) -> rang
         # after an option counts as its value, unless it names an executable.
         before = command[index - 1]
         may_be_value = before.startswith("-") and "=" not in before
-        if word == "--" or not (
-            word.startswith("-")
-            or (may_be_value and shutil.which(word, path=environ.get("PATH")) is None)
-        ):
+        if word == "--":
+            return range(1, index)
+        if word.startswith("-"):
+            continue
+
+        is_value = may_be_value and shutil.which(word, path=environ.get("PATH")) is None
+        if not is_value:
             return range(1, index)
     return range(1, len(command))

@@ -68,9 +68,9 @@ def advice_to_array(environ: Mapping[str, str]) -> str:
     """What a job without ``--share`` is told; empty unless it is a task of an array."""
     indexes = ["SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "SGE_TASK_ID"]
     is_task = any(environ.get(name, "").isdigit() for name in indexes)
-    if (is_task or environ.get("LSB_JOBINDEX", "0") != "0") and (
-        environ.get("SLURM_ARRAY_TASK_COUNT") != "1"
-    ):
+    is_lsf_task = environ.get("LSB_JOBINDEX", "0") != "0"
+    is_only_task = environ.get("SLURM_ARRAY_TASK_COUNT") == "1"
+    if (is_task or is_lsf_task) and not is_only_task:
         return "add --share NAME so that the tasks of this array read their common data only once"
     return ""
 

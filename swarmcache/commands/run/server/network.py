@@ -78,12 +78,18 @@ def find_tracker(networks: Networks) -> tuple[str, socket.socket | None] | None:
     None if stdin ends before. Raises OSError.
     """
     listeners, default = {}, ""
-    for each in networks.best_first:
-        # Only a failure on the default interface is an error.
-        with suppress(*([] if each == networks.default else [OSError])):
-            listener = bind(HostPort(each.address, 0))
-            offer = str(HostPort(each.address, listener.getsockname()[1]))
-            listeners[offer], default = listener, offer if each == networks.default else default
+    for interface in networks.best_first:
+        try:
+            listener = bind(HostPort(interface.address, 0))
+            offer = str(HostPort(interface.address, listener.getsockname()[1]))
+        except OSError:
+            if interface == networks.default:
+                raise
+            continue
+
+        listeners[offer] = listener
+        if interface == networks.default:
+            default = offer
     send(Hello(socket.gethostname(), default, list(listeners)))
 
     if (join := next_join()) and join.trial:

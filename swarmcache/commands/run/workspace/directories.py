@@ -82,24 +82,32 @@ def make_directories(
 
     ``stack`` removes them. Raises DirectoryUnusable, OSError.
     """
-    if (own := _temporary(parents, plan.name, "", stack)) is None:
+    made = _temporary(parents, plan.name, "", stack)
+    if made is None:
         raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+    _, own = made
 
     # Memory is charged to the job that has filled it, so each job must have its own.
     if plan.shares_cache and bases and not bases[0].in_memory:
         with suppress(OSError, DirectoryUnusable):
-            if shared := _shared(plan, own[1], bases[0], stack):
+            if shared := _shared(plan, own, bases[0], stack):
                 return shared
-    if plan.options.keep_cache and bases and (kept := _kept(bases[0], plan.name, is_needed, stack)):
-        return Directories(own[1], kept / "files", True, bases[0].in_memory)
 
-    if (cache := _temporary(bases, plan.name, _CACHE_SUFFIX, stack)) is None:
+    if plan.options.keep_cache and bases:
+        kept = _kept(bases[0], plan.name, is_needed, stack)
+        if kept is not None:
+            return Directories(own, kept / "files", kept=True, in_memory=bases[0].in_memory)
+
+    made = _temporary(bases, plan.name, _CACHE_SUFFIX, stack)
+    if made is None:
         raise DirectoryUnusable(
             "found no local disk for the cache", remedy="name one with --cache-dir"
         )
-    (own[1] / CACHE_BASE_LINK).symlink_to(cache[0].path.absolute())
-    files = stable_directory(cache[0].path, _CACHE_SUFFIX, plan.name, stack) / "files"
-    return Directories(own[1], files, False, cache[0].in_memory)
+    base, _ = made
+
+    (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
+    files = stable_directory(base.path, _CACHE_SUFFIX, plan.name, stack) / "files"
+    return Directories(own, files, kept=False, in_memory=base.in_memory)
 
 
 def _shared_name(plan: Plan) -> str:

@@ -38,9 +38,13 @@ def remove_in_background(
     agent = os.getpid()
     with ExitStack() as locks, suppress(OSError):
         leftovers = claim(parents, locks, is_needed, swarm)
-        if leftovers and (child := os.fork()):
+        if not leftovers:
+            return
+
+        child = os.fork()
+        if child:
             stack.callback(os.waitpid, child, 0)
-        elif leftovers:
+        else:
             try:
                 die_with(agent)
                 remove(leftovers, clean_up_pulse())
