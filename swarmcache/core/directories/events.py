@@ -34,7 +34,7 @@ class Started:
 
 @dataclass(slots=True)
 class CopyReady:
-    """The copy is complete, or staged."""
+    """The copy is complete, or *staged*: a prefetch has built all but its large files."""
 
 
 @dataclass(slots=True)
@@ -51,7 +51,10 @@ class SnapshotFound:
 
 @dataclass(slots=True)
 class TurnGranted:
-    """This node scans, or checks access; under a slot, unless there is no tracker."""
+    """It is this node's turn to scan or to check access.
+
+    ``use_slot``: that work needs a slot at the file server. False if there is no tracker.
+    """
 
     use_slot: bool
 
@@ -75,7 +78,10 @@ class SnapshotPublished:
 
 @dataclass(slots=True)
 class SnapshotLoaded:
-    """``needs_permit``: site copies have files that the copy lacks; see ``site.py``."""
+    """The snapshot is decoded and revised.
+
+    ``needs_permit``: site copies have files that the copy lacks; see ``site.py``.
+    """
 
     revised: Revised
     needs_permit: bool = False
@@ -107,7 +113,7 @@ class Planned:
 
 @dataclass(slots=True)
 class GroupsFound:
-    """The tracker's reply; see ``PacksDivided``."""
+    """The tracker has divided the packs into groups. ``later``: it cannot yet, so ask again."""
 
     groups: Sequence[GroupOfPacks]
     later: bool = False
@@ -193,8 +199,10 @@ class Recall:
 
 @dataclass(slots=True)
 class FindSnapshot:
-    """Ask the tracker for a scan since ``oldest_s``. Ends in ``SnapshotFound`` or
-    ``TurnGranted``."""
+    """Ask the tracker for the snapshot of a scan that began at ``oldest_s`` or later.
+
+    Ends in ``SnapshotFound`` or ``TurnGranted``.
+    """
 
     oldest_s: float
 
@@ -253,7 +261,7 @@ class CheckAccess:
 
 @dataclass(slots=True)
 class BeginBuild:
-    """Ends in ``Planned``."""
+    """Find what the copy lacks, and reserve the room for it. Ends in ``Planned``."""
 
     snapshot: Snapshot
     began_s: float
@@ -304,8 +312,10 @@ class Commit:
 
 @dataclass(slots=True)
 class Release:
-    """Cancel all operations, withdraw from scans, abort the build and let other requests at the
-    copy. Ends in ``Released``."""
+    """Cancel all operations, withdraw from scans, abort the build and unlock the copy.
+
+    Ends in ``Released``.
+    """
 
 
 @dataclass(slots=True)

@@ -75,7 +75,7 @@ class StartRead:
 
 @dataclass(slots=True)
 class SendTick:
-    """Send a ``Tick`` with these ``leases``."""
+    """Send a ``Tick``. ``leases``: the new deadline of each task, or None to cancel the task."""
 
     leases: dict[int, float | None]
 
@@ -106,7 +106,10 @@ GrantEffect = StartRead | SendTick | NoteProgress | ReadEnded | CloseSession
 
 @dataclass(slots=True)
 class _Grant:
-    """``until_s``: the latest deadline that was sent. ``error``: why no reply is awaited."""
+    """The client's permission to read one pack.
+
+    ``until_s``: the latest deadline that was sent. ``error``: why no reply is awaited.
+    """
 
     lease_id: int
     until_s: float = -math.inf
@@ -175,6 +178,7 @@ class Grants:
             assert grant.cancelled or not grant.error, "an abandoned read is still extended"
 
     def _alive(self, event: ClientAlive, now_s: float, effects: list[GrantEffect]) -> None:
+        """Update the offset of the client's clock, and report progress if it has made any."""
         self._heard_s = now_s
         self._clock_ahead_s = max(self._clock_ahead_s, event.clock_s - now_s)
         if event.steps != self._steps:
@@ -183,10 +187,12 @@ class Grants:
             effects.append(NoteProgress(active))
 
     def _tick(self, now_s: float, effects: list[GrantEffect]) -> None:
+        """Extend or cancel each grant, or close the session of a client that stays silent."""
         if now_s >= self._heard_s + SILENCE_MAX_S:
             self._end_session()
             effects.append(CloseSession())
             return
+
         self._tick_at_s = now_s + TICK_S
         silent = now_s > self._heard_s + UNRESPONSIVE_S
         leases: dict[int, float | None] = {}
@@ -212,6 +218,7 @@ class Grants:
             grant.cancelled, grant.error = True, grant.error or client_left()
 
     def _end_reads(self, now_s: float, effects: list[GrantEffect]) -> None:
+        """End the abandoned reads whose last deadline has passed."""
         for task, grant in list(self._grants.items()):
             if grant.error and now_s >= grant.quiet_at_s:
                 del self._grants[task]

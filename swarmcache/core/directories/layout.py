@@ -1,4 +1,7 @@
-"""Finds the entries of a directory tree that have a special role. All paths are absolute."""
+"""Finds the environments, installed packages and open SQLite databases in a directory tree.
+
+Mounts and portions treat these specially. All paths are absolute.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +63,8 @@ def layout_of(entries: Iterable[tuple[bytes, bool]]) -> Layout:
             continue
 
         have_files.add(parent)
+        # A database is open if a journal lies beside it. In sorted order "x.db" precedes
+        # "x.db-wal", so it is still on the stack when its journal comes.
         while stems and not path.startswith(stems[-1]):
             stems.pop()
         if path.endswith(JOURNAL_SUFFIXES) and path.rpartition(b"-")[0] in stems:

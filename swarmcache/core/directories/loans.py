@@ -85,7 +85,7 @@ class Ledger:
         return [borrower for borrower, lenders in self._lenders.items() if lenders & wanted]
 
     def discounts(self, rank: Rank) -> dict[bytes, Size]:
-        """What each copy does not pay for."""
+        """For each copy, the part of its loans that copies of a higher rank pay for."""
         return _discounts(self._loans, rank)
 
     def standing_discounts(self) -> dict[bytes, Size]:
@@ -103,7 +103,7 @@ class Ledger:
 
 
 def _discounts(loans: Mapping[bytes, Sequence[Loan]], rank: Rank) -> dict[bytes, Size]:
-    """Each copy in turn pays for its loans, until the whole lot is paid for.
+    """Compute the discounts: by rank, each copy pays for its loans until the lot is paid for.
 
     Two partial loans may be of different files, so neither can be taken to include the other.
     """

@@ -29,7 +29,7 @@ class Size:
         )
 
     def __sub__(self, other: Size) -> Size:
-        """No part falls below zero."""
+        """Subtract field by field, stopping at zero."""
         return Size(
             max(0, self.size_bytes - other.size_bytes),
             max(0, self.inodes - other.inodes),
@@ -37,6 +37,7 @@ class Size:
         )
 
     def at_most(self, other: Size) -> Size:
+        """The minimum of the two sizes, field by field."""
         return self - (self - other)
 
 
@@ -44,7 +45,7 @@ NOTHING = Size()
 
 
 class Overlaps(Generic[Key]):
-    """Immutable, so that it can be read without a lock."""
+    """The sizes that copies share. It is immutable, so it can be read without a lock."""
 
     def __init__(self, regions: Iterable[tuple[frozenset[Key], Size]] = ()) -> None:
         self._regions: dict[frozenset[Key], Size] = {}
@@ -56,7 +57,10 @@ class Overlaps(Generic[Key]):
                     self._shared[key] = self.shared(key) + size
 
     def adding(self, key: Key, common: Mapping[frozenset[Key], Size]) -> Overlaps[Key]:
-        """``common``: the entries of a new copy, by the set of all other copies that list them."""
+        """Return the overlaps after the copy ``key`` has been added.
+
+        ``common``: the entries of a new copy, by the set of all other copies that list them.
+        """
         rest = ((keys, size - common.get(keys, NOTHING)) for keys, size in self._regions.items())
         return Overlaps([*rest, *((keys | {key}, size) for keys, size in common.items())])
 

@@ -16,7 +16,7 @@ REFILL_AT = 0.75  # of the limits of a request
 
 
 class PackBudget:
-    """Shared by all requests of one daemon."""
+    """Counts the bytes of the packs in flight, for all requests of one daemon."""
 
     def __init__(self) -> None:
         self.used_bytes = 0

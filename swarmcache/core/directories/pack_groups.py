@@ -32,7 +32,7 @@ def pack_group(
 
 
 def segment_of_span(segment: Segment, span: Span) -> Segment:
-    """A segment whose pack is this span of a segment's pack."""
+    """A segment of only those files that lie in ``span``, a byte range of the segment's pack."""
     if span.whole:
         return segment
     offsets = range(span.start_bytes, span.start_bytes + span.size_bytes)

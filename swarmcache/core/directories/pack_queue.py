@@ -30,7 +30,10 @@ ASK_AGAIN_S = 0.1  # while a new tracker waits for the holders to announce their
 
 @dataclass(slots=True)
 class _Page:
-    """``divisions``: how often the tracker has divided these segments."""
+    """The indexes of the missing segments in one range of ``PAGE_SEGMENTS``.
+
+    ``divisions``: how often the tracker has divided these segments.
+    """
 
     segments: list[int]
     divisions: int = 0
@@ -45,10 +48,10 @@ class PackQueue:
 
         pages = groupby(sorted(plan.remote), lambda index: index // PAGE_SEGMENTS)
         self._pages = deque(_Page(list(segments)) for _, segments in pages)
-        self._asking = False  # about the first page
+        self._asking = False  # the tracker's reply about the first page is awaited
         self.ask_again_at_s = math.inf
-        self._groups = 0  # of the first page, under way
-        self._grouped: set[int] = set()
+        self._groups = 0  # how many groups of the first page are under way
+        self._grouped: set[int] = set()  # the segments that those groups have yet to deliver
 
         remote = set(plan.remote)
         self._singles = deque(index for index in plan.segments if index not in remote)
@@ -85,6 +88,7 @@ class PackQueue:
         return effects
 
     def filled(self, index: int) -> None:
+        """Note that the pack of a segment has been unpacked."""
         if index in self._grouped:
             self._grouped.remove(index)
         else:
@@ -98,7 +102,7 @@ class PackQueue:
             self._grouped.clear()
 
     def release(self) -> None:
-        """All operations have been cancelled."""
+        """Give the memory back to the budget, once all operations have been cancelled."""
         self._budget.give_back(sum(self._filling.values()))
         self._filling.clear()
 
@@ -115,6 +119,7 @@ class PackQueue:
         return self._asking or self._groups > 0 or self.ask_again_at_s < math.inf
 
     def _ask(self) -> list[RequestEffect]:
+        """Ask the tracker to divide the next page. The packs of an unsuitable page go singly."""
         while self._pages and not self._page_is_busy:
             page = self._pages[0]
             if len(page.segments) >= MEMBERS_MIN and page.divisions < DIVISIONS_MAX:
@@ -124,6 +129,7 @@ class PackQueue:
         return []
 
     def _fill_singles(self) -> list[RequestEffect]:
+        """Start as many single packs as the memory budget allows."""
         if not self._budget.is_time_to_refill(self._filling.values()):
             return []
 

@@ -38,7 +38,10 @@ class Clearing(Enum):
 
 
 def route_of(entry: Entry, found: Found) -> Route:
-    """A small file that the user got singly stays a replica, with its pins and holds."""
+    """Choose where an entry comes from, given what is at its path in the copy.
+
+    A small file that the user got singly stays a replica, with its pins and holds.
+    """
     if entry.kind is not Kind.FILE:
         return Route.SNAPSHOT
     single = found is Found.REPLICA and not entry.source
@@ -46,7 +49,7 @@ def route_of(entry: Entry, found: Found) -> Route:
 
 
 def clearing_for(entry: Entry, found: Found) -> Clearing:
-    """For an entry that is not in place.
+    """Choose the placeholder, if any, that must replace ``found`` before the entry can.
 
     A rename cannot put a file in the place of a directory, or the reverse. A request for a single
     file never replaces a writable one, and unpacking keeps one that is meant to be writable.

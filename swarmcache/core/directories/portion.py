@@ -100,6 +100,7 @@ def _take(tree: _Tree, quota: Quota) -> tuple[set[bytes], set[bytes]]:
     taken: set[bytes] = set()
     split = {b""}
 
+    # Descend into the first piece that does not fit. Each of its entries costs at least a link.
     misfit: Piece | None = tree.top
     while misfit is not None and misfit.is_directory and tree.can_split(misfit.name):
         pieces = in_order(list(tree.pieces_in(misfit.name)))
@@ -166,6 +167,7 @@ class _Tree:
         return _INODE_BYTES + _BLOCK_BYTES * has_block
 
     def _add_up(self) -> None:
+        """Compute the total size and the latest mtime of each directory."""
         for entry in self._snapshot.entries():
             piece = self._alone(entry)
             self._entry_counts[parent_of(entry.name)] += 1
@@ -187,7 +189,7 @@ class _Tree:
         self.latest_ns[parent.name] = max(self.latest_ns[parent.name], latest_ns)
 
     def _alone(self, entry: Entry) -> Piece:
-        """An entry without what is in it."""
+        """The piece for an entry. That of a directory does not count its contents yet."""
         is_directory = entry.kind is Kind.DIRECTORY
         if is_directory:
             size_bytes = _BLOCK_BYTES + _INODE_BYTES
@@ -214,5 +216,8 @@ def stored_bytes(data_bytes: int, *, is_large: bool) -> int:
 
 
 def _is_piece(entry: Entry) -> bool:
-    """Links take little room and stay as they are. A hard link follows its target."""
+    """Whether an entry can be left out of a portion by itself.
+
+    Links take little room and stay as they are. A hard link follows its target.
+    """
     return entry.kind in (Kind.FILE, Kind.DIRECTORY)

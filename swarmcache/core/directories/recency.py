@@ -34,7 +34,11 @@ class Owner(Enum):
 
 @dataclass(frozen=True, eq=False)
 class Claim:
-    """``whole``: a name that is not listed did not exist. ``entry``: the entry with a name."""
+    """What one scan saw below ``root``, and between which times.
+
+    ``whole``: the scan listed everything, so a name that it lacks did not exist. ``digest``
+    identifies its snapshot, and ``entry`` looks up a relative name in that.
+    """
 
     root: bytes
     whole: bool
@@ -55,12 +59,13 @@ class Claim:
         return self.entry(entry.target) if entry and entry.kind is Kind.HARD_LINK else entry
 
     def covers(self, path: bytes) -> bool:
+        """Whether the scan tells the state of a path, which may be that it did not exist."""
         return (self.whole and is_within(path, self.root)) or self.state(path) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class PassedCheck:
-    """When a check of a copy began that found it intact, and the scan that it was compared with.
+    """A check that found a copy intact: when it began, and the time of the scan that it used.
 
     ``scanned_s`` is minus infinity unless the check was exact.
     """
@@ -89,13 +94,14 @@ class Recency:
         self._everywhere_s = -math.inf
 
     def claim(self, key: bytes, claim: Claim) -> None:
+        """Record the latest scan of the copy whose id is ``key``."""
         if key not in self.claims or self.claims[key].digest != claim.digest:
             self._first_seen_s[key] = claim.ended_s
         self.claims[key] = claim
         self.generation += 1
 
     def withdraw(self, key: bytes) -> None:
-        """A copy is gone. The files that it shared with others stay, and so does their age."""
+        """Turn the claim of a removed copy into a mark, since the files that it shared stay."""
         if (claim := self.claims.pop(key, None)) is not None:
             self.generation += 1
             del self._first_seen_s[key]
@@ -104,6 +110,10 @@ class Recency:
             self.mark(claim.root, claim.ended_s, claim.digest if agrees else b"")
 
     def mark(self, path: bytes, at_s: float, digest: bytes = b"") -> None:
+        """Record that something at or below a path was current at ``at_s``.
+
+        The snapshot with ``digest`` is known to agree, so the mark does not restrict it.
+        """
         at_s = max(at_s, self._marks.pop(path, (at_s,))[0])
         self._marks[path] = (at_s, digest)
         self.marked_s = max(self.marked_s, at_s)
@@ -114,7 +124,7 @@ class Recency:
         """Whether a mark after that time forbids the snapshot with this digest to change a path."""
         marks = filter(None, map(self._marks.get, with_ancestors(path)))
         return self._everywhere_s > after_s or any(
-            at_s > after_s and agrees != digest for at_s, agrees in marks
+            at_s > after_s and agreeing_digest != digest for at_s, agreeing_digest in marks
         )
 
     def may_copy_target(self, claim: Claim, entry: Entry) -> bool:
@@ -124,14 +134,14 @@ class Recency:
         A scan that has only confirmed the parent's snapshot has cached nothing later.
         """
         source, began_s = entry.source, claim.began_s
-        others = (each for key, each in self.claims.items() if self._first_seen_s[key] > began_s)
-        later = [each for each in others if each.digest != claim.digest and each.covers(source)]
+        others = (rival for key, rival in self.claims.items() if self._first_seen_s[key] > began_s)
+        later = [rival for rival in others if rival.digest != claim.digest and rival.covers(source)]
         if entry.kind is Kind.DIRECTORY:
             marks = (at_s for path, (at_s, _) in self._marks.items() if is_within(path, source))
             changed = bool(later) or any(at_s > began_s for at_s in marks)
         else:
             changed = any(
-                _essence(each.state(source), source) != _essence(entry, source) for each in later
+                _essence(rival.state(source), source) != _essence(entry, source) for rival in later
             )
         return not (changed or self.is_marked(source, began_s, claim.digest))
 
@@ -147,6 +157,7 @@ class Recency:
 
 
 def owner_among(claim: Claim, rivals: list[Claim], path: bytes) -> Owner:
+    """Decide whose state a path must have, by the rivals that disagree with the claim on it."""
     others = [each for each in rivals if each.covers(path) and not _agree(claim, each, path)]
     if not others:
         return Owner.THIS
@@ -163,6 +174,7 @@ def latest_mtime_ns(claim: Claim, rivals: list[Claim], path: bytes) -> int:
 
 
 def _agree(ours: Claim, theirs: Claim, path: bytes) -> bool:
+    """Whether the other claim has no objection to the state that ours saw at a path."""
     our_state, their_state = ours.state(path), theirs.state(path)
     if our_state is not None and our_state.kind is Kind.ORIGINAL:
         return True  # a link to the source is always current
@@ -183,6 +195,8 @@ def _essence(entry: Entry | None, path: bytes) -> tuple[object, ...]:
         return entry.kind, entry.size_bytes, entry.mtime_ns, entry.ctime_ns
     if entry.kind is not Kind.SYMLINK:
         return (entry.kind,)
+
+    # Normalise the link's target to the components of an absolute path.
     target = [] if entry.target.startswith(b"/") else path.split(b"/")[1:-1]
     for part in entry.target.split(b"/"):
         if part == b"..":

@@ -94,7 +94,9 @@ class Goal:
 
 
 class DirectoryRequest:
-    """Call ``handle`` with ``Started`` first. ``stall_s``: the setting ``get.stall``.
+    """The state machine of one request. Call ``handle`` with ``Started`` first.
+
+    ``stall_s`` is the setting ``get.stall``.
 
     ``progress`` has the figures of the current build, and ``totals`` those of all attempts.
     """
@@ -109,23 +111,26 @@ class DirectoryRequest:
         self._scanned = goal.offered
         self._revised: Revised | None = None
         self._outcome: ev.Answer | None = None  # once no further attempt follows
+
         # The scan:
         self._started_s = goal.called_s
         self._has_turn = self._scan_runs = False
-        self._advanced_s = -math.inf
+        self._advanced_s = -math.inf  # when the scan last made progress
+
         # What failed attempts have taught:
         self._attempts = 0
-        self._failures = 0  # without those of snapshots from before the call
-        self._careful = False
+        self._failures = 0  # the failed attempts, except those with a snapshot from before the call
+        self._careful = False  # the next scan must test which files are readable
         self._failed_digest = b""
         self._previous: Snapshot | None = None
         self._no_room: NoSpace | None = None
         self._ration = goal.ration
-        self._portions = 0  # that were refused
+        self._portions = 0  # how many portions were refused for lack of room
+
         # The build:
         self._packs: PackQueue | None = None
         self._large: list[Entry] = []  # the first ``SEGMENT_ENTRIES_MAX`` have been asked for
-        self._stage = False
+        self._stage = False  # commit without the large files, as a prefetch does
 
     def handle(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
         """Apply one event and return its effects, in order."""
@@ -228,6 +233,7 @@ class DirectoryRequest:
         return [ev.PublishSnapshot(scanned)]
 
     def _use_snapshot(self) -> list[RequestEffect]:
+        """Compare the copy with the snapshot, or just load the snapshot if no copy is wanted."""
         assert self._scanned is not None
         if not self.goal.copy:
             return self._load()
@@ -254,6 +260,7 @@ class DirectoryRequest:
         revised = event.revised
         if not self.goal.copy:
             return self._finish(None)
+        # The copy did not fit, and the revision has found nothing more to leave out.
         if self._no_room and self._revised and revised.originals == self._revised.originals:
             return self._finish(self._no_room)
         self._revised, self._previous = revised, revised.scanned
@@ -289,6 +296,7 @@ class DirectoryRequest:
         return [ev.BeginBuild(revised.snapshot, self._scanned.began_s, revised.is_portion)]
 
     def _handle_build(self, event: ev.BuildEvent, now_s: float) -> list[RequestEffect]:
+        """Apply an event of the build, request what is still missing, and commit at the end."""
         assert self._revised is not None
         snapshot = self._revised.snapshot
         if isinstance(event, ev.Planned):
@@ -319,12 +327,14 @@ class DirectoryRequest:
         return effects
 
     def _planned(self, snapshot: Snapshot, event: ev.Planned) -> None:
+        """Queue the missing packs and large files, and reset the progress."""
         self.phase = Phase.FILLING
         self._packs = PackQueue(snapshot, event, self._budget)
         self._stage = bool(event.large) and self.goal.offered is not None
         self._large = [] if self._stage else list(event.large)
+
         missing = [snapshot.segments[index] for index in event.segments]
-        files = len(event.large) + sum(each.pack_files for each in missing)
+        files = len(event.large) + sum(segment.pack_files for segment in missing)
         size_bytes = sum(e.size_bytes for e in event.large) + sum(e.pack_bytes for e in missing)
         self.progress = Tick({}, "", snapshot.files, snapshot.files - files, snapshot.size_bytes)
         self.progress.present_bytes = snapshot.size_bytes - size_bytes
@@ -332,6 +342,7 @@ class DirectoryRequest:
     def _count_pack(self, snapshot: Snapshot, event: ev.SegmentFilled) -> None:
         segment = snapshot.segments[event.index]
         self.progress.done_files += segment.pack_files
+        # The request remains a hit only if the pack is empty, or came wholly from cached files.
         self.totals.hit &= not segment.pack_files or 0 < event.reused_bytes == segment.pack_bytes
         moved_bytes = event.from_peers_bytes + event.from_file_server_bytes
         self.progress.present_bytes += segment.pack_bytes - moved_bytes
@@ -342,6 +353,7 @@ class DirectoryRequest:
     # --- failures and the end -------------------------------------------------------------------
 
     def _failed(self, error: Exception) -> list[RequestEffect]:
+        """Decide whether an error ends the request, or leads to a smaller copy or a new scan."""
         if self.phase not in (Phase.LOOKING_UP, *_BUILDING) or not self.goal.copy:
             return self._finish(error)
         if self.goal.offered is not None:
@@ -355,6 +367,11 @@ class DirectoryRequest:
         return self._scan_again(error) if isinstance(error, SourceChanged) else self._finish(error)
 
     def _try_less(self, error: NoSpace) -> list[RequestEffect]:
+        """Retry with a smaller copy after a lack of room, or give up.
+
+        Without a ration there is one retry, which omits the directories behind outward links. With
+        a ration the request tries a portion, and halves it after each refusal.
+        """
         if self._ration is None or self._revised is None:
             if self._no_room:
                 return self._finish(error)
@@ -373,6 +390,7 @@ class DirectoryRequest:
         return self._release()
 
     def _scan_again(self, error: SourceChanged) -> list[RequestEffect]:
+        """Drop the outdated snapshot and begin a new attempt, unless too many have failed."""
         scanned, self._scanned, self._no_room = self._scanned, None, None
         assert scanned is not None
         self._attempts += 1
@@ -398,6 +416,7 @@ class DirectoryRequest:
         return [ev.Release()]
 
     def _handle_releasing(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
+        """Wait for ``Released``. Then answer, or begin the next attempt."""
         if isinstance(event, ev.Failed):  # operations are cancelled, so the request is withdrawn
             self._outcome = self._outcome or ev.Answer(event.error)
         if not isinstance(event, ev.Released):

@@ -25,6 +25,7 @@ def is_version(entry: Entry | None, version: FileVersion) -> bool:
     """Whether a scan and a request for a single file saw the same state of it."""
     if entry is None:
         return False
+    # The origin is "HOME OWNER FILE_SYSTEM:INODE CTIME".
     fields = version.origin.split(" ")
     inode = fields[2].rpartition(":")[2] if len(fields) > 2 else ""
     marks = (version.size_bytes, version.mtime_ns, version.ctime_ns)

@@ -24,7 +24,9 @@ class OverQuota(NoSpace):
 
 @dataclass(frozen=True, slots=True)
 class Revised:
-    """``snapshot`` is ``scanned`` with the ``originals``, which are reasons by name.
+    """A snapshot before its revision (``scanned``) and after it (``snapshot``).
+
+    ``originals`` maps the name of each entry that is not copied to the reason.
 
     If it ``is_portion``, it has further links to originals, which a later attempt chooses again.
     """
@@ -69,10 +71,12 @@ class Revision:
         scanned, originals = Snapshot(data), dict(self.originals)
         if scanned.digest != digest:
             raise SourceChanged("the snapshot has a wrong checksum")
+
         for old, new in changed_files(self.previous, scanned) if self.previous else ():
             grown = old and old.inode == new.inode and old.size_bytes < new.size_bytes
             if grown or self.failures > 1:
                 originals[new.name] = "it keeps changing"
+
         for entry in scanned.entries() if self.no_room else ():
             if entry.kind is Kind.DIRECTORY and entry.source:
                 originals[entry.name] = "the cache has no room for its target"

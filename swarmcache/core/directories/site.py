@@ -58,7 +58,11 @@ def encode_permit(key: bytes, are_readable: Sequence[bool]) -> bytes:
 
 
 def permitted(permit: bytes, key: bytes, indexes: Sequence[int]) -> set[int]:
-    """Those of the segments in a key whose files the user may read."""
+    """Decode a permit into the indexes of the segments whose files the user may read.
+
+    ``indexes``: the segments whose packs make up ``key``, in order. A permit that does not match
+    the key permits nothing.
+    """
     verdicts = permit.removeprefix(key)
     if not permit.startswith(key) or len(verdicts) != len(indexes):
         return set()

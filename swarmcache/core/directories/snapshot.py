@@ -112,7 +112,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
 
 
 def packed_among(entries: Iterable[Entry]) -> list[Entry]:
-    """Those that are ``packed``, without a call for each."""
+    """The entries that are ``packed``. The test is inlined to save a call for each."""
     return [e for e in entries if e.kind is _FILE and e.size_bytes <= PACKED_FILE_MAX_BYTES]
 
 
@@ -160,6 +160,7 @@ class Segment:
         return [(entry, view[at : at + entry.size_bytes]) for at, entry in self._packed()]
 
     def _packed(self) -> Iterator[tuple[int, Entry]]:
+        """Each packed file, after its offset in the pack."""
         files = packed_among(self.entries())
         return zip(accumulate(map(_size_of, files), initial=0), files, strict=False)
 
@@ -174,7 +175,7 @@ class Snapshot:
     """
 
     def __init__(self, data: bytes) -> None:
-        """Raises BadMessage."""
+        """Decode and validate a snapshot. Raises BadMessage."""
         self.data = data
         self.digest = blake3(data).digest()
         self.segments: list[Segment] = []
@@ -189,12 +190,14 @@ class Snapshot:
             self._add(compressed, entries)
 
     def _add(self, compressed: bytes, entries: list[Entry]) -> None:
+        """Append a segment, and add its entries to the totals. Raises BadMessage."""
         files = [entry for entry in entries if entry.kind is _FILE]
         packed = [entry for entry in files if entry.size_bytes <= PACKED_FILE_MAX_BYTES]
         pack_bytes = sum(map(_size_of, packed))
         self.entry_count += len(entries)
         if pack_bytes > PACK_MAX_BYTES or self.entry_count > ENTRIES_MAX:
             raise BadMessage("the snapshot has an oversized pack or too many entries")
+
         digest = _pack_digest(packed)
         identifying = all(entry.inode and entry.ctime_ns % 10**6 for entry in packed)
         first = entries[0].name if entries else b""
@@ -246,7 +249,7 @@ class DirectorySource:
         return self._version(b"pack", segment.pack_digest, segment.pack_bytes)
 
     def permit_version(self, digest: bytes, size_bytes: int) -> FileVersion:
-        """See ``site.py``. Unlike the other two, no client supplies its content."""
+        """The version of a permit (``site.py``). No client supplies its content."""
         return self._version(b"permit", digest, size_bytes)
 
     def pack_alias(self, segment: Segment) -> FileVersion | None:
@@ -260,6 +263,7 @@ class DirectorySource:
         return f"{self.home} tree-of-{self.uid}"
 
     def _version(self, kind: bytes, digest: bytes, size_bytes: int) -> FileVersion:
+        """The synthetic file version under which a snapshot, pack or permit travels."""
         unique = blake3(digest + self.identity.encode()).hexdigest(20).encode()
         path = _join(self.root, SYNTHETIC_PREFIX + kind + b"-" + unique)
         return FileVersion(path, size_bytes, 0, self._origin, executable=False)
@@ -331,7 +335,7 @@ def encode_segment(entries: list[Entry]) -> bytes:
 
 
 def decode_segment(compressed: bytes) -> list[Entry]:
-    """Raises BadMessage."""
+    """Decompress and decode the entries of a segment. Raises BadMessage."""
     return _decode_with_sparse(compressed)[0]
 
 
@@ -371,13 +375,13 @@ class _NameCheck:
         self._name_bytes = 0
 
     def check(self, entries: list[Entry]) -> None:
-        """Raises BadMessage."""
+        """Raise BadMessage unless each name is safe, in order and in a known directory."""
         for entry in entries:
             name = entry.name
             parent, _, base = name.rpartition(b"/")
-            valid = name > self._last and parent in self._directories and name[0] != _SLASH
+            in_place = name > self._last and parent in self._directories and name[0] != _SLASH
             plain = entry.kind is _FILE and not entry.source
-            if not valid or base in _NO_NAMES or 0 in base or not (plain or _is_valid(entry)):
+            if not in_place or base in _NO_NAMES or 0 in base or not (plain or _is_valid(entry)):
                 shown = name.decode(errors="surrogateescape")
                 raise BadMessage(f"the snapshot has an invalid entry {shown!r}")
             if entry.kind is _DIRECTORY:
@@ -389,6 +393,7 @@ class _NameCheck:
 
 
 def _is_valid(entry: Entry) -> bool:
+    """Whether the source, target and size of an entry are safe and suit its kind."""
     if entry.source and not (entry.source.startswith(b"/") and is_safe_name(entry.source[1:])):
         return False
     if entry.kind is _FILE:
@@ -406,6 +411,7 @@ def _is_valid(entry: Entry) -> bool:
 
 def changed_files(old: Snapshot, new: Snapshot) -> Iterator[tuple[Entry | None, Entry]]:
     """Yield each FILE of ``new`` that differs from ``old``, after its former entry, if any."""
+    # A merge of the two sorted lists, which skips the segments that are equal in both.
     common = {each.data for each in old.segments} & {each.data for each in new.segments}
     former = (e for each in old.segments if each.data not in common for e in each.entries())
     before = next(former, None)
@@ -426,7 +432,7 @@ def with_originals(
     """Turn the named entries and their hard links into links to the original, or ``omit`` them."""
 
     def entries() -> Iterator[Entry]:
-        gone: dict[bytes, str] = {}
+        gone: dict[bytes, str] = {}  # the reason for each name that is not copied
         for entry in snapshot.entries():
             if (reason := gone.get(entry.name.rpartition(b"/")[0])) is not None:
                 gone[entry.name] = reason
