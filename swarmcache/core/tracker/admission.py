@@ -58,7 +58,7 @@ class _Queue:
     """One session's messages, encoded: version ids take a third of the memory that way."""
 
     messages: deque[bytes] = field(default_factory=deque)
-    urgent: int = 0
+    urgent: int = 0  # how many of the messages are urgent
     joins: Counter[bytes] = field(default_factory=Counter)
 
 
@@ -123,6 +123,7 @@ class Admission:
                 effect.delay_max_s = 0.0 if effect.session == session else delay_s
 
     def count_heartbeat(self) -> None:
+        """Count a heartbeat that has overtaken the queue; see ``OVERTAKEN_WORK``."""
         if self._queued_bytes:
             self._overtaken += 1
 
@@ -151,7 +152,10 @@ class Admission:
 
 
 def _is_urgent(message: ToTracker) -> bool:
-    """False for the parts of a full announcement and for the empty ``Locate`` that paces it."""
+    """Whether a client may be waiting for this message.
+
+    False for the parts of a full announcement and for the empty ``Locate`` that paces it.
+    """
     if isinstance(message, Replicas):
         return message.more is None
     return not isinstance(message, Locate) or bool(message.version_ids)

@@ -38,7 +38,7 @@ class FileServer:
 
 
 class FileServers:
-    """Looking up a file server makes it active, and creates it if it is new."""
+    """All known file servers, by name. A lookup creates one if need be, and makes it active."""
 
     def __init__(self, slots_max: Callable[[str], int], statistics: TrackerStatistics) -> None:
         self._slots_max = slots_max
@@ -99,4 +99,5 @@ def hung_by_file_server(
 
 
 def _resolved(claim: Claim, configured: Container[str]) -> Claim:
+    """The claim with its mount source replaced by the name of its file server."""
     return replace(claim, file_server=file_server_of(claim.file_server, configured))

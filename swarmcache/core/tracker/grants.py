@@ -4,6 +4,9 @@ A restarted tracker cannot learn the leases of nodes that have not reconnected. 
 journalled, and it grants nothing until every journalled lease has been announced or must have
 expired. ``handover.py`` covers the leases of an acting tracker, which are not in the journal.
 
+A *swarm* is the nodes that exchange one file version, and sets of its chunks are bit masks. A
+*stranded* member cannot reach the peers that have some chunks, and so reads them again.
+
 Invariants: every outstanding lease occupies a slot in its file server's ledger; every occupied slot
 belongs to one range or one write; a lease ends ``LEASE_MARGIN_S`` earlier on its holder's clock
 than here.
@@ -86,7 +89,10 @@ def _pack_leases_max(member: Member) -> int:
 
 
 class Grants:
-    """Call ``grant`` after every change that may free a slot or give a swarm a reader."""
+    """The leases of all file servers.
+
+    Call ``grant`` after every change that may free a slot or give a swarm a reader.
+    """
 
     def __init__(
         self,
@@ -106,7 +112,7 @@ class Grants:
         self._writes = writes
         self._scans = scans
         self._handover = handover
-        self._earlier = dict(earlier_leases)
+        self._earlier = dict(earlier_leases)  # holders of the journal's unconfirmed leases, by id
         self._quarantine_until_s = now_s + LEASE_S if self._earlier else now_s
         self._lease_ids = itertools.count(first_lease_id)
         self.ranges: dict[int, LeasedRange] = {}
@@ -124,7 +130,7 @@ class Grants:
             self.grant(swarm.file_server, now_s, effects)
 
     def grant(self, file_server: str, now_s: float, effects: list[TrackerEffect]) -> None:
-        """Grant free slots in queue order."""
+        """Give each free slot of a file server to the first queued claim that can use it."""
         if self._earlier or self._handover.holding:
             return
         server = self._servers.get(file_server)
@@ -143,7 +149,7 @@ class Grants:
                     break
                 server.statistics.waits_for_reader(claim)
             else:
-                return
+                return  # no claim can use a slot
 
     def _lease(
         self,
@@ -155,11 +161,13 @@ class Grants:
         now_s: float,
         effects: list[TrackerEffect],
     ) -> None:
+        """Lease a range of the mask ``chunks`` to the node ``name``, on the turn of ``user``."""
         node = self._nodes[name]
         rate = node.read_bytes_per_s or server.read_bytes_per_s
         downloads = self._swarms.downloads_of(name)
         first, count = choose_range(swarm, chunks, rate, server.ledger.slots_max, downloads)
         lease_id = self._new_lease(node, now_s, effects)
+
         extent = (first, count)
         leased = LeasedRange(lease_id, swarm.version_id, swarm.file_server, name, *extent, now_s)
         self.ranges[lease_id] = leased
@@ -261,6 +269,7 @@ class Grants:
             yield from sorted(busy, key=lambda name: swarm.members[name].reading)
 
     def _can_read(self, member: Member, name: str, now_s: float) -> bool:
+        """Whether a member is downloading, responds, and is neither paused nor failing."""
         able = member.can_read and not member.complete and not self._nodes[name].silent
         healthy = member.failures < READ_FAILURES_MAX
         return able and not member.paused and (healthy or member.failed_s + READ_AGAIN_S <= now_s)
@@ -284,11 +293,13 @@ class Grants:
     def range_read(
         self, node: Node, message: control.RangeRead, now_s: float, effects: list[TrackerEffect]
     ) -> None:
+        """End the lease of a completed range, note the reader's rate, and grant the slot again."""
         leased = self._end_range(node, message.lease_id, None, effects)
         if leased is None:
             return
         server = self._servers.active[leased.file_server]
         server.statistics.read(message.read_bytes)
+
         rate = message.read_bytes / message.elapsed_s if message.elapsed_s > 0 else 0.0
         fast = rate * FAST_READER_FACTOR >= server.read_bytes_per_s
         if rate:
@@ -307,6 +318,7 @@ class Grants:
     def range_failed(
         self, node: Node, message: control.RangeFailed, now_s: float, effects: list[TrackerEffect]
     ) -> None:
+        """End the lease of a failed range, count the failure, and grant the slot again."""
         held = mask_from_bytes(message.held)
         leased = self._end_range(node, message.lease_id, held, effects)
         if leased is None:
@@ -320,6 +332,7 @@ class Grants:
         if swarm is not None:
             statistics.read(swarm.layout.mask_bytes(held & leased.mask))
             member = swarm.members.get(node.address.node)
+            # The failure counts against the member only if it has read nothing, without hanging.
             if member is not None and not held & leased.mask and not message.hung:
                 member.read_failed(leased.since_s, now_s)
                 if member.failures >= READ_FAILURES_MAX:
@@ -349,7 +362,7 @@ class Grants:
         effects.append(ev.JournalEnd(leased.lease_id))
 
     def void_ranges(self, node: Node) -> dict[bytes, int]:
-        """A node is lost. Returns the chunks that it was reading, by version id."""
+        """Stop expecting the chunks that a lost node was reading. Returns them by version id."""
         reading: dict[bytes, int] = {}
         for lease_id in node.leases:
             leased = self.ranges[lease_id]
@@ -370,6 +383,7 @@ class Grants:
         return times_s
 
     def tick(self, now_s: float, effects: list[TrackerEffect]) -> None:
+        """Expire the overdue leases, also those of the journal, and grant the free slots."""
         if self._earlier and now_s >= self._quarantine_until_s:
             effects.extend(ev.JournalEnd(lease_id) for lease_id in self._earlier)
             self._earlier.clear()
@@ -420,6 +434,7 @@ class Grants:
         return adopted
 
     def _adopt_range(self, node: Node, lease: control.HeldLease, now_s: float) -> bool:
+        """Renew a reported read lease, if this tracker or its journal knows it as the node's."""
         until_s = now_s + LEASE_S
         leased = self.ranges.get(lease.lease_id)
         name = node.address.node
@@ -433,6 +448,7 @@ class Grants:
             )
         elif leased is None or leased.node != name:
             return False
+
         leased.void = False
         node.leases.add(lease.lease_id)
         self._servers.active[leased.file_server].ledger.renew(leased.lease_id, until_s)
@@ -443,6 +459,7 @@ class Grants:
         return True
 
     def swarm_created(self, swarm: Swarm) -> None:
+        """Tell a new swarm which of its chunks are being read under older leases."""
         for leased in self.ranges.values():
             if leased.version_id == swarm.version_id:
                 self._enter_range(swarm, leased)
@@ -467,7 +484,9 @@ class Grants:
         if self._handover.holding:
             return True
         ledger = self._servers.get(swarm.file_server).ledger
-        return not ledger.free and any(it.claim != version_id for it in ledger.leases.values())
+        return not ledger.free and any(
+            lease.claim != version_id for lease in ledger.leases.values()
+        )
 
     def waits_for_file_server(self, version_id: bytes, now_s: float) -> bool:
         """Whether this swarm has a slow reader, or lacks a reader or a slot since nodes hang."""
@@ -492,6 +511,7 @@ class Grants:
         return self._can_reread(swarm, name, now_s)
 
     def leased_chunks(self, version_id: bytes, *, with_void: bool = True) -> int:
+        """The mask of a version's chunks that are under a lease."""
         leased = 0
         for item in self.ranges.values():
             if item.version_id == version_id and (with_void or not item.void):

@@ -1,4 +1,4 @@
-"""Divides the files of a batch into groups (see ``core/groups.py``).
+"""Divides the files that a node requests together into groups, each of which is one swarm.
 
 To the rest of the tracker a group is a file version like any other. Two things need its members.
 Files that no node has are *claimed* by the first group that wants them, so that they are not read
@@ -40,8 +40,11 @@ SEED_CANDIDATES_MAX = 8
 
 @dataclass(slots=True)
 class _Claim:
-    """``joined``: the group has had a swarm. ``until_s``: when it ends without one; else when it is
-    next examined."""
+    """A group's sole right to read its members from the file server.
+
+    ``joined``: the group has had a swarm. ``until_s``: when the claim ends if it has no swarm, or
+    else when it is next examined.
+    """
 
     member_ids: Sequence[bytes]
     until_s: float
@@ -78,6 +81,7 @@ class TrackerGroups:
             everything = mask_to_bytes(mask_of(range(len(ids))))
             return HeldBy(message.request_id, [], [everything], split=whole_id != group_id(ids))
 
+        # First the files that other nodes hold. Bit i of each mask stands for ``ids[i]``.
         holders, groups, named = [], [], 0
         large = mask_from_bytes(message.large)
         for holder in self._replicas.held_by(own, message).holders:
@@ -88,6 +92,7 @@ class TrackerGroups:
             if held & ~large:
                 holders.append(BatchHolder(holder.address, mask_to_bytes(held & ~large)))
 
+        # The rest join a group under way, are asked for again later, or form a new group.
         unheld, later = self._sort_out(own, ids, named)
         unheld_id = self._under_way(select(ids, unheld), message.split)
         split = False
@@ -170,7 +175,7 @@ class TrackerGroups:
                 self._deferred[version_id] = now_s + CLAIM_WAIT_S
 
     def left(self, version_id: bytes) -> None:
-        """A node no longer wants a file version, even if it has not joined its swarm."""
+        """Release the claim of a group that a node has given up, unless the group has a swarm."""
         if version_id in self._claims and not self._has_swarm(version_id):
             self._release(version_id)
 
@@ -215,8 +220,11 @@ class TrackerGroups:
         return not node.silent and (node.serves_pack_groups if packs else node.serves_groups)
 
     def _sort_out(self, own: str, ids: Sequence[bytes], named: int) -> tuple[int, int]:
-        """Of the files without a named holder, the masks of those that must be read, and of those
-        whose holders the next reply can name. The others are better downloaded singly."""
+        """Classify the files outside the mask ``named``, for which the reply names no holder.
+
+        Returns two masks: the files that must be read from the file server, and the files whose
+        holders the next reply can name. Any others are better downloaded singly.
+        """
         unheld = later = 0
         for place, version_id in enumerate(ids):
             if named >> place & 1:
@@ -243,6 +251,7 @@ class TrackerGroups:
                 self._release(version_id)
 
     def _is_valid(self, version_id: bytes, now_s: float) -> bool:
+        """Whether a claim's swarm has a reader, or its first node still has time to join."""
         claim, swarm = self._claims[version_id], self._swarms.get(version_id)
         return swarm.has_reader if swarm else not claim.joined and now_s < claim.until_s
 

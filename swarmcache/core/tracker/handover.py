@@ -81,7 +81,7 @@ class Handover:
         self.present_at_s = now_s + PRESENT_S
         self._granted = False
         self._gone: OrderedDict[str, float] = OrderedDict()  # lost nodes, oldest first
-        self._alone = False
+        self._alone = False  # the last connected node has been lost
         self._roll_call: RollCall | None = None
         if roster and away_s is not None and away_s <= ROSTER_AGE_MAX_S:
             self._roll_call = RollCall(roster, now_s)
@@ -91,6 +91,7 @@ class Handover:
 
     def at(self, now_s: float) -> None:
         """Advance the clock. Call this first for every event."""
+        # A long gap since the last tick means that this process was stopped or stalled.
         if now_s > self.present_at_s - PRESENT_S + AWAY_MAX_S:
             self._roll_call = None
             self._hold(now_s)
@@ -109,6 +110,7 @@ class Handover:
         self._granted = True
 
     def lost(self, node: str, now_s: float, nodes_left: int) -> None:
+        """Note the loss of a node, to recognise when all are lost together."""
         self._gone[node] = now_s
         self._alone = not nodes_left
         while now_s - next(iter(self._gone.values())) > MASS_LOSS_S:
@@ -117,7 +119,7 @@ class Handover:
     def registered(self, node: str, stood_in: bool, now_s: float) -> None:
         """A node has registered. ``stood_in``: it comes from an acting tracker."""
         self._gone.pop(node, None)
-        if self._alone and self._gone:
+        if self._alone and self._gone:  # the first node is back after all were lost
             self._roll_call = None
             self._hold(now_s)
         elif stood_in and not self._granted:
@@ -139,6 +141,7 @@ class Handover:
             self._roll_call = None
 
     def _hold(self, now_s: float) -> None:
+        """Begin a grace period, unless one is running."""
         # Never extend a grace period, or each late node would delay all others.
         if now_s >= self.until_s:
             self.until_s = now_s + HANDOVER_S

@@ -49,8 +49,8 @@ class Neighbourhood:
         self._rng = rng
         self._peers_max = peers_max
         self._active_max = math.ceil(ACTIVE_PART * peers_max)
-        self._some = -(-peers_max // 4)
-        self._few = -(-peers_max // FAR_PART)
+        self._some = -(-peers_max // 4)  # a new member's neighbours within a large rack
+        self._few = -(-peers_max // FAR_PART)  # its neighbours in other racks
         self._positions: dict[str, Position] = {}
         self._racks: dict[str, list[str]] = {}
 
@@ -98,11 +98,11 @@ class Neighbourhood:
     def lacks(self, name: str) -> bool:
         """Whether a member of a large swarm has too few neighbours, in total or in other racks."""
         position = self._positions[name]
-        some = self._limit(position) // 4
-        if len(self._positions) <= some:
+        neighbours_min = self._limit(position) // 4
+        if len(self._positions) <= neighbours_min:
             return False
         few_far = position.far < min(self._few, len(self._positions) - self._rack_size(position))
-        return len(position.neighbours) < some or few_far
+        return len(position.neighbours) < neighbours_min or few_far
 
     def choose(
         self, name: str, members: Sequence[str], familiar: Iterable[str] = (), downloads: int = 1
@@ -120,10 +120,13 @@ class Neighbourhood:
         present = (other for other in familiar if other in self._positions)
         drawn = chain(present, self._drawn(members, 8 * self._peers_max))
         limit = self._limit(position)
+
         if downloads > DOWNLOADS_WITH_ALL_NEIGHBOURS and not position.rack:
             return self._pick(name, drawn, min(FEW_NEIGHBOURS, limit) - len(position.neighbours))
         if len(members) - 1 <= limit // 2:
             return self._pick(name, members, limit - len(position.neighbours))
+
+        # A large swarm: fill a quarter of the limit, from the member's own rack first.
         near = self._choose_near(name, position)
         far = -(-limit // 4) - len(position.neighbours) - len(near)
         if position.rack in self._racks and len(self._racks[position.rack]) > 1:
@@ -138,6 +141,7 @@ class Neighbourhood:
         return self._pick(name, self._drawn(members, 8 * self._peers_max), 1)
 
     def _choose_near(self, name: str, position: Position) -> list[str]:
+        """Choose neighbours in the member's rack: all of a small rack, or some at random."""
         rack = self._racks.get(position.rack, [])
         if len(rack) - 1 <= self._peers_max // 2:
             return self._pick(name, rack, self._peers_max)
@@ -157,7 +161,10 @@ class Neighbourhood:
         return list(chosen)
 
     def _has_capacity(self, position: Position, other: Position) -> bool:
-        """A member with a rack label reserves capacity both for its own rack and for others."""
+        """Whether the member at ``position`` can take ``other`` as a further neighbour.
+
+        A member with a rack label reserves capacity both for its own rack and for others.
+        """
         known = len(position.neighbours)
         if not position.rack or known >= self._peers_max:
             return known < self._limit(position)
@@ -178,6 +185,7 @@ class Neighbourhood:
         return not one.rack or one.rack != two.rack
 
     def _drawn(self, names: Sequence[str], tries: int) -> Iterator[str]:
+        """Draw names at random, with replacement."""
         for _ in range(tries):
             yield names[int(self._rng.random() * len(names))]
 

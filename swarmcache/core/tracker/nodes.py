@@ -50,7 +50,8 @@ class Node:
     incarnation first registered. ``incarnations``: that time for every incarnation seen while this
     address was continuously connected. ``version``, ``progress`` and ``disks_lost``: as last
     reported; a 0.2.0 daemon reports none of them. ``hung``: the file servers at which it has hung
-    transfers. ``serves_groups``: see ``Register.groups``.
+    transfers. ``serves_groups``: it can serve its files as a group. ``life``: the id of this
+    incarnation, which is one run of the daemon. ``key_tags``: they identify its cluster secrets.
     """
 
     session: int
@@ -86,7 +87,7 @@ class Node:
         return progress.get(version_id, 0 if reports_all else None)
 
     def met(self, other: str, remembered_max: int) -> None:
-        """It has been introduced to another node, in any swarm."""
+        """Remember that this node has been introduced to another, in any swarm."""
         self.familiar.pop(other, None)
         self.familiar[other] = None
         if len(self.familiar) > remembered_max:

@@ -37,7 +37,10 @@ REMEMBERED_MAX = 1024  # groups, of up to 70 kB each
 
 @dataclass(slots=True)
 class _Group:
-    """``until_s``: when it is forgotten, unless it has a swarm then."""
+    """A group that this tracker has formed. ``split``: its packs travel in parts.
+
+    ``until_s``: when it is forgotten, unless it has a swarm then.
+    """
 
     version_id: bytes
     pack_ids: list[bytes]
@@ -105,6 +108,10 @@ class TrackerPackGroups:
         return taken
 
     def _can_deliver(self, group: _Group, now_s: float) -> bool:
+        """Whether a node that joins this group would get its packs.
+
+        Only a split group is read from the file server. Any other needs a holder.
+        """
         swarm = self._swarms.get(group.version_id)
         if swarm is not None:
             return group.split or not swarm.unread
@@ -126,6 +133,7 @@ class TrackerPackGroups:
         return taken
 
     def _form(self, pack_ids: list[bytes], now_s: float, *, split: bool) -> _Group:
+        """Remember the group of these packs, or prolong it if it is known."""
         version_id = group_id(pack_ids, split=split)
         group = self._formed.get(version_id)
         if group is None:
@@ -139,6 +147,7 @@ class TrackerPackGroups:
         self._formed.move_to_end(group.version_id)
 
     def _expire(self, now_s: float) -> None:
+        """Forget the due groups that have no swarm, and the oldest if there are too many."""
         while self._formed:
             group = next(iter(self._formed.values()))
             has_room = len(self._formed) <= REMEMBERED_MAX

@@ -1,4 +1,8 @@
-"""Chooses the range of chunks that a lease covers."""
+"""Chooses the range of chunks that a lease covers.
+
+Sets of chunks are bit masks. A *run* is the consecutive chunks that peers exchange in one request.
+In a group of packs, ``swarm.pack_ends`` has the chunks in which a pack ends.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ def choose_range(
 
     ``bytes_per_s``: the reader's expected rate, or 0. ``downloads``: how many it has.
     """
+    # ``x & -x`` is the lowest set bit: here the first unread chunk, and then the first gap.
     first = (unread & -unread).bit_length() - 1
     gaps = ~(unread >> first)
     consecutive = (gaps & -gaps).bit_length() - 1
@@ -38,6 +43,7 @@ def choose_range(
     count = max(count, int(run_bytes / swarm.layout.chunk_size_bytes))
     count = min(count, consecutive)
 
+    # If a pack ends within the range, stop at the last such end.
     up_to_a_pack_end = (swarm.pack_ends >> first & full_mask(count)).bit_length()
     return first, up_to_a_pack_end or count
 
@@ -45,7 +51,7 @@ def choose_range(
 def _count_of_files(
     swarm: Swarm, unread_count: int, bytes_per_s: float, slots: int, downloads: int
 ) -> int:
-    """As many chunks as take ``RANGE_S`` to read.
+    """The length of a range of a file or group of files: the chunks that take ``RANGE_S``.
 
     A range is at most half of an equal share of the rest, so that all readers finish together.
     At the start the share assumes that all slots will be used, since more nodes may be about to
@@ -70,7 +76,9 @@ def _count_of_files(
 
 
 def _count_of_packs(swarm: Swarm, unread_count: int, bytes_per_s: float, slots: int) -> int:
-    """As many chunks as take ``RANGE_MIN_S`` to read, since peers get none before all are read.
+    """The length of a range of packs: the chunks that take ``RANGE_MIN_S`` to read.
+
+    It is that short because peers get none of its chunks before all are read.
 
     Ranges double from one chunk at the start, when the first node of a crowd has all slots, and
     halve towards the end. No peer waits for a lone node, so it gets whole packs, which cost less.

@@ -118,9 +118,10 @@ class TrackerReplicas:
         return dropped
 
     def add(self, node: str, version_ids: Iterable[bytes]) -> None:
+        """Record a node's replicas. Entries under its previous code move to the current one."""
         holder = self._holder(node)
         code, shards = holder.code, self._shards
-        lengths = []
+        lengths = []  # for each new replica, how many holders its version had before
         for version_id in version_ids:
             shard = shards[version_id[0]]
             codes = shard.get(version_id, "")
@@ -158,7 +159,9 @@ class TrackerReplicas:
         """Remove retired codes from the next shard. Returns the work, as in ``admission.py``."""
         shard, retired = self._shards.get(self._swept % SHARDS, {}), self._retired
         work = 1 + len(shard) // 4
-        for version_id in [key for key, it in shard.items() if len(it) > 1 or it in retired]:
+        for version_id in [
+            key for key, entry in shard.items() if len(entry) > 1 or entry in retired
+        ]:
             codes = shard[version_id]
             live = self._without_retired(codes)
             work += 1 + min(len(codes), len(retired)) // 8
@@ -204,6 +207,7 @@ class TrackerReplicas:
             ]
             if not held:
                 continue
+
             most = max(held, key=len)
             mask = mask_of(left.pop(each) for each in most)
             address = self._nodes[candidates[held.index(most)]].address
@@ -225,6 +229,7 @@ class TrackerReplicas:
         return code
 
     def _retire(self, code: str, entry_count: int) -> None:
+        """Take a code out of use. If the table still has it, it is free after one whole sweep."""
         del self._names[code]
         if entry_count:
             self._retired[code] = self._swept + SHARDS
@@ -255,6 +260,7 @@ class TrackerReplicas:
         return codes
 
     def _store(self, version_id: bytes, before: str, after: str) -> None:
+        """Replace the codes of a version, and update the statistics."""
         self._statistics.holders_changed(len(before), len(after))
         if after:
             self._shards[version_id[0]][version_id] = after

@@ -16,7 +16,10 @@ LOST_KEPT_S = 60.0
 
 
 class Roster:
-    """``journalled``: the roster of the previous tracker, whose nodes count as just lost."""
+    """Keeps the journal's list of nodes up to date.
+
+    ``journalled``: the roster of the previous tracker, whose nodes count as just lost.
+    """
 
     def __init__(self, journalled: Iterable[str], now_s: float) -> None:
         self._lost_s = OrderedDict.fromkeys(sorted(journalled), now_s)  # oldest first
@@ -32,6 +35,7 @@ class Roster:
         self._lost_s.setdefault(node, now_s)
 
     def tick(self, now_s: float, effects: list[TrackerEffect]) -> None:
+        """Drop the nodes that have been lost for ``LOST_KEPT_S``."""
         while self._lost_s and now_s > next(iter(self._lost_s.values())) + LOST_KEPT_S:
             node, _ = self._lost_s.popitem(last=False)
             self._nodes.remove(node)

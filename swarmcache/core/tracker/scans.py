@@ -60,6 +60,7 @@ class TrackerScans:
     def want(
         self, node: str, message: WantScan, now_s: float, effects: list[TrackerEffect]
     ) -> None:
+        """Answer a request with a recent snapshot, or queue it, or give it the turn to scan."""
         if message.request_id in self._keys.get(node, ()):
             return
         requester, key = (node, message.request_id), message.key
@@ -82,11 +83,13 @@ class TrackerScans:
         if scan.scanner != requester:
             del scan.waiting[requester]
             return
+
         if message.snapshot is not None:
             self._latest[key] = (message.snapshot, scan.began_s)
             self._latest.move_to_end(key)
             if len(self._latest) > SNAPSHOTS_MAX:
                 self._latest.popitem(last=False)
+
         for other, request in list(scan.waiting.items()):
             if self._answer(key, other, request, effects):
                 del scan.waiting[other]
@@ -94,12 +97,13 @@ class TrackerScans:
         self._begin_next(key, scan.waiting, now_s, effects)
 
     def renew(self, node: str, now_s: float) -> None:
+        """Extend the turns of the scans that a node is running."""
         for request_id, key in self._keys.get(node, {}).items():
             if self._scans[key].scanner == (node, request_id):
                 self._expiry.set(key, now_s + LEASE_S)
 
     def lose_node(self, node: str, now_s: float, effects: list[TrackerEffect]) -> None:
-        """Withdraw its waiting requests first, so that no turn passes to one of them."""
+        """End a lost node's requests: the waiting ones first, so that no turn passes to them."""
         keys = self._keys.get(node, {})
         for each in sorted(keys, key=lambda it: self._scans[keys[it]].scanner == (node, it)):
             self.end(node, EndScan(each), now_s, effects)
@@ -144,6 +148,7 @@ class TrackerScans:
         now_s: float,
         effects: list[TrackerEffect],
     ) -> None:
+        """Give the turn to the oldest waiting request, or forget the scan if there is none."""
         if not waiting:
             del self._scans[key]
             self._expiry.set(key, None)
@@ -155,6 +160,7 @@ class TrackerScans:
         self._send(node, ScanTurn(request_id), effects)
 
     def _forget(self, requester: Requester) -> bytes | None:
+        """Remove a request from the index, and return its directory's key if it was there."""
         node, request_id = requester
         keys = self._keys.get(node, {})
         key = keys.pop(request_id, None)

@@ -62,8 +62,8 @@ class SlotLedger:
         self.leases: dict[int, SlotLease] = {}
         self.hung: dict[str, HungMount] = {}  # by node
         self._hung_counted = 0
-        self._claims: dict[str, dict[bytes, None]] = {}
-        self._users: dict[str, None] = {}
+        self._claims: dict[str, dict[bytes, None]] = {}  # by user, oldest first
+        self._users: dict[str, None] = {}  # the round robin, next first
 
     @property
     def free(self) -> int:
@@ -167,4 +167,5 @@ class SlotLedger:
 
 
 def _counts(mount: HungMount | None) -> bool:
+    """Whether a node with this report counts as a hung node."""
     return mount is not None and mount.transfers > 0 and mount.hung_s < HUNG_COUNTED_S

@@ -265,6 +265,7 @@ class TrackerState:
     def _register(
         self, session: int, message: control.Register, now_s: float, effects: list[TrackerEffect]
     ) -> None:
+        """Accept or reject a registration, adopt the node's leases, and reply."""
         name = message.address.node
         known = self._nodes.of_session(session)
         if known is None and message.protocol != PROTOCOL_VERSION:
@@ -277,6 +278,7 @@ class TrackerState:
         if known is not None and known.address.node != name:
             effects.append(ev.CloseSession(session, "a second node registered on this connection"))
             return
+
         node = Node(session, message.address, now_s, message.clock_s, now_s, message.disk)
         node.key_tags = message.key_tags
         node.remote = self._nodes.remote(session)
@@ -286,6 +288,7 @@ class TrackerState:
         node.serves_pack_groups = message.pack_groups is True
         if not self._replace_former(node, now_s, effects):
             return
+
         self._handover.registered(name, message.stood_in, now_s)
         if report := message.failover:
             leases_until_s = now_s + report.leases_until_s - message.clock_s
@@ -294,6 +297,7 @@ class TrackerState:
         self._nodes.add(node)
         self._set_hung(node, message.hung or ())
         self._statistics.add_node_totals(name, message.totals)
+
         adopted = self._grants.adopt(node, message, now_s, effects)
         registered = control.Registered(
             LEASE_S,
@@ -320,6 +324,8 @@ class TrackerState:
             f"two daemons have the address {name}, on {former} and on {node}",
             remedy="give each node its own (daemon.advertise), and restart the daemons",
         )
+
+        # An incarnation that returns proves that two daemons run. The earlier one stays.
         is_back = node.is_back(former)
         if is_back and node.since_s > former.since_s:
             self._nodes.reject(node.session, name, reason, now_s, effects)
@@ -337,6 +343,7 @@ class TrackerState:
     def _heartbeat(
         self, node: Node, message: control.Heartbeat, now_s: float, effects: list[TrackerEffect]
     ) -> None:
+        """Record a node's report, renew its leases, and tell it what its downloads wait for."""
         node.clock_s = message.clock_s
         node.clock_at_s = now_s
         node.disk = message.disk
@@ -346,6 +353,7 @@ class TrackerState:
         self._statistics.add_node_totals(node.address.node, message.totals)
         if message.increase:
             self._statistics.add_node_increase(message.increase)
+
         self._grants.renew(node, now_s)
         name = node.address.node
         waiting = [
@@ -355,6 +363,7 @@ class TrackerState:
             or self._grants.waits_to_reread(version_id, name, now_s)
         ]
         waiting += self._admission.queued_joins(node.session)  # or the download would time out
+
         turns_over = self._writes.turns_over(name, now_s)
         until_s = holder_deadline_s(node, now_s)
         seeds = self._nodes.seeds_if_due(node, SEEDS_PER_REPLY, now_s)
@@ -368,7 +377,9 @@ class TrackerState:
         if (period_s := len(self._nodes) / HEARTBEATS_PER_S) > 1:
             renewed.period_s = period_s
         if slow := [
-            it for it in self._swarms.of(name) if self._grants.waits_for_file_server(it, now_s)
+            swarm_id
+            for swarm_id in self._swarms.of(name)
+            if self._grants.waits_for_file_server(swarm_id, now_s)
         ]:
             renewed.slow = sorted(slow)[: control.WAITING_MAX]
         effects.append(ev.SendMessage(node.session, renewed))
@@ -431,6 +442,10 @@ class TrackerState:
     def _add_replicas(
         self, node: Node, message: control.Replicas, now_s: float, effects: list[TrackerEffect]
     ) -> None:
+        """Index the announced replicas, and make the node a complete member of their swarms.
+
+        ``more`` is None for new replicas. In a full announcement it is False for the last part.
+        """
         name = node.address.node
         if message.more is not None:
             self._replicas.begin_announcement(name)

@@ -227,7 +227,7 @@ class TrackerStatistics:
         self.schedule_report()
 
     def holders_changed(self, before: int, after: int, files: int = 1) -> None:
-        """The number of holders of so many file versions changed."""
+        """Record that ``files`` file versions have gone from ``before`` holders to ``after``."""
         for count, step in ((before, -files), (after, files)):
             if count:
                 self._files_by_holders[count] += step

@@ -65,7 +65,8 @@ class Member:
 
     ``trusted``: no peer has reported a corrupt chunk of this file from it. An untrusted member
     guards nothing; ``own`` then holds the chunks that it is known to have. ``reading``: its number
-    of leases. ``ranges_read``: how many it has completed. ``paused``: see ``PauseReading``.
+    of leases. ``ranges_read``: how many it has completed. ``paused``: it wants no lease for now.
+    ``guarded``: the chunks whose guardian it is. All sets of chunks are bit masks.
     """
 
     can_read: bool
@@ -118,8 +119,8 @@ class Swarm:
     ``users``: the users that want it; it is read on the turn of any of them. ``order``: the
     members, next reader first. ``reread``: the chunks that were leased to a stranded member;
     ``reread_s``: when that set last grew. ``deferred``: a group is to bring the file, so it is not
-    read yet; see ``groups.py``. ``pack_ends``: see ``Join``. ``run_bytes``: from the last
-    ``RangeRead`` that had it.
+    read yet; see ``groups.py``. ``pack_ends``: in a group of packs, the chunks in which one ends.
+    ``run_bytes``: the least that is worth one request between peers, as a reader last reported.
     """
 
     version_id: bytes
@@ -260,10 +261,14 @@ class TrackerSwarms:
         member.paused = False
         swarm.downloading += member.complete
         member.complete = False
+
         layout = ChunkLayout(message.size_bytes, message.chunk_size_bytes)
         held = mask_from_bytes(message.held) if layout == swarm.layout else 0
         if not member.trusted:
             member.own, held = held, 0
+
+        # The member now guards those of its chunks that had no guardian. The chunks that it guarded
+        # and no longer has need a new one.
         lost = member.guarded & ~held
         found = held & swarm.unread
         swarm.unread ^= found
@@ -276,6 +281,7 @@ class TrackerSwarms:
         member.guarded = (member.guarded | found) & held
         if lost:
             self._take_over(swarm, lost, self._likely_holders(swarm, name), now_s, effects)
+
         joined = Joined(swarm.version_id, swarm.layout.chunk_size_bytes)
         self._nodes.send(name, joined, effects)
         self._introduce(swarm, name, effects)
@@ -549,9 +555,11 @@ class TrackerSwarms:
         wanted = mask_from_bytes(message.wanted)
         if message.unreachable and self._strand(swarm, name, wanted, message.unreachable, now_s):
             return swarm
-        # While the file server pauses, every member reports the same chunks each second.
+        # Ignore a report of chunks that no node has read yet. While the file server pauses, every
+        # member sends one each second.
         if not wanted & (swarm.reread | ~(swarm.unread | leased)):
             return swarm
+
         searches = [self._searches[query_id] for query_id in sorted(swarm.searches)]
         suspect: dict[str, None] = {
             search.suspect: None
@@ -567,6 +575,7 @@ class TrackerSwarms:
             wanted ^= chunks
             self._search(swarm, chunks, [other], now_s, effects, suspect=other)
             suspect[other] = None
+
         # Introduce existing neighbours again too: the dialling side may have given up while the
         # other still waits. Include guardians that are already being queried for another member.
         found = [other for other in suspect if other != name and other in swarm.members]
@@ -664,6 +673,7 @@ class TrackerSwarms:
         now_s: float,
         effects: list[TrackerEffect],
     ) -> None:
+        """Make a queried node the guardian of the wanted chunks that it holds."""
         search = self._searches[query_id]
         search.waiting.discard(name)
         swarm = self._swarms[search.version_id]

@@ -18,7 +18,9 @@ from swarmcache.protocol import status as doc
 
 @dataclass(frozen=True, slots=True)
 class TrackerView:
-    """Valid until the tracker's next event. It copies nothing per node, and must not be changed.
+    """Read-only references to the tracker's parts, valid until its next event.
+
+    It copies nothing per node.
 
     ``corrupt``: the number of reports against each node.
     """

@@ -33,7 +33,7 @@ class Write:
     user: str
     lease_id: int | None = None
     since_s: float = 0.0
-    scan: bool = False  # see ``WantWrite``
+    scan: bool = False  # the slot is for a directory scan, which queues like a write
 
 
 class TrackerWrites:
@@ -132,7 +132,9 @@ class TrackerWrites:
 
     def count(self, file_server: str) -> int:
         """The number of running writes to a file server."""
-        return sum(it.file_server == file_server and not it.scan for it in self._leases.values())
+        return sum(
+            write.file_server == file_server and not write.scan for write in self._leases.values()
+        )
 
     def check(self) -> None:
         """Assert the invariants."""
