@@ -90,8 +90,8 @@ class Batches:
         self._queries: dict[int, Batch] = {}
         self._fetches: dict[int, Batch] = {}
         self._groups: dict[bytes, Batch] = {}
-        self._numbers = 0
-        self._count = 0
+        self._numbers = 0  # the last id of a query or fetch
+        self._count = 0  # the files that are open or in flight
         self._ended: dict[bytes, bool] = {}
 
     @property
@@ -136,33 +136,37 @@ class Batches:
             return []
         batch.query = None
         asked, batch.asked = batch.asked, []
+
         for holder in message.holders:
             node = holder.address.node
             if node in distrusted or node in batch.avoided:
                 continue
             held = _open_among(batch, asked, holder.held)
-            for some in _portions([each for each in held if each.size_bytes <= SMALL_MAX_BYTES]):
-                for version in some:
+            for portion in _portions([each for each in held if each.size_bytes <= SMALL_MAX_BYTES]):
+                for version in portion:
                     del batch.open[version.version_id]
                 self._numbers += 1
-                batch.in_flight[self._numbers] = {each.version_id: each for each in some}
+                batch.in_flight[self._numbers] = {each.version_id: each for each in portion}
                 self._fetches[self._numbers] = batch
-                size_bytes = sum(version.size_bytes for version in some)
+                size_bytes = sum(version.size_bytes for version in portion)
                 deadline_s = DEADLINE_S + size_bytes / DEADLINE_RATE_BYTES_PER_S
                 effects.append(
                     FetchFiles(
                         self._numbers,
                         batch.request,
                         holder.address,
-                        some,
+                        portion,
                         deadline_s=deadline_s,
                         stall_s=STALL_S,
                     )
                 )
+
         groups = []
         for mask in message.groups:
+            # Only the last group can be split: it has the files that no node holds.
             split = message.split and mask == message.groups[-1]
             groups.append(self._group(batch, _open_among(batch, asked, mask), split))
+
         later = {each.version_id for each in _open_among(batch, asked, message.later)}
         if later:
             pause_s = min(max((now_s - batch.began_s) / 4, BUSY_PAUSE_S), LATER_PAUSE_MAX_S)
@@ -270,6 +274,7 @@ class Batches:
             effects.append(batch.answer)
 
     def _ask(self, batch: Batch, now_s: float, effects: list[NodeEffect]) -> None:
+        """Ask the tracker who has the open files, and to group them if this node can read them."""
         self._numbers += 1
         batch.query = self._numbers
         versions = [each for each in batch.wanted.versions if each.version_id in batch.open]
@@ -284,6 +289,7 @@ class Batches:
         effects.append(SendToTracker(query))
 
     def _group(self, batch: Batch, members: list[FileVersion], split: bool) -> Group | None:
+        """Move open files into a new group. Returns None if they cannot form one."""
         if len(members) < MEMBERS_MIN or not batch.wanted.file_server:
             return None
         group = Group.of(members, batch.request, split=split)

@@ -22,7 +22,10 @@ FAILURES_MAX = 1
 
 
 class DiskEvents:
-    """``new_download`` makes the chunk scheduler of a file version once it has space."""
+    """Applies the events of the cache to the downloads, the seeds and the tracker session.
+
+    ``new_download`` makes the chunk scheduler of a file version once it has space.
+    """
 
     def __init__(
         self,
@@ -78,6 +81,7 @@ class DiskEvents:
     def _handle_space(
         self, event: ev.SpaceReserved | ev.ChunksRecovered, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Take a download to its next phase: to recovery once it has space, then to transfer."""
         fetching = self._downloads.wanted.get(event.version_id)
         if fetching is not None and fetching.phase is Phase.BLOCKED:
             fetching = None  # the event belongs to the previous attempt
@@ -85,6 +89,7 @@ class DiskEvents:
             self._downloads.end_io(event.version_id, effects)
         if fetching is None:
             return
+
         fetching.progress_at_s = now_s
         fetching.postpone_reachability_check(now_s)
         if isinstance(event, ev.SpaceReserved):
@@ -94,6 +99,7 @@ class DiskEvents:
             fetching.download.older = event.older
             fetching.phase = Phase.RECOVERING
             return
+
         assert fetching.download is not None, "recovered chunks before space is reserved"
         fetching.download.recovered(event.digests)
         fetching.phase = Phase.TRANSFERRING
@@ -108,6 +114,7 @@ class DiskEvents:
         now_s: float,
         effects: list[NodeEffect],
     ) -> None:
+        """Retry a download after a disk error, or abandon it."""
         fetching = self._downloads.wanted.get(event.version_id)
         # A blocked attempt has started no disk I/O, so the failure belongs to an earlier one.
         if fetching is not None and fetching.phase is not Phase.BLOCKED:
@@ -122,6 +129,7 @@ class DiskEvents:
             self._downloads.end_io(event.version_id, effects)
 
     def _handle_dropped(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        """Stop serving a replica that is gone, and the groups that contain it."""
         self._small_files.forget_groups(
             self._small_files.groups.take_broken(version_id), now_s, effects
         )

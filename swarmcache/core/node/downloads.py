@@ -30,7 +30,7 @@ DOWNLOADS_MAX = 4096  # half of this per user, since downloads outlive their cli
 
 
 class Downloads:
-    """``wanted`` has one ``Fetching`` per file version that is wanted and incomplete.
+    """The downloads of one node. ``wanted`` has the state of each, by version id.
 
     ``on_group_ended`` is told whether the group is complete. ``on_idle`` gets each file version
     whose last I/O has ended while it has no download.
@@ -63,6 +63,7 @@ class Downloads:
     # --- start ------------------------------------------------------------------------------------
 
     def want(self, event: ev.FileWanted, now_s: float, effects: list[NodeEffect]) -> None:
+        """Attach a request to the download of its file, and start that if there is none."""
         self._session.count_misses(1)
         version_id = event.version.version_id
         fetching = self.wanted.get(version_id)
@@ -99,6 +100,7 @@ class Downloads:
     def begin_unrequested(
         self, event: ev.CopyWanted, can_read: bool, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Start a download that has no request of its own: a repair, or a group."""
         self._begin_fetching(event, can_read, now_s, effects)
         self._session.schedule_heartbeat(now_s)
         self._arm(event.version.version_id, now_s)
@@ -127,6 +129,7 @@ class Downloads:
         return fetching
 
     def _reserve(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
+        """Reserve disk space, or block the download until earlier I/O of its file has ended."""
         version_id = fetching.version.version_id
         if version_id in self.pending_io:
             fetching.phase = Phase.BLOCKED
@@ -189,6 +192,7 @@ class Downloads:
     def _request(
         self, version_id: bytes, download: Download, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Send as many chunk requests as the download and the node's buffers allow."""
         layout = download.layout
         download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted))
         download.share_window(*self.flights.others_than(version_id))
@@ -203,6 +207,7 @@ class Downloads:
         effects.extend(requests)
 
     def fetch_ended(self, event: FetchEnded, now_s: float, effects: list[NodeEffect]) -> None:
+        """Apply the outcome of a chunk request, and resume the downloads that lacked a buffer."""
         if not isinstance(event, ev.PeerUnreachable):
             self._swarms.unreachable.reached(event.node, data_port=True)
         self.end_io(event.version_id, effects)
@@ -246,6 +251,7 @@ class Downloads:
     # --- end --------------------------------------------------------------------------------------
 
     def published(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        """Finish a download whose file is in place: reply, tell the tracker, and seed it."""
         fetching = self.wanted.get(version_id)
         if fetching is None or fetching.phase is not Phase.PUBLISHING:
             self.end_io(version_id, effects)
@@ -302,7 +308,11 @@ class Downloads:
         unreadable: bool = False,
         regroup: bool = False,
     ) -> None:
-        """End a download without a copy; its requests get the original path."""
+        """End a download without a copy; its requests get the original path.
+
+        ``keep``: leave the partial file for a later attempt. ``unreadable`` and ``regroup`` are
+        passed on in each ``AnswerOriginal``.
+        """
         fetching = self.wanted.pop(version_id, None)
         if fetching is None:
             return
@@ -331,6 +341,7 @@ class Downloads:
     # --- the tracker ------------------------------------------------------------------------------
 
     def join(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
+        """Tell the tracker that this node wants the file, and which chunks it has."""
         assert fetching.download is not None, "joining before space is reserved"
         if not fetching.joined:
             fetching.membership = Membership.JOINED
@@ -358,9 +369,12 @@ class Downloads:
     def can_read(self, fetching: Fetching) -> bool:
         """Whether a client has passed the source, and no read of it hangs."""
         version_id = fetching.version.version_id
-        return fetching.can_read and all(it.version_id != version_id for it in self._leases.hung())
+        return fetching.can_read and all(
+            lease.version_id != version_id for lease in self._leases.hung()
+        )
 
     def joined(self, message: control.Joined, now_s: float, effects: list[NodeEffect]) -> None:
+        """Handle the tracker's reply to ``Join``, which names the swarm's chunk size."""
         fetching = self.wanted.get(message.version_id)
         if fetching is None or message.chunk_size_bytes == fetching.chunk_size_bytes:
             return
@@ -373,6 +387,7 @@ class Downloads:
         self._arm(message.version_id, now_s)
 
     def renewed(self, message: control.Renewed, now_s: float) -> None:
+        """Note from a heartbeat's reply which downloads wait for a slot or for a slow read."""
         waiting, slow = set(message.waiting), set(message.slow or ())
         for version_id, fetching in self.wanted.items():
             fetching.set_waiting_for_slot(version_id in waiting)
@@ -395,6 +410,7 @@ class Downloads:
         self._in_memory.discard(version_id)
 
     def tick(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+        """Handle one download's timeouts, and report the chunks that it cannot get."""
         fetching = self.wanted[version_id]
         if fetching.is_abandoned(now_s):
             self.abandon(version_id, "no client is waiting for the file", now_s, effects, keep=True)

@@ -103,7 +103,7 @@ class WriterAnswered:
 
 @dataclass(slots=True)
 class FallbacksCounted:
-    """Local clients got so many original paths, by reason code."""
+    """Local clients have fallen back to original paths. ``counts``: how often, by reason code."""
 
     counts: Mapping[str, int]
 
@@ -298,7 +298,7 @@ class ManifestLoaded:
 class TrackerConnected:
     """An authenticated connection is up, to the tracker or (``stand_in``) an acting tracker.
 
-    ``failover``: see ``Register``.
+    ``failover``: the acting trackers that this node has used, to be named when it registers.
     """
 
     stand_in: bool = False
@@ -502,8 +502,11 @@ class RangeReadDone:
 
 @dataclass(slots=True)
 class RangeReadFailed:
-    """The read ended early: the lease expired, an I/O error occurred, or (``source_changed``) the
-    source is no longer this file version. ``unreadable``: see ``RangeFailed``."""
+    """The read ended early: the lease expired, an I/O error occurred, or the source changed.
+
+    ``source_changed``: it is no longer this file version. ``unreadable``: a file of a pack could
+    not be read.
+    """
 
     version_id: bytes
     lease_id: int
@@ -535,7 +538,7 @@ class DiskMeasured:
 
 @dataclass(slots=True)
 class MountsProbed:
-    """The file server and the start of the probe, for all mounts whose probe hangs."""
+    """The mounts were probed. ``silent``: the file server and start time of each hung probe."""
 
     silent: list[tuple[str, float]]
 
@@ -777,7 +780,9 @@ class AnswerCached:
 
 @dataclass(slots=True)
 class AnswerOriginal:
-    """Reply to this request with the original path. ``unreadable``: see ``RangeFailed``.
+    """Reply to this request with the original path.
+
+    ``unreadable``: a file of a pack could not be read.
 
     ``regroup``: a group of packs has ended early, and its packs can be had in another way.
     """
@@ -852,7 +857,7 @@ class AnswerHolders:
 
 @dataclass(slots=True)
 class AnswerPacks:
-    """Reply to ``PacksWanted``; see ``PacksDivided``. Without a tracker there are no groups."""
+    """Reply to ``PacksWanted``. Without a tracker there are no groups. ``later``: ask again."""
 
     request: int
     groups: list[GroupOfPacks]

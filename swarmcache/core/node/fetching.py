@@ -1,6 +1,6 @@
 """The phase, the waiting requests and the timeouts of one download.
 
-Chunk scheduling is in ``download.py``.
+Chunk scheduling is in ``swarming/download.py``.
 
 A request times out after ``stall_s`` without progress, however long the whole download takes. The
 timeout is much longer while the local disk works on the file. Waiting for the file server is no
@@ -74,8 +74,8 @@ class Fetching:
     postpones that. ``delivered_at_s``: when the last such chunk came. ``reported``: the peers that
     were last named to the tracker as unreachable. ``reading``: this node has a reader of the file
     version, hung or not. ``slow_at_s``: when the download was last known to wait for a slow file
-    server. ``read_error``: why this node's last read failed. ``needs_client``: see ``FileWanted``.
-    ``paused``: what the tracker knows; see ``PauseReading``.
+    server. ``read_error``: why this node's last read failed. ``needs_client``: only a waiting
+    client can read the source. ``paused``: the tracker was told to grant this download no lease.
     """
 
     version: FileVersion
@@ -119,6 +119,7 @@ class Fetching:
 
     @property
     def open_members(self) -> OpenMembers | None:
+        """The memory accounting of a group whose members pass through memory; otherwise None."""
         return None if self.download is None else self.download.open_members
 
     @property
@@ -263,6 +264,7 @@ class Fetching:
             self.download.check()
 
     def _abandon_at_s(self) -> float:
+        """When the download ends if it has no requests and makes no progress."""
         if isinstance(self.version, Group):
             return self._deadline_s(self.progress_at_s)
         # Without its client it would fail every lease, and the tracker's backoff would then delay

@@ -22,18 +22,24 @@ SERVED_MAX = 512
 
 @dataclass(slots=True)
 class _Open:
+    """A group that is being downloaded. ``arrived``: the ids of its complete files."""
+
     group: Group
     arrived: list[bytes] = field(default_factory=list)
     held: int = 0  # the mask of its chunks
 
 
 class Groups:
-    """``is_seeded``: whether a neighbour wants a complete file version from this node."""
+    """The *open* groups, which are being downloaded, and the complete ones that are served.
+
+    ``is_seeded``: whether a neighbour wants a complete file version from this node.
+    """
 
     def __init__(self, is_seeded: Callable[[bytes], bool]) -> None:
         self._is_seeded = is_seeded
         self._open: dict[bytes, _Open] = {}
         self._group_of: dict[bytes, bytes] = {}  # by the files that have not arrived
+        # The members and the expiry time of each served group, the earliest first.
         self._served: OrderedDict[bytes, tuple[frozenset[bytes], float]] = OrderedDict()
 
     # --- downloading ------------------------------------------------------------------------------
@@ -76,7 +82,11 @@ class Groups:
         """No more chunks will arrive. Returns the files that have arrived, and those that have
         not."""
         found = self._open.pop(version_id)
-        missing = [it for it in found.group.member_ids if self._group_of.get(it) == version_id]
+        missing = [
+            file_id
+            for file_id in found.group.member_ids
+            if self._group_of.get(file_id) == version_id
+        ]
         for member_id in missing:
             del self._group_of[member_id]
         return found.arrived, missing
@@ -87,11 +97,12 @@ class Groups:
         return list(self._served)
 
     def serve(self, version_id: bytes, member_ids: Sequence[bytes], now_s: float) -> None:
+        """Serve a group for ``SERVED_S`` from now."""
         self._served[version_id] = (frozenset(member_ids), now_s + SERVED_S)
         self._served.move_to_end(version_id)
 
     def stop_serving(self, version_id: bytes) -> None:
-        """A file version, which may be a served group, is about to be downloaded."""
+        """Stop serving a group that is about to be downloaded. Any other id is ignored."""
         self._served.pop(version_id, None)
 
     def take_broken(self, dropped_id: bytes) -> list[bytes]:

@@ -141,7 +141,9 @@ class Leases:
         """When ``take_hung`` is next due. Progress postpones that without an event."""
         if not self._leases:
             return None
-        return min((it.hung_at_s for it in self._leases.values() if not it.hung), default=None)
+        return min(
+            (lease.hung_at_s for lease in self._leases.values() if not lease.hung), default=None
+        )
 
     def take_hung(self, now_s: float) -> dict[int, NodeLease]:
         """Mark and return the leases whose progress timeout has just passed."""

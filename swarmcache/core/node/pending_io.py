@@ -16,7 +16,7 @@ class PendingIO:
 
     def __init__(self) -> None:
         self._counts: dict[bytes, int] = {}
-        self._ending: dict[bytes, bool] = {}
+        self._ending: dict[bytes, bool] = {}  # the postponed drops, each with its ``keep``
 
     def __contains__(self, version_id: object) -> bool:
         return version_id in self._counts

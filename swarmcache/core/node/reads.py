@@ -39,6 +39,7 @@ class LeasedReads:
         self._writes = writes
 
     def begin(self, message: control.Lease, now_s: float, effects: list[NodeEffect]) -> None:
+        """Start to read a leased range, or give the lease back if this node cannot use it."""
         fetching = self._downloads.wanted.get(message.version_id)
         self._leases.extend(message.until_s, now_s)
         download = fetching.download if fetching is not None and fetching.on_disk else None
@@ -78,6 +79,7 @@ class LeasedReads:
         now_s: float,
         effects: list[NodeEffect],
     ) -> None:
+        """Record the chunks that a reader has stored, or the end of its range."""
         if isinstance(event, ev.ChunksRead):
             self._small_files.chunks_received(event.version_id, event.digests, now_s, effects)
             fetching = self._downloads.wanted.get(event.version_id)
@@ -104,6 +106,7 @@ class LeasedReads:
                 fetching.slow_at_s = now_s
             if isinstance(event, ev.RangeReadFailed) and not lease.returned:
                 fetching.read_error = event.reason
+
         if lease.hung:
             self.report_hung(now_s, effects)
             self._downloads.join_again(version_id, effects)
@@ -128,10 +131,12 @@ class LeasedReads:
                 self._session.send(failed, effects)
                 if event.source_changed:
                     self._downloads.source_changed(failed, now_s, effects)
+
         if not lease.detached:
             self._downloads.end_io(version_id, effects)
 
     def registered(self, message: control.Registered) -> None:
+        """Give up the leases that the tracker has not adopted at a registration."""
         for lease in self._leases.not_adopted(message.adopted, message.until_s):
             self._range_ends(lease)
 
@@ -152,6 +157,7 @@ class LeasedReads:
             if not lease.returned:
                 self._range_ends(lease)
                 held = self._held_of(lease) if lease.cancelled is None else b""
+                # For a group this sets ``source_changed``, which makes the tracker revoke it.
                 failed = control.RangeFailed(lease_id, version_id, held, HANGS, is_group, hung=True)
                 self._session.send(failed, effects)
                 self._downloads.advance(version_id, now_s, effects)
@@ -160,6 +166,7 @@ class LeasedReads:
                 self._downloads.abandon(version_id, HANGS, now_s, effects)
 
     def report_hung(self, now_s: float, effects: list[NodeEffect]) -> None:
+        """Tell the session all reads and writes that hang now."""
         reads = [(lease.file_server, lease.progress_at_s) for lease in self._leases.hung()]
         self._session.report_hung([*reads, *self._writes.hung()], now_s, effects)
 
@@ -171,6 +178,7 @@ class LeasedReads:
             fetching.download.read_ends(lease.first, lease.count)
 
     def _held_of(self, lease: NodeLease) -> bytes:
+        """The encoded mask of the lease's chunks that this node holds."""
         held = self._swarms.held(lease.version_id)
         return mask_to_bytes(held & range_mask(lease.first, lease.count))
 

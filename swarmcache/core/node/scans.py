@@ -22,9 +22,10 @@ class Scans:
     def __init__(self, stall_s: float) -> None:
         self._stall_s = stall_s
         self._waiting: dict[int, tuple[ScanWanted, float]] = {}  # with the time of the event
-        self._sent_s: dict[int, float] = {}
+        self._sent_s: dict[int, float] = {}  # when each request went to the current tracker
         self._turns: set[int] = set()
-        self._coordinated: bool | None = None  # None without a tracker
+        # Whether the tracker coordinates scans; None without a tracker.
+        self._coordinated: bool | None = None
         self._lost_s: float | None = None
 
     def __bool__(self) -> bool:
@@ -65,6 +66,7 @@ class Scans:
     def on_answer(
         self, message: ScanTurn | ScanResult, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Pass on the tracker's answer: the turn to scan, or a recent snapshot."""
         request = message.request_id
         sent_s = self._sent_s.pop(request, None)
         if sent_s is None:
@@ -80,6 +82,7 @@ class Scans:
         return self._lost_s + self._stall_s if self._waiting and self._lost_s is not None else None
 
     def tick(self, now_s: float, effects: list[NodeEffect]) -> None:
+        """Let the waiting requests scan on their own, once the tracker is away for too long."""
         due_s = self.wake_at_s()
         if due_s is not None and now_s >= due_s:
             effects.extend(AnswerScan(each, None, now_s, tracker=False) for each in self._waiting)
@@ -93,6 +96,7 @@ class Scans:
             assert self._sent_s.keys() == self._waiting.keys(), "a scan request was not sent"
 
     def _ask(self, request: int, now_s: float, effects: list[NodeEffect]) -> None:
+        """Send a request to the tracker, or let it scan at once if the tracker is too old."""
         event, since_s = self._waiting[request]
         if self._coordinated:
             self._sent_s[request] = now_s

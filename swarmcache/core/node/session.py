@@ -49,8 +49,11 @@ SILENT_S = 1.0
 
 
 class Session:
-    """``connected``: the tracker connection is up; otherwise ``reason`` says why not. ``disk``: the
-    last measurement. ``asked_period_s``: the heartbeat period that the tracker last asked for."""
+    """What a node tells its tracker, and when.
+
+    ``connected``: the tracker connection is up; otherwise ``reason`` says why not. ``disk``: the
+    last measurement. ``asked_period_s``: the heartbeat period that the tracker last asked for.
+    """
 
     def __init__(
         self,
@@ -59,8 +62,11 @@ class Session:
         period_s: Callable[[], float],
         progress: Callable[[], dict[bytes, int]] = dict,
     ) -> None:
-        """``life``: see ``NodeState``. ``period_s``: how often the node's work needs a reply.
-        ``progress``: see ``Heartbeat``."""
+        """``life``: the daemon's incarnation number, which differs at every start.
+
+        ``period_s`` returns how often the node's work needs a reply, and ``progress`` the
+        percentage of its largest downloads by version id.
+        """
         self.connected = False
         self.reason = "no connection to the tracker yet"
         self.disk = DiskStatus()
@@ -70,6 +76,7 @@ class Session:
         self.asked_period_s = 0.0
         self.silent_mounts: list[tuple[str, float]] = []  # see ``MountsProbed``
         self.hung: dict[str, tuple[int, float]] = {}  # by file server: transfers, and since when
+
         self._address = address
         self._incarnation = life
         self._period_s = period_s
@@ -81,6 +88,7 @@ class Session:
         self._silent_until_s = -math.inf  # the last reply that was late
         self._unannounced: list[bytes] = []
         self._announces_with_heartbeat = False
+
         self._hits = 0
         self._misses = 0
         self._chunks = 0
@@ -207,8 +215,10 @@ class Session:
     def report_hung(
         self, transfers: Iterable[tuple[str, float]], now_s: float, effects: list[NodeEffect]
     ) -> None:
-        """Set the file server and the time of the last progress of all hung transfers. The tracker
-        learns of a change at once."""
+        """Replace the list of hung transfers, and tell the tracker of a change at once.
+
+        ``transfers``: for each, its file server and the time of its last progress.
+        """
         hung: dict[str, tuple[int, float]] = {}
         for file_server, since_s in sorted(transfers):
             count, oldest_s = hung.get(file_server, (0, since_s))
@@ -268,6 +278,7 @@ class Session:
         )
 
     def _take_increase(self) -> NodeIncrease:
+        """Return what has been counted since the last report, and mark it as reported."""
         hit_bytes = self.hit_bytes  # read once, since other threads add to it
         reported = self._reported.evictions or Evictions()
         increase = NodeIncrease(

@@ -23,7 +23,10 @@ from swarmcache.protocol import control
 
 
 class SmallFiles:
-    """A file in a batch or a group counts as pending I/O, which blocks its own download."""
+    """Connects the node's batches and groups with its downloads.
+
+    A file in a batch or a group counts as pending I/O, which blocks its own download.
+    """
 
     def __init__(
         self, downloads: Downloads, session: Session, swarms: Swarms, leases: Leases
@@ -66,7 +69,9 @@ class SmallFiles:
             self._swarms.unreachable.reached(event.node, data_port=True)
             count = len(event.version_ids)
             # ``Downloads.want`` has counted the files that a download waits for.
-            self._session.count_misses(sum(it not in self._wanted for it in event.version_ids))
+            self._session.count_misses(
+                sum(file_id not in self._wanted for file_id in event.version_ids)
+            )
             self._session.count_chunks(count, event.size_bytes)
             self._session.send(control.Replicas(event.version_ids), effects)
         elif isinstance(event, ev.FilesCorrupt):
@@ -78,6 +83,7 @@ class SmallFiles:
     def holders_received(
         self, message: control.HeldBy, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Pass the tracker's reply to its batch, and start a download for each new group."""
         avoided = set(self._swarms.distrusted(now_s))
         outages = self._swarms.unreachable.current(now_s)
         avoided.update(node for node, outage in outages.items() if outage.data_port)
@@ -144,6 +150,7 @@ class SmallFiles:
     def serve_group(
         self, message: control.ServeGroup, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Serve cached files or packs as a group, as the tracker asks."""
         member_ids = message.member_ids
         version_id = group_id(member_ids)
         is_downloading = self.groups.is_open(version_id) or version_id in self._wanted
@@ -166,12 +173,16 @@ class SmallFiles:
         self.forget_groups(self.groups.take_expired(now_s), now_s, effects)
 
     def time_out(self, fetching: Fetching, now_s: float, effects: list[NodeEffect]) -> bool:
-        """Whether this is a stalled group. All that wait for its files get the original path."""
+        """Abandon the download if it is a stalled group, and return whether it was.
+
+        All requests that wait for the group's files get the original path.
+        """
         version_id = fetching.version.version_id
         if fetching.phase is Phase.BLOCKED and (
             self.awaited(version_id) is not fetching or self.batches.is_open(version_id)
         ):
             fetching.progress_at_s = now_s  # its group or batch has timeouts of its own
+
         group = fetching.version
         if not isinstance(group, Group) or not fetching.is_abandoned(now_s):
             return False

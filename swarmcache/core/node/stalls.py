@@ -13,7 +13,7 @@ from swarmcache.errors import ReasonCode
 def why_stalled(
     fetching: Fetching, session: Session, swarms: Swarms, now_s: float
 ) -> tuple[str, str]:
-    """The reason in words, and its code."""
+    """Why a download makes no progress: a text for the user, and a reason code."""
     waited_s = fetching.timeout_s
     if fetching.waits_for_file_server(now_s):
         waited_s, code = FILE_SERVER_WAIT_S, ReasonCode.FILE_SERVER_HANGS
@@ -30,6 +30,7 @@ def why_stalled(
 
 
 def _why_no_chunks(fetching: Fetching, swarms: Swarms, now_s: float) -> str:
+    """Blame the first unreachable peer, or else silent peers, or else the lack of any source."""
     for node, outage in swarms.outages(fetching, now_s).items():
         return (
             f"peer {node} is unreachable ({outage.reason}), and the missing chunks could not be"

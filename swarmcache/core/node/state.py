@@ -241,6 +241,7 @@ class NodeState:
             self._scans.tracker_lost(now_s)
             self.small_files.tracker_lost(now_s, effects)
             return
+
         self.session.begin(event, self.leases.held(), self._writes.held(), now_s, effects)
         self._writes.tracker_connected(now_s, effects)
         for fetching in self._fetching.values():
@@ -309,6 +310,7 @@ class NodeState:
     def _handle_peers(
         self, message: control.Peers, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Meet the neighbours that the tracker introduces for one file version."""
         version_id = message.version_id
         fetching = self._fetching.get(version_id)
         for address in message.peers[: self._peers_max]:

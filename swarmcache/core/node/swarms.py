@@ -116,7 +116,11 @@ class Swarms:
     def receive_have(
         self, node: str, message: Have, now_s: float, effects: list[NodeEffect]
     ) -> Download | None:
-        """Handle a neighbour's announcement. Returns the download that can use it, if any."""
+        """Handle a neighbour's announcement. Returns the download that can use it, if any.
+
+        ``message.again``: the neighbour asks for this node's announcements once more.
+        ``message.first``: it restarts its own, and may have lost chunks.
+        """
         neighbour = self._neighbours.get(node)
         if neighbour is None:
             return None
@@ -316,6 +320,7 @@ class Swarms:
     def _report(
         self, fetching: Fetching, stranded: int, nodes: Iterable[str], effects: list[NodeEffect]
     ) -> None:
+        """Tell the tracker that the ``stranded`` chunks cannot be had from these nodes."""
         fetching.reported = named = list(nodes)[:LOADS_MAX]
         missing = Missing(fetching.version.version_id, mask_to_bytes(stranded), named)
         self._session.send(missing, effects)

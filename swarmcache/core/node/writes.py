@@ -121,6 +121,10 @@ class Writes:
     def _note_busy(
         self, write: Write, busy_s: float, now_s: float, effects: list[NodeEffect]
     ) -> None:
+        """Record whether a client hangs. ``busy_s``: the time since its last progress.
+
+        A hung client leaves the queue. A lease is returned once the last write under it has ended.
+        """
         write.reports_busy = True
         if busy_s < HUNG_S:
             write.hung_since_s = None
@@ -209,6 +213,7 @@ class Writes:
         for write in list(self._writes.values()):
             if write.lease_id is not None and now_s >= self._due_s(write):
                 responds = write.reports_busy and not write.unanswered
+                # At the end of a turn, keep the lease and ask whether the last write has ended.
                 if write.turn_over and responds and write.hung_since_s is None:
                     write.probed_until_s = now_s + PIECE_S
                     self._send_slot(write, None, effects)
@@ -234,6 +239,7 @@ class Writes:
         return min(write.quiet_at_s, stalled_at_s) if self._may_claim(write) else stalled_at_s
 
     def _stalled_at_s(self, write: Write) -> float:
+        """When a write stops waiting for the tracker, and continues without a slot."""
         assert self._tracker_at_s is not None, "a write that bypassed want()"
         # While the tracker is connected, each new request gets the full timeout.
         known_at_s = max(
@@ -263,7 +269,7 @@ class Writes:
     # --- one file -------------------------------------------------------------------------------
 
     def _may_claim(self, write: Write) -> bool:
-        """An unresponsive or hung client gets no slot."""
+        """Whether to request a slot for a write. An unresponsive or hung client gets none."""
         idle = not write.claimed and write.lease_id is None and write.hung_since_s is None
         return self._session.connected and idle and write.unanswered == 0
 
@@ -276,12 +282,14 @@ class Writes:
             self._session.send(message, effects)
 
     def _unclaim(self, write: Write, effects: list[NodeEffect]) -> None:
+        """Withdraw the request for a slot, or return the lease."""
         if write.claimed or write.lease_id is not None:
             self._session.send(EndWrite(write.write_id), effects)
         write.claimed = False
         write.lease_id = None
 
     def _send_slot(self, write: Write, until_s: float | None, effects: list[NodeEffect]) -> None:
+        """Promise the client a deadline. With None, say that it is queued or ask for progress."""
         if until_s is not None:
             # Never earlier: to the tracker, a delayed heartbeat looks like a slow clock.
             until_s = write.promised_until_s = max(write.promised_until_s, until_s)

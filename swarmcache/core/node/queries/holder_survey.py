@@ -74,7 +74,10 @@ SurveyEffect: TypeAlias = AskHolder | StopAsking | SurveyEnded
 
 
 class HolderSurvey:
-    """One survey. Its first event must be ``SurveyWanted``."""
+    """One survey. Its first event must be ``SurveyWanted``.
+
+    A ``number`` is the position of a file version in ``holders``.
+    """
 
     def __init__(self, holders: Sequence[Holders], wanted: Sequence[int | None]) -> None:
         """``holders``: the tracker's reply for each file version. ``wanted``: how many holders
@@ -83,8 +86,8 @@ class HolderSurvey:
         self._holders = holders
         self._wanted = wanted
         self._named = [{address.node for address in each.nodes} for each in holders]
-        enough = [number for number, most in enumerate(wanted) if most is None or most > 0]
-        self._addresses = {a.node: a for number in enough for a in holders[number].nodes}
+        needed = [number for number, most in enumerate(wanted) if most is None or most > 0]
+        self._addresses = {a.node: a for number in needed for a in holders[number].nodes}
         self._ranks = {node: rank for rank, node in enumerate(self._addresses)}
         self._waiting = deque(self._addresses.values())
         self._asked: dict[str, float] = {}  # the deadline of each pending query
@@ -145,10 +148,10 @@ class HolderSurvey:
     def more(self, number: int) -> int:
         """How many more nodes may hold that file version: not queried, or beyond the wanted
         number."""
-        yes = {address.node for address, _ in self._all_found(number)}
-        no = self._named[number] & (self._answers.keys() | self._silent.keys()) - yes
-        unknown = max(0, self._holders[number].count - len(yes) - len(no))
-        return unknown + len(yes) - len(self.found(number))
+        confirmed = {address.node for address, _ in self._all_found(number)}
+        ruled_out = self._named[number] & (self._answers.keys() | self._silent.keys()) - confirmed
+        unknown = max(0, self._holders[number].count - len(confirmed) - len(ruled_out))
+        return unknown + len(confirmed) - len(self.found(number))
 
     def silent(self) -> list[tuple[NodeAddress, str]]:
         """The nodes that have not answered, and why."""

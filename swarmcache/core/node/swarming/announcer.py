@@ -8,6 +8,8 @@ and goes to all at once; that happens about once per chunk in the whole swarm.
 The neighbours in another rack divide the chunks among them, so that they need not agree on which of
 them fetches one. Each hears of the others' chunks a little later, in case that one does not.
 
+A *run* is the consecutive chunks that arrive in one request.
+
 Invariant: a neighbour that lacks a held chunk hears of it within ``DELAY_MAX_S``, or in another
 rack ``OTHER_TURNS_S`` later.
 """
@@ -91,6 +93,7 @@ class Announcer:
         return chosen
 
     def _advance_turns(self, now_s: float) -> None:
+        """Limit fresh chunks to one neighbour per other rack, and lift that limit when due."""
         if self._takes_turns and self.fresh:
             self._in_turns |= self.fresh
             self._turns_end_s = min(self._turns_end_s, now_s + OTHER_TURNS_S)
@@ -99,9 +102,10 @@ class Announcer:
             self._turns_end_s = math.inf
 
     def _waiting(self, held: int, now_s: float) -> list[tuple[float, float, PeerView, int]]:
-        """The neighbours that have chunks to hear of, by the time since which they wait.
+        """The neighbours with chunks to hear of, as (waiting since, tie-breaker, peer, chunks).
 
-        Ties are broken at random, or the oldest neighbours would fill each other's upload slots.
+        The longest wait comes first. Ties are broken at random, or the oldest neighbours would
+        fill each other's upload slots.
         """
         waiting = []
         for peer in self._peers.values():

@@ -7,6 +7,9 @@ A chunk is missing, in flight (requested from one or more peers), being read (in
 this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a run of
 chunks (``runs.py``), is named by the first of them, and succeeds or fails as a whole.
 
+A *stream* is a pipeline of requests to one peer on one connection. To *hedge* a request is to
+repeat it at a second peer.
+
 If racks are configured, each chunk should enter a rack once. Peers in other racks are asked only
 for chunks that no neighbour in this rack has or is fetching (``rack_view.py``); these are the
 rarest, so they come first.
@@ -90,7 +93,7 @@ class Download:
         patience: float = 1.0,
     ) -> None:
         """``window``: the most streams without a retry, equal to a peer's number of upload slots.
-        ``rack``: this node's rack. ``patience``: see ``core/waits.py``."""
+        ``rack``: this node's rack. ``patience``: a factor for the timeouts of requests."""
         self._patience = patience
         self.version = version
         self._version_id = version.version_id
@@ -99,33 +102,38 @@ class Download:
         self.open_members = open_members_of(version)
         self.peers: dict[str, PeerView] = {}
         self._neighbours_most = 0  # the peak, since complete neighbours leave
+
         self.held = 0
         self.from_peers_bytes = 0
         self.from_file_server_bytes = 0
         self.recovered_bytes = 0
         self.hedges = 0
         self._hedges_max = HEDGES_MIN + self.chunk_count // 100
-        self.conflicts = 0
+        self.conflicts = 0  # announced chunks with a wrong digest or number
+
         self._full = full_mask(self.chunk_count)
         self._missing = self._full
         self._reading = 0
-        self._flights: dict[int, dict[str, float]] = {}  # by the first chunk of the run
-        self._run_lengths: dict[int, int] = {}  # likewise
+        # By the first chunk of each run in flight: when it was requested from each peer.
+        self._flights: dict[int, dict[str, float]] = {}
+        self._run_lengths: dict[int, int] = {}  # by first chunk too
         self._retried = 0  # the chunks in flight that were requested in a retry
         self.run_length = 1  # of new requests, at most
-        self.older: tuple[tuple[bytes, ...], ...] = ()  # see ``SpaceReserved``
+        self.older: tuple[tuple[bytes, ...], ...] = ()  # the digests of older copies on this node
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[tuple[int, str], Stream] = {}
         self._digests = [UNKNOWN] * self.chunk_count
+
         self._picker = ChunkPicker(self.chunk_count, rng)
         self._rng = rng
         self._window = window
         self._share = window  # of the window, beside the node's other downloads
         self._has_failures = False
         self._last_source: PeerView | None = None
+
         self._rack = RackView(rack)
         self._bringing = 0  # requested from other racks, not yet announced in this one
-        self._claimed = 0
+        self._claimed = 0  # ``_bringing``, as this rack was last told
         self._announcer = Announcer(self.peers, rng)
         self._service_s = 0.0  # a stream's time per chunk
         self._request_s = 0.0  # and per request
@@ -170,6 +178,7 @@ class Download:
     ) -> list[SendToPeer]:
         """Add a neighbour (again) and announce all held chunks to it.
 
+        ``source``: chunks may be requested from it. ``busy``: it has no free upload slot.
         ``again``: ask it to repeat its own announcements, which were ignored.
         """
         is_new = address.node not in self.peers
@@ -242,6 +251,7 @@ class Download:
                 mask |= 1 << chunk
             else:
                 self.conflicts += 1
+
         mask &= ~peer.mask
         peer.mask |= mask
         if peer.near:
@@ -319,7 +329,7 @@ class Download:
         *,
         reused: bool = False,
     ) -> None:
-        """A run from a peer is on disk."""
+        """Hold a run that is now on disk, and update the peer's speed and pipeline depth."""
         assert node in self._flights.get(chunk, {}), "a chunk arrived that was not asked for"
         count = self._run_lengths[chunk]
         for each in range(chunk, chunk + count):
@@ -332,6 +342,7 @@ class Download:
         if reused:  # from an older local copy, which says nothing about the peer
             self.recovered_bytes += length_bytes
             return
+
         self.from_peers_bytes += length_bytes
         service_s = request_s / count
         self._request_s = smooth(self._request_s, request_s)
@@ -481,7 +492,10 @@ class Download:
 
     @property
     def _is_starving(self) -> bool:
-        """It has no stream, or lacks more than one. It then asks busy peers after a backoff."""
+        """Whether the download has no stream, or is more than one short of its share.
+
+        It then asks busy peers again after their backoff, without waiting to be unchoked.
+        """
         return len(self._streams) < max(self._share - 1, 1)
 
     def _has_fallen_behind(self, peer: PeerView) -> bool:
@@ -492,6 +506,7 @@ class Download:
         return (peer.mask & self._missing).bit_count() > peer.lead_when_choked + LAG_CHUNKS
 
     def _haves(self, mask: int) -> list[Have]:
+        """The messages that announce these chunks; one empty message if there are none."""
         chunks = chunks_in(mask)
         return [
             Have(
@@ -516,6 +531,7 @@ class Download:
             self._announcer.take_turns(rack, self.chunk_count)
 
     def _hold(self, chunk: int) -> None:
+        """Mark a chunk as held, and queue its announcement."""
         bit = 1 << chunk
         if self.held & bit:
             return
@@ -570,6 +586,7 @@ class Download:
         return range_mask(first, self._run_lengths.get(first, 0))
 
     def _forget_chunks(self, peer: PeerView, mask: int) -> None:
+        """Stop counting a peer as a holder of these chunks."""
         peer.mask &= ~mask
         if not peer.source:
             return
@@ -617,6 +634,7 @@ class Download:
             and peer.mask & (wanted if peer.near else elsewhere)
             and (may_retry or not peer.error)
         ]
+        # One stream per peer, unless there are too few sources to fill the window that way.
         streams_max = 1
         if len(usable) < self._window:
             sources = sum([1 for peer in peers if peer.source and peer.mask])
@@ -662,6 +680,7 @@ class Download:
     def _ask_rarest(
         self, peer: PeerView, wanted: int, now_s: float, stream: Stream | None = None
     ) -> FetchChunk:
+        """Request a run around the rarest wanted chunk that the peer has."""
         chunk = self._picker.pick(wanted & peer.mask)
         assert chunk is not None, "the peer has no wanted chunk"
         count = self._run_length_of(peer)
@@ -670,6 +689,7 @@ class Download:
             if members is not None and members.unpacks:  # the peer may have to assemble each pack
                 wanted &= members.siblings(chunk)
             chunk, count = run_around(chunk, wanted & peer.mask, count)
+
         for digests in self.older:  # an older copy has all of a run or none of it
             pairs = zip(
                 digests[chunk : chunk + count], self._digests[chunk : chunk + count], strict=False
@@ -679,6 +699,7 @@ class Download:
                 count = same.index(not same[0])
         while count > 1 and self.layout.run_bytes(chunk, count) > RUN_MAX_BYTES:
             count -= 1  # the chunks of a group differ in size
+
         self._missing ^= range_mask(chunk, count)
         if members is not None:
             members.begin(range_mask(chunk, count))
@@ -686,7 +707,9 @@ class Download:
         return self._ask(chunk, peer, now_s, stream)
 
     def _run_length_of(self, peer: PeerView) -> int:
-        """A slow peer gets shorter runs. One that has failed may have missed a run's deadline.
+        """The most chunks to request from this peer at once.
+
+        A slow peer gets shorter runs. One that has failed may have missed a run's deadline.
 
         A short run takes longer per chunk, so a peer that was unlucky once would keep looking
         slow. So it may also take its share of ``RUN_MAX_S``, which is less in a large swarm.
@@ -723,8 +746,10 @@ class Download:
         return None
 
     def _asked_once(self) -> list[tuple[float, int]]:
-        """The runs that are requested from one peer and not yet held, each after the time since
-        which its stream has delivered nothing."""
+        """The candidates for a hedge: the incomplete runs that only one peer was asked for.
+
+        Each is a pair: since when its stream has delivered nothing, and its first chunk.
+        """
         return [
             (max(since_s, self._stream_of[chunk, node].free_since_s), chunk)
             for chunk, flights in self._flights.items()

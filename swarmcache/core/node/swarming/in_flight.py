@@ -26,7 +26,7 @@ STREAMS_MAX = 16
 # By default the chunk size never limits the number of streams.
 BUFFERS_MAX_BYTES = STREAMS_MAX * CHUNK_SIZE_MAX_BYTES
 
-StreamId = tuple[bytes, int]
+StreamId = tuple[bytes, int]  # the version id, and the stream's number in that download
 FetchEnded = ChunkArrived | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
 
 
@@ -35,8 +35,9 @@ class InFlight:
 
     def __init__(self, buffers_bytes_max: int) -> None:
         self._buffers_bytes_max = buffers_bytes_max
+        # By version id, first chunk and peer.
         self._flights: dict[tuple[bytes, int, str], FetchChunk] = {}
-        self._requests: dict[StreamId, int] = {}
+        self._requests: dict[StreamId, int] = {}  # how many each stream has outstanding
         self._buffers_bytes: dict[StreamId, int] = {}
         self._total_bytes = 0
         self._starved: dict[bytes, None] = {}

@@ -212,6 +212,7 @@ class Neighbours:
             effects.append(DialPeer(neighbour.address))
 
     def _tick(self, neighbour: Neighbour, effects: list[NodeEffect]) -> None:
+        """Redial a neighbour if it is needed and this node is the one to dial; else forget it."""
         if neighbour.dialling:
             return
         if neighbour.versions and self._dials(neighbour):

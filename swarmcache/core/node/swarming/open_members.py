@@ -1,4 +1,4 @@
-"""Flow control for a group whose members pass through memory.
+"""Limits the memory of a group's download. The *members* of a group are its files or packs.
 
 A member is *open* from the request for its first chunk until it is on the disk. A file is stored
 with its last chunk, and a pack when it has been unpacked. At its limit a download requests only the
@@ -23,19 +23,19 @@ EXCESS_MAX_BYTES = 96 << 20
 class OpenMembers:
     """The open members of one download. Sets of chunks are bit masks.
 
-    ``unpacks``: the members are packs.
+    ``unpacks``: the members are packs. A ``member`` below is the mask of one member's chunks.
     """
 
     def __init__(self, layout: GroupLayout, *, unpacks: bool) -> None:
         self.unpacks = unpacks
         self.limit_bytes = NODE_MAX_BYTES
         self._layout = layout
-        self._complete = 0
-        self._stored = 0
+        self._complete = 0  # the members that have arrived whole
+        self._stored = 0  # the members that are on the disk
         self._open = 0
         self._open_bytes = 0
         self._unpacking_bytes = 0
-        self._begun = 0
+        self._begun = 0  # the chunks that are on their way, or have arrived
 
     @property
     def is_full(self) -> bool:
@@ -51,7 +51,7 @@ class OpenMembers:
         return self._unpacking_bytes > 0
 
     def allowed(self, chunks: int) -> int:
-        """Those of these chunks that may be requested."""
+        """The part of ``chunks`` that may be requested: at the limit, only open members."""
         return chunks & self._open if self.is_full else chunks
 
     def siblings(self, chunk: int) -> int:
@@ -59,7 +59,7 @@ class OpenMembers:
         return self._layout.mask_of(self._layout.member_at(self._layout.starts[chunk]))
 
     def begin(self, chunks: int) -> None:
-        """These chunks are on their way into memory."""
+        """Open the members of these chunks, which are on their way into memory."""
         self._begun |= chunks
         chunks &= ~self._open & ~self._stored
         while chunks:
@@ -69,7 +69,7 @@ class OpenMembers:
             chunks &= ~member
 
     def cancel(self, chunks: int) -> None:
-        """These chunks are missing again."""
+        """Note that these chunks are missing again, and close the members that have no others."""
         self._begun &= ~chunks
         while chunks:
             member = self.siblings(chunks.bit_length() - 1)
@@ -118,7 +118,7 @@ class OpenMembers:
 
 
 def open_members_of(version: FileVersion) -> OpenMembers | None:
-    """None for a file version whose chunks go straight to the disk."""
+    """The accounting for a new download; None if its chunks go straight to the disk."""
     if isinstance(version, PackGroup):
         return OpenMembers(version.layout, unpacks=True)
     if isinstance(version, Group) and version.split:

@@ -28,7 +28,7 @@ class RackView:
         self.label = rack
         self._others: set[str] = set()
         self._coming = 0
-        self._by: dict[int, str] = {}
+        self._by: dict[int, str] = {}  # the neighbour that fetches each incoming chunk
         self._timers: Timers[int] = Timers()
 
     def __bool__(self) -> bool:

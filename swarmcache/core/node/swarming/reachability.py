@@ -33,7 +33,7 @@ class UnreachablePeers:
 
     def current(self, now_s: float) -> dict[str, Outage]:
         """The entries that have not expired, by node."""
-        self._entries = {node: it for node, it in self._entries.items() if it[0] > now_s}
+        self._entries = {node: entry for node, entry in self._entries.items() if entry[0] > now_s}
         return {node: outage for node, (_, outage) in self._entries.items()}
 
     def add(self, node: str, outage: Outage, now_s: float, effects: list[NodeEffect]) -> None:

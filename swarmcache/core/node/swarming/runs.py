@@ -59,7 +59,7 @@ class RateMeter:
         self._busy_since_s = now_s
 
     def request_ended(self, received_bytes: int, receive_s: float, now_s: float) -> None:
-        """``receive_s``: see ``ChunkArrived``."""
+        """Update both rates. ``receive_s``: from the response's first byte to its last, or 0."""
         self._busy_s += now_s - self._busy_since_s
         self._busy_since_s = now_s
         self._received_bytes += received_bytes
@@ -107,6 +107,7 @@ def run_around(chunk: int, candidates: int, count_max: int) -> tuple[int, int]:
 
     A longer stretch of candidates is divided from its start, which leaves few short remainders.
     """
+    # The stretch begins after the last chunk below this one that is no candidate.
     start = (~candidates & range_mask(0, chunk)).bit_length()
     first = chunk - (chunk - start) % count_max
     gaps = ~(candidates >> first)

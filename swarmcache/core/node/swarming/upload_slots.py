@@ -104,6 +104,7 @@ class UploadSlots:
         return choked
 
     def _may_wait(self, upload: Upload) -> bool:
+        """Whether a receiver lags behind another of the same file, or is the only one for it."""
         alone = True
         enough = upload.held_chunks + LAG_CHUNKS if upload.held_chunks else 0
         for other in self._uploads:
