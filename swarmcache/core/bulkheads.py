@@ -58,13 +58,13 @@ class Bulkheads(Generic[Call]):
         calls.running[place] -= 1
         if not calls.running[place]:
             del calls.running[place]
-        for following, queue in calls.waiting.items():
-            if self._has_capacity(calls, following):
+        for next_place, queue in calls.waiting.items():
+            if self._has_capacity(calls, next_place):
                 call = queue.popleft()
-                del calls.waiting[following]
+                del calls.waiting[next_place]
                 if queue:
-                    calls.waiting[following] = queue  # move to the back
-                calls.running[following] += 1
+                    calls.waiting[next_place] = queue  # move to the back
+                calls.running[next_place] += 1
                 return call
         if not calls.running:
             del self._owners[owner]

@@ -56,4 +56,5 @@ class CopyModes:
         return executable is None or executable == bool(st_mode & _EXECUTE_BY_OWNER)
 
     def _follows(self, source_mode: int) -> bool:
+        """Whether a copy takes its mode from its source."""
         return self.like_source and source_mode != UNKNOWN

@@ -69,6 +69,7 @@ class EvictionCounter:
     def evicted(self, keys: Iterable[bytes], size_bytes: int, age_s: float) -> None:
         """Count one copy. ``keys``: those under which its parts would be fetched."""
         age_s = max(age_s, 0.0)
+        # A histogram with a single count, in the class of this age.
         by_age = (0,) * bisect_left(EVICTION_AGES_S, age_s) + (1,)
         self.totals = combined(self.totals, Evictions(size_bytes, 0, by_age, round(age_s)))
         for key in keys:

@@ -409,7 +409,7 @@ class Failover:
     # --- the tracker ----------------------------------------------------------------------------
 
     def _reached(self, now_s: float, effects: list[FailoverEffect]) -> None:
-        """The tracker runs, so no other may."""
+        """The tracker has replied: step down, leave any acting tracker and end the election."""
         self._attempt_s = self._try_at_s = None
         self._end("the tracker is back", now_s, effects)
         self._leave("the tracker is back", now_s, effects)
@@ -417,11 +417,13 @@ class Failover:
         self._round = self._round_at_s = None
 
     def _bar(self, barred: bool, effects: list[FailoverEffect]) -> None:
+        """Record whether the tracker has rejected this node for its encryption."""
         if barred or self._barred:
             effects.append(StoreRejection(barred))
         self._barred = barred
 
     def _report(self, now_s: float) -> FailoverReport | None:
+        """What a restarted tracker needs to end its grace period early; None if it is too long."""
         stand_ins = sorted(self._recently_used(now_s))
         if len(stand_ins) > STAND_INS_MAX:
             return None
@@ -437,7 +439,7 @@ class Failover:
         self._wait_s = min(self._wait_s * 2, RETRY_MAX_S)
 
     def _try_soon(self, now_s: float) -> None:
-        """The acting tracker may have stepped down because the tracker is back."""
+        """Retry the tracker early: the acting tracker may have stepped down because it is back."""
         if self._try_at_s is not None:
             self._try_at_s = min(self._try_at_s, now_s + RETRY_S * self._rng.uniform(0.5, 1.0))
 
@@ -461,6 +463,7 @@ class Failover:
             self._round_at_s = now_s + AWAY_S * self._rng.uniform(1.0, 1.5)
 
     def _use(self, node: str, now_s: float, effects: list[FailoverEffect]) -> None:
+        """Make the connection to this acting tracker the node's session."""
         self._leave("another node is acting tracker", now_s, effects)
         self.session = node
         self._newcomer = False
@@ -477,11 +480,13 @@ class Failover:
         self.session = None
 
     def _begin(self, now_s: float, effects: list[FailoverEffect]) -> None:
+        """Become the acting tracker, and connect to it like any other node."""
         self.standing_in = True
         self._grants_from_s = max(self._lost_s + STAND_IN_GRANTS_S, now_s + LEASE_S + WATCH_S)
         effects += (BeginStandingIn(self._grants_from_s), AskNode(self.node))
 
     def _end(self, reason: str, now_s: float, effects: list[FailoverEffect]) -> None:
+        """Step down, if this node is the acting tracker."""
         if self.standing_in:
             if self.session == self.node:
                 self._leave(reason, now_s, effects)
@@ -493,18 +498,22 @@ class Failover:
     # --- election rounds --------------------------------------------------------------------------
 
     def _before(self, node: str, other: str) -> bool:
+        """Whether ``node`` ranks higher than ``other``."""
         return order_of(self._label, node) < order_of(self._label, other)
 
     def _begin_round(self, now_s: float, effects: list[FailoverEffect]) -> None:
+        """Rank the known nodes and start querying them, unless no election is needed."""
         self._round_at_s = None
         if self.with_tracker or self._barred or (self.session is not None and not self.standing_in):
             return
+
         members = {member.node: member.standing_in for member in self._members()}
         self._others = bool(members.keys() - {self.node})
         members[self.node] = self.standing_in
         for node, asked_s in self._askers.items():
             if now_s <= asked_s + ASKER_S:
                 members.setdefault(node, False)
+
         key = {node: order_of(self._label, node) for node in members}
         first = nsmallest(CANDIDATES_MAX + CHECKS, members, key=key.__getitem__)
         # Known acting trackers are queried first.
@@ -559,6 +568,7 @@ class Failover:
         self._check_others(now_s, effects)
 
     def _check_others(self, now_s: float, effects: list[FailoverEffect]) -> None:
+        """Query a few lower-ranked nodes, in case one of them has a tracker."""
         asking = self._round
         assert asking is not None
         behind = dropwhile(lambda node: node != self.node, asking.order)
@@ -586,6 +596,11 @@ class Failover:
     def _on_reply(
         self, node: str, answer: StandsIn, now_s: float, effects: list[FailoverEffect]
     ) -> None:
+        """Act on a node's reply.
+
+        ``answer.by``: the acting tracker that it uses. ``answer.tracker``: it is connected to the
+        real tracker. ``answer.able``: it is eligible to take over.
+        """
         stands_in = answer.by == node and not answer.tracker
         if node == self.node:
             if stands_in and self.standing_in and self.session is None:
@@ -598,6 +613,7 @@ class Failover:
             if stands_in:
                 effects.append(CloseConnection(node))
             return
+
         asking.heard = True
         if stands_in and (not self.standing_in or self._before(node, self.node)):
             self._end("a higher-ranked node is acting tracker", now_s, effects)

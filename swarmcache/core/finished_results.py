@@ -1,7 +1,8 @@
 """Decides what ``cp -r`` withholds beside binary files that are still growing. Pure logic.
 
 Such a file could be part of a checkpoint, even if its name does not say so. All paths are real
-paths at the destination.
+paths at the destination. A *marker* declares other files complete, and a *shard* is one of the
+files of one save.
 
 Invariant: what is delivered is older than the last write to each growing file, replaces nothing,
 and is either a complete new directory or a file that looks like neither a marker nor a shard.
@@ -44,6 +45,7 @@ def withheld(
         if entry.mtime_ns >= written_ns or not (directory or is_independent):
             result.add(part)
 
+    # Also leave out a new directory around a growing file if nothing in it is delivered.
     needed = {parent for part in parts - result for parent in parents(part)}
     return result.union(incomplete - needed)
 

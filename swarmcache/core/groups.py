@@ -83,6 +83,7 @@ def layout_of_files(sizes_bytes: Sequence[int], *, split: bool = False) -> Group
 
 
 def _part_sizes(size_bytes: int, count: int) -> list[int]:
+    """Divide a file into ``count`` similar parts, at the boundaries of its own chunks."""
     own_chunks = -(-size_bytes // MEMBER_CHUNK_BYTES)
     starts = [own_chunks * part // count * MEMBER_CHUNK_BYTES for part in range(count)]
     return [end - start for start, end in pairwise([*starts, size_bytes])]

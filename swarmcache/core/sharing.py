@@ -274,6 +274,7 @@ class Sharing:
     # --- the meeting place ------------------------------------------------------------------------
 
     def _on_term(self, term: Term, now_s: float, effects: list[SharingEffect]) -> None:
+        """Act on the latest term: become its tracker, connect to its tracker, or claim a term."""
         visit, self._visit = self._visit, None
         assert visit is not None, "a term without a visit"
         self._term = term
@@ -292,6 +293,7 @@ class Sharing:
             self._on_hidden_term(now_s, effects)
 
     def _on_hidden_term(self, now_s: float, effects: list[SharingEffect]) -> None:
+        """Retry a term that is unreadable even after a claim, and finally go on alone."""
         if self._tried is not None:
             self._begin_trying(None, now_s)
         if self._is_out_of_patience(now_s):
@@ -306,6 +308,7 @@ class Sharing:
         effects.append(ClaimTerm(visit.claim))
 
     def _without_place(self, reason: str, effects: list[SharingEffect]) -> None:
+        """Become the tracker of this job alone, unless this node is a tracker already."""
         if not self.standing_in:
             effects.append(WarnAlone(reason))
             self._begin(Role.ALONE, self._lost_s + LEASE_S, effects)
@@ -320,6 +323,7 @@ class Sharing:
     # --- being the tracker ------------------------------------------------------------------------
 
     def _take_office(self, visit: Visit, now_s: float, effects: list[SharingEffect]) -> None:
+        """Become the elected tracker, since the latest term names this node."""
         if self.role is Role.ELECTED:
             self._read_later(now_s)
             return
@@ -341,6 +345,7 @@ class Sharing:
         effects += (BeginStandingIn(self._grants_from_s), AskNode(self.node))
 
     def _end(self, reason: str, effects: list[SharingEffect]) -> None:
+        """Step down, if this node is a tracker."""
         if self.standing_in:
             if self.session is not None:
                 effects.append(LeaveStandIn(self.session, reason))
@@ -348,6 +353,7 @@ class Sharing:
             effects.append(EndStandingIn(reason))
 
     def _on_own_reply(self, answer: StandsIn, effects: list[SharingEffect]) -> None:
+        """Use the connection to this node's own tracker, or close it if it is not needed."""
         if answer.by != self.node:
             return
         if self.standing_in and self.session is None:
@@ -357,6 +363,7 @@ class Sharing:
             effects.append(CloseConnection(self.node))
 
     def _leave(self, now_s: float, effects: list[SharingEffect], *, idle: bool) -> None:
+        """Stop. An idle tracker marks the next term as vacant, so its successor need not wait."""
         latest = self.role is Role.ELECTED and self._term.tracker == self.node
         self._end("its job has ended", effects)
         self._running = False
@@ -366,6 +373,7 @@ class Sharing:
     # --- finding the tracker ----------------------------------------------------------------------
 
     def _ask_or_read(self, node: str | None, now_s: float, effects: list[SharingEffect]) -> None:
+        """Query a node or, given None, read the meeting place."""
         if node is None:
             self._visit = Visit(now_s)
             effects.append(ReadTerm())
@@ -376,6 +384,7 @@ class Sharing:
     def _on_reply(
         self, node: str, answer: StandsIn, now_s: float, effects: list[SharingEffect]
     ) -> None:
+        """Act on a reply. ``answer.by`` is the tracker that the queried node is or uses."""
         assert node == self._asked, "a reply without a query"
         self._asked = None
         if answer.by == node:
@@ -396,6 +405,10 @@ class Sharing:
     def _on_no_tracker(
         self, node: str, now_s: float, effects: list[SharingEffect], *, gone: bool
     ) -> None:
+        """A query has found no tracker: retry, do without the delegate, or claim the next term.
+
+        ``gone``: the node is certainly no tracker, as opposed to being silent.
+        """
         self._asked = None
         given_up = gone or self._is_out_of_patience(now_s)
         if node == self._delegate and given_up:
@@ -415,7 +428,10 @@ class Sharing:
         self._tried, self._failures, self._trying_since_s = node, 0, now_s
 
     def _is_out_of_patience(self, now_s: float) -> bool:
-        """One failure does not suffice, since this node may have been suspended itself."""
+        """Whether to give up the node or term that is being tried.
+
+        One failure does not suffice, since this node may have been suspended itself.
+        """
         return self._failures > 0 and now_s >= self._trying_since_s + PATIENCE_S
 
     def _retry(self, node: str | None, now_s: float) -> None:
@@ -424,7 +440,7 @@ class Sharing:
         self._next_at_s, self._ask_next = now_s + pause_s, node
 
     def _on_session_end(self, now_s: float) -> None:
-        """Ask the same tracker first, since only the connection may have broken."""
+        """Schedule a query to the delegate or the same tracker, which may still be running."""
         tracker, self.session = self.session, None
         if tracker == self.node:
             return  # the next tick reconnects
@@ -443,6 +459,7 @@ class Sharing:
             self._ask_or_read(self._ask_next, now_s, effects)
 
     def _tick(self, now_s: float, effects: list[SharingEffect]) -> None:
+        # After a late tick this node may have been replaced, so do the next step at once.
         if now_s > self._tick_at_s + PATIENCE_S / 2 and self._next_at_s < math.inf:
             self._next_at_s = now_s
         self._tick_at_s = math.inf

@@ -7,8 +7,9 @@ _USUAL_STALL_S, _PATIENCE_MAX = 5.0, 6.0
 
 
 def patience(stall_s: float) -> float:
-    """The factor for the timeouts of peers, whose chunks are read again when one passes.
+    """The factor by which a long ``get.stall`` stretches the timeouts for peers.
 
-    They fit into the default of ``get.stall``. A longer one leaves more time to a slow peer.
+    When such a timeout passes, the peer's chunks are read from the file server again. The timeouts
+    fit into the default of ``get.stall``; a longer setting leaves more time to a slow peer.
     """
     return min(max(1.0, stall_s / _USUAL_STALL_S), _PATIENCE_MAX)

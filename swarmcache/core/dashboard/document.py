@@ -14,7 +14,7 @@ from swarmcache.protocol.control import EVICTION_AGES_S
 
 
 class NodeCondition(StrEnum):
-    """A node has the first of these that applies."""
+    """The state that the page shows for a node: the first of these that applies."""
 
     LOST = "lost"
     SILENT = "silent"
@@ -26,7 +26,10 @@ class NodeCondition(StrEnum):
 
 # An array is half as long as an object. Untracked rows never start a garbage collection.
 class NodeRow(Struct, array_like=True, gc=False):
-    """``since_at_s``: when the node connected, or when it was lost."""
+    """One row of the table of nodes.
+
+    ``since_at_s``: when the node connected, or when it was lost.
+    """
 
     address: str
     name: str
@@ -41,7 +44,10 @@ class NodeRow(Struct, array_like=True, gc=False):
 
 
 class FileServerRow(Struct):
-    """``waiting``: the transfers that are queued and have no slot."""
+    """One row of the table of file servers.
+
+    ``waiting``: the transfers that are queued and have no slot.
+    """
 
     name: str
     slots_max: int = 0
@@ -95,7 +101,10 @@ class Period(Struct):
 
 
 class Document(Struct):
-    """``transfers``: the largest of ``transfer_count``. ``periods``: shortest first."""
+    """All that the page shows.
+
+    ``transfers``: the largest of ``transfer_count``. ``periods``: shortest first.
+    """
 
     cluster: str
     version: str

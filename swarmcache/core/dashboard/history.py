@@ -74,7 +74,10 @@ class Ring:
 
 
 class History:
-    """Call ``record`` several times per step of the shortest ring. Time must not go back."""
+    """The rings of all resolutions.
+
+    Call ``record`` several times per step of the shortest ring. Time must not go back.
+    """
 
     def __init__(self, statistics: Statistics, at_s: float) -> None:
         self._last = statistics

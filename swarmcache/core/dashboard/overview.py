@@ -18,7 +18,7 @@ OVERDUE_S = 1.5 * HEARTBEAT_IDLE_S
 
 
 class Overview:
-    """One per tracker. ``wall_offset_s``: Unix time minus ``now_s``."""
+    """The dashboard's state for one tracker. ``wall_offset_s``: Unix time minus ``now_s``."""
 
     def __init__(
         self, cluster: str, version: str, view: TrackerView, wall_offset_s: float, now_s: float

@@ -15,7 +15,7 @@ PERCENTS_MAX = 64  # the columns that fit a narrow screen
 
 
 class Transfers:
-    """Numbers the transfers, since a version id would let a viewer confirm a guessed path."""
+    """Describes the transfers by number: a version id would let a viewer confirm a guessed path."""
 
     def __init__(self) -> None:
         self._numbers: dict[bytes, int] = {}
@@ -61,7 +61,9 @@ def _waits_for_slot(swarm: Swarm, view: TrackerView) -> bool:
     if not swarm.needs_slot:
         return False
     ledger = view.servers[swarm.file_server].ledger
-    return not ledger.free and all(it.claim != swarm.version_id for it in ledger.leases.values())
+    return not ledger.free and all(
+        lease.claim != swarm.version_id for lease in ledger.leases.values()
+    )
 
 
 def _quantiles(values: list[int]) -> list[int]:

@@ -48,7 +48,10 @@ def current_warnings(
     now_s: float,
     at_s: float,
 ) -> list[Alert]:
-    """Severe ones first. ``recent``: the last five minutes. ``at_s``: ``now_s`` as Unix time."""
+    """All warnings, the severe ones first.
+
+    ``recent``: the counters of the last five minutes. ``at_s``: ``now_s`` as Unix time.
+    """
     found = [
         *_of_conditions(nodes, at_s),
         *_of_tracker(view, now_s),
@@ -115,6 +118,7 @@ def _of_versions(nodes: Sequence[NodeRow]) -> Iterator[Alert]:
 def _about(
     names: Collection[str], noun: str, what: str, advice: str, *, severe: bool = False
 ) -> Alert:
+    """An alert titled "COUNT NOUNs WHAT", which lists the first few names."""
     title = f"{_counted(len(names), noun)} {what}"
     return Alert(title, advice, heapq.nsmallest(SUBJECTS_MAX, names), len(names), severe)
 
