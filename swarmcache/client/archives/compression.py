@@ -66,6 +66,10 @@ class _Zlib:
 def _run(
     name: str, decompressor: _Decompressor, source: Stream, *, has_end: bool = True
 ) -> Iterator[bytes]:
+    """Feed ``source`` to a decompressor, and yield its output in bounded pieces.
+
+    ``name``: the format, for messages. ``has_end``: the format requires an end marker.
+    """
     while not decompressor.eof:
         data: memoryview | bytes = b""
         if decompressor.needs_input and not (data := source.take()):
@@ -93,14 +97,20 @@ def decode_bzip2(source: Stream, _: Limits) -> Iterator[bytes]:
 
 
 def decode_xz(source: Stream, limits: Limits) -> Iterator[bytes]:
-    """The first block's header names the window. liblzma refuses a later, larger one."""
+    """Decode an xz stream, within the limit on its window.
+
+    The first block's header names the window. liblzma refuses a later, larger one.
+    """
     window_bytes = 0
+    # The block header follows the 12 bytes of the stream header. Its first byte gives its size, and
+    # the byte after the LZMA2 filter's id and length encodes the window.
     block = source.peek(12 + 1024)[12:]
     size_bytes = 4 * block[0] if block else 0
     header, crc = block[:size_bytes], block[size_bytes : size_bytes + 4]
     _, lzma2, properties = header.rpartition(b"\x21\x01")  # the last filter
     if lzma2 and properties and zlib.crc32(header) == int.from_bytes(crc, "little"):
         window_bytes = (2 | properties[0] & 1) << (properties[0] // 2 + 11)
+
     memory_bytes = min(max(window_bytes, limits.window_bytes) + XZ_STATE_BYTES, sys.maxsize)
     output_bytes = 0
     for piece in _run("xz", lzma.LZMADecompressor(lzma.FORMAT_XZ, memory_bytes), source):
@@ -126,13 +136,17 @@ def decode_zip_lzma(source: Stream, limits: Limits, size_bytes: int) -> Iterator
 
 
 def decode_zstd(source: Stream, limits: Limits) -> Iterator[bytes]:
-    """libzstd allocates the window that the header declares, so the header gets a usable one.
+    """Decode a Zstandard frame, even if its header declares a window that is too large.
+
+    libzstd allocates the declared window, so the header is rewritten to one that is usable.
 
     Until that window is full, the output is the same. No checksum covers the header.
     """
     window_bytes = _zstd_window_bytes(source.peek(18))
     if window_bytes > 1 << ZSTD_WINDOW_LOG_MAX:
         raise ArchiveRefused(f"its Zstandard window of {rounded_size(window_bytes)} is unsupported")
+
+    # Go down by powers of two until the window can be allocated.
     usable_bytes = min(window_bytes, 1 << (limits.window_bytes - 1).bit_length())
     while usable_bytes > ZSTD_USUAL_BYTES and not _can_allocate(usable_bytes + ZSTD_USUAL_BYTES):
         usable_bytes = 1 << (usable_bytes - 1).bit_length() - 1
@@ -147,6 +161,7 @@ def decode_zstd(source: Stream, limits: Limits) -> Iterator[bytes]:
         if header[4] & _ZSTD_ONE_SEGMENT:
             check_output(window_bytes)
         source.put_back(header[:5] + bytes([(usable_bytes.bit_length() - 11) << 3]))
+
     options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
     size_bytes = 0
     try:
@@ -161,7 +176,7 @@ def decode_zstd(source: Stream, limits: Limits) -> Iterator[bytes]:
 
 
 def _zstd_window_bytes(header: bytes) -> int:
-    """See RFC 8878, 3.1.1.1. Zero for a skippable frame."""
+    """The window size in a frame header (RFC 8878, 3.1.1.1); zero for a skippable frame."""
     if len(header) < 6 or not header.startswith(_ZSTD_MAGIC):
         return 0
     if not header[4] & _ZSTD_ONE_SEGMENT:
@@ -171,7 +186,7 @@ def _zstd_window_bytes(header: bytes) -> int:
 
 
 def _can_allocate(size_bytes: int) -> bool:
-    """Jobs often have a limit of their address space."""
+    """Whether this much memory can be mapped. Jobs often have a limit on their address space."""
     try:
         mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE).close()
     except OSError:
@@ -216,6 +231,7 @@ _DECODERS: dict[bytes, Decoder] = {
 
 
 def decoder_of(head: bytes) -> Decoder | None:
+    """The decoder for data that begins with these bytes, or None if the format is unknown."""
     return next((each for magic, each in _DECODERS.items() if head.startswith(magic)), None)
 
 
@@ -231,6 +247,7 @@ def decode_streams(source: Stream, limits: Limits) -> Iterator[bytes]:
             limits.check_size(size_bytes)
             yield piece
         source.skip_zeros()
+
     if head and any(magic.startswith(head) for magic in _DECODERS):
         raise truncated("it ends at the beginning of a compressed stream")
     start = source.position

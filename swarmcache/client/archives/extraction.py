@@ -68,7 +68,7 @@ class UnpackProgress(Progress):
 
 
 class Extraction:
-    """One attempt with one version of the archive."""
+    """One attempt to extract one version of an archive."""
 
     def __init__(
         self, request: Request, source: Source, limit_bytes: int | None, variant: Variant
@@ -85,7 +85,11 @@ class Extraction:
         self._why_original = ""
 
     def run(self, connection: Connection, name: bytes, replies: Iterator[bytes]) -> Answer:
-        """Continue after ``OpenExtraction`` for ``name``. Raises SwarmcacheError, OSError."""
+        """Fill and commit the extraction ``name``. Raises SwarmcacheError, OSError.
+
+        The caller has sent ``OpenExtraction`` on ``connection``, and passes the daemon's
+        ``replies``.
+        """
         self._connection = connection
         with _pulsing(connection):
             return self._run(name, replies)
@@ -109,6 +113,7 @@ class Extraction:
             with suppress(SwarmcacheError):  # so that nothing is left when the caller is told
                 self._ask(CommitExtraction(abort=True), timed=False)
             raise
+
         is_shared = name == SHARED.name(self._source)
         commit = CommitExtraction(take_pins=directory.offers_pins and is_shared)
         answer = archive.at(self._ask(commit, timed=False).path)
@@ -118,6 +123,7 @@ class Extraction:
         return answer
 
     def _fill(self, directory: str, name: bytes) -> tuple[Answer, Unpacker]:
+        """Get the archive and unpack it. Raises SourceChanged if it has changed meanwhile."""
         (archive,) = self._request.exchanges(stream=True).run()
         self._why_original = "" if archive.cached else archive.reason
         try:
@@ -151,6 +157,7 @@ class Extraction:
         self._why_original = "the cache has no room for the archive beside its content"
 
     def _unpack(self, fd: int, directory: str, archive: Answer) -> Unpacker:
+        """Unpack the open archive into the directory, with progress reports and the timeout."""
         progress = UnpackProgress(0, self._asked, dict.fromkeys(Progress.__slots__, 0))
         progress.complete(archive)
         check_at_s, show_at_s = 0.0, now_s() + PROGRESS_S
@@ -173,11 +180,16 @@ class Extraction:
         return unpacker
 
     def _reserve(self, size_bytes: int, inodes: int) -> None:
+        """Have the daemon reserve these totals, and some more if there is room.
+
+        If they do not fit, let it evict the archive's own copy, and retry. Raises DaemonRefused.
+        """
         if size_bytes <= self._reserved.size_bytes and inodes <= self._reserved.inodes:
             return
         ahead_bytes = min(int(size_bytes * AHEAD_SHARE), AHEAD_MAX_BYTES)
         with suppress(DaemonRefused):
             return self._grow(size_bytes + ahead_bytes, inodes + int(inodes * AHEAD_SHARE) + 16)
+
         # An upload or a sync of the archive's copy delays its eviction.
         give_up_s = 0.0
         while True:
@@ -195,7 +207,7 @@ class Extraction:
                     raise
 
     def _grow(self, size_bytes: int, inodes: int) -> None:
-        """Raises DaemonRefused if there is no room."""
+        """Raise the reservation to these totals. Raises DaemonRefused if there is no room."""
         reserved = self._reserved
         wanted = GrowExtraction(max(reserved.size_bytes, size_bytes), max(reserved.inodes, inodes))
         self._ask(wanted)
@@ -207,7 +219,10 @@ class Extraction:
             raise DaemonUnavailable("it was not unpacked in time")
 
     def _ask(self, request: AboutExtraction, *, timed: bool = True) -> ExtractionAt:
-        """Raises DaemonUnavailable, DaemonRefused, BadMessage."""
+        """Send a request and return the reply. ``timed``: the call's timeout applies.
+
+        Raises DaemonUnavailable, DaemonRefused, BadMessage.
+        """
         try:
             self._connection.send(encode_request(request))
         except OSError as error:
@@ -251,7 +266,7 @@ def _pulsing(connection: Connection) -> Iterator[None]:
 
 
 def _is_too_old(connections: Connections) -> bool:
-    """A daemon of 0.2.0 refuses the request like any invalid one."""
+    """Whether the daemon is of 0.2, which refuses an extraction like any invalid request."""
     with suppress(SwarmcacheError):
         return str(connections.status()["node"].get("version")).startswith("0.2.")
     return False

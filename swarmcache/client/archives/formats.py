@@ -43,6 +43,7 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
     for magic, name in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise ArchiveRefused(f"the {name} format is unsupported", remedy="use tar or zip")
+
     index = _index_of_only_volume(file) if head.startswith(_SPLIT_ZIP) else find_index(file)
     if index is not None:
         if index.shift_bytes and not head.startswith(_PROGRAMS):
@@ -50,6 +51,7 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
         reader = ZipReader(file, index)
         on_total(*reader.measure())
         return reader.members()
+
     if head.startswith(LOCAL_MAGIC):
         problem = "the zip file has no index, so it is truncated or the first volume of several"
         raise ArchiveRefused(problem)
@@ -59,7 +61,10 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
 
 
 def _index_of_only_volume(file: ArchiveFile) -> Index:
-    """``zip -s`` marks its first volume also if that is the only one. Raises ArchiveRefused."""
+    """The index of a zip file that is marked as split, provided that it is complete.
+
+    ``zip -s`` marks its first volume also if that is the only one. Raises ArchiveRefused.
+    """
     with suppress(ArchiveRefused):  # about the index of a member that is a zip file itself
         if (index := find_index(file)) is not None and not index.shift_bytes:
             return index

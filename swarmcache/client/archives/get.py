@@ -52,6 +52,10 @@ def extract_archive(request: Request, limit_bytes: int | None, variant: Variant)
 
 
 def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant) -> Answer:
+    """Ask the daemon for the extraction, and make it if it is missing.
+
+    The attempt is repeated if the archive changes, or if another job's daemon takes over.
+    """
     (asked,) = request.paths
 
     def attempt(source: Source) -> Answer:

@@ -24,7 +24,9 @@ class Kind(enum.Enum):
 
 @dataclass(slots=True)
 class Member:
-    """``content`` must be read to its end before the next member. ``target`` is that of a link.
+    """One entry of an archive.
+
+    ``content`` must be read to its end before the next member. ``target`` is that of a link.
 
     A sparse file has ``extents``: offset, length, offset, length and so on, ascending and within
     ``size_bytes``. Its content is that of the extents, joined.

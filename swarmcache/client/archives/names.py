@@ -15,7 +15,10 @@ UNPACKER_REVISION = 1
 
 
 def extraction_name(source: Source, variant: bytes = b"") -> bytes:
-    """Names the archive's version. The extraction is the user's alone, so the client may choose."""
+    """The archive's file name, followed by a hash of its version and of ``variant``.
+
+    The client may choose the name, because no other user gets the extraction.
+    """
     version = repr((source.version, os.fstat(source.fd).st_ctime_ns, UNPACKER_REVISION)).encode()
     stem = os.path.basename(source.real_path).lstrip(b".")[:NAME_MAX_BYTES]
     return b"%s-%s" % (stem, blake3(version + variant).hexdigest(16).encode())

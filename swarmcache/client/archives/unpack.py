@@ -28,7 +28,10 @@ PENDING_IN_MEMORY_BYTES = 1 << 20
 
 
 class Unpacker:
-    """``reserve(size_bytes, inodes)`` is called with the new totals before anything is created."""
+    """Unpacks one archive into ``root``, and counts its files, bytes and inodes.
+
+    ``reserve(size_bytes, inodes)`` is called with the new totals before anything is created.
+    """
 
     def __init__(self, file: ArchiveFile, root: str, reserve: Callable[[int, int], None]) -> None:
         self.files = 0
@@ -41,7 +44,7 @@ class Unpacker:
         self._directories = {b""}  # some of those that were checked
 
     def unpack(self) -> None:
-        """Raises ArchiveRefused and OSError."""
+        """Create all members. Raises ArchiveRefused and OSError."""
         # Directories get their times last, because each new entry changes them.
         directory = os.fsdecode(self._root)
         with tempfile.SpooledTemporaryFile(PENDING_IN_MEMORY_BYTES, dir=directory) as pending:
@@ -53,6 +56,7 @@ class Unpacker:
                     "its decompression needs more memory than this process may have",
                     remedy="raise the job's memory limit",
                 ) from error
+
             end = pending.tell()
             pending.seek(0)
             while pending.tell() < end:
@@ -61,6 +65,7 @@ class Unpacker:
                 self._set_time(name, mtime_ns)
 
     def _add(self, member: Member, pending: IO[bytes]) -> None:
+        """Create one member. The name and mtime of a directory are appended to ``pending``."""
         name, kind = _relative(member.name), member.kind
         if kind is Kind.SPECIAL:
             raise ArchiveRefused(
@@ -92,6 +97,7 @@ class Unpacker:
             os.utime(self._root + name, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
     def _admit(self, size_bytes: int, inodes: int) -> None:
+        """Check these totals against the limit, and reserve the space for them."""
         self._limits.check_size(size_bytes)
         self._reserve(size_bytes, inodes)
 
@@ -101,34 +107,34 @@ class Unpacker:
         self._admit(self.size_bytes, self.inodes)
 
     def _mode(self, name: bytes) -> int:
-        """Zero if there is no such entry."""
+        """The ``st_mode`` of an entry, or zero if it does not exist."""
         try:
             return os.lstat(self._root + name).st_mode
         except FileNotFoundError:
             return 0
 
     def _make_directories(self, name: bytes) -> bool:
-        """Return whether one was missing."""
+        """Create a directory and its parents, and return whether any was missing."""
         unknown, made = [], False
         while name not in self._directories:
             unknown.append(name)
             name = name.rpartition(b"/")[0]
-        for each in reversed(unknown):
-            if made or not (mode := self._mode(each)):
+        for directory in reversed(unknown):
+            if made or not (mode := self._mode(directory)):
                 self._count(BLOCK_BYTES)
-                os.mkdir(self._root + each, 0o755)
+                os.mkdir(self._root + directory, 0o755)
                 made = True
             elif not stat.S_ISDIR(mode):
                 raise ArchiveRefused(
-                    f"it has members below {shown(each)}, which is not a directory"
+                    f"it has members below {shown(directory)}, which is not a directory"
                 )
             if len(self._directories) >= KNOWN_DIRECTORIES_MAX:
                 self._directories = {b""}
-            self._directories.add(each)
+            self._directories.add(directory)
         return made
 
     def _remove(self, name: bytes) -> None:
-        """A later member replaces an earlier one of the same name."""
+        """Remove an earlier member of this name, which a later one replaces."""
         if stat.S_ISDIR(mode := self._mode(name)):
             raise _both_kinds(name)
         if mode:
@@ -141,6 +147,7 @@ class Unpacker:
         os.symlink(target, self._root + name)
 
     def _link(self, name: bytes, first: bytes) -> None:
+        """Make ``name`` a hard link to the earlier member ``first``."""
         self._make_directories(first.rpartition(b"/")[0])  # checks the parents
         if not (mode := self._mode(first)) or stat.S_ISDIR(mode):
             problem = f"its hard link {shown(name)} leads to no earlier file: {shown(first)}"
@@ -150,7 +157,7 @@ class Unpacker:
             os.link(self._root + first, self._root + name, follow_symlinks=False)
 
     def _write(self, name: bytes, member: Member) -> None:
-        """Like cached files, the result is read-only and never setuid or setgid."""
+        """Write a regular file. Like cached files, it is read-only and never setuid or setgid."""
         extents = member.extents
         self._count(disk_bytes(member.size_bytes if extents is None else _data_bytes(extents)))
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
@@ -163,11 +170,13 @@ class Unpacker:
         try:
             if extents is not None:
                 os.ftruncate(fd, member.size_bytes)
+
+            # Spread the content over the extents. A file without holes has a single one.
             places = _pairs((0, member.size_bytes) if extents is None else extents)
             offset = left_bytes = 0
-            for each in member.content:
+            for data in member.content:
                 self._limits.on_step()
-                piece = memoryview(each)
+                piece = memoryview(data)
                 while piece:
                     while not left_bytes:
                         offset, left_bytes = next(places)

@@ -65,7 +65,10 @@ SHARED = Variant()
 
 
 def regular_files(directory: bytes) -> Iterator[os.DirEntry[bytes]]:
-    """Those below a directory. Unlike ``os.walk`` it has no limit of depth. Raises OSError."""
+    """Yield the regular files below a directory. Raises OSError.
+
+    Unlike ``os.walk``, this has no limit of depth.
+    """
     pending = [directory]
     while pending:
         with os.scandir(pending.pop()) as entries:

@@ -166,6 +166,7 @@ class ZipReader:
         return map(self._member, self._entries(with_fields=True))
 
     def _entries(self, *, with_fields: bool) -> Iterator[_Entry]:
+        """Parse the index. Unless ``with_fields``, extra fields are read only for ZIP64."""
         stream = Stream(self._file.pieces(self._index.start, self._index.end))
         while fixed := stream.read(_ENTRY.size):
             if len(fixed) < _ENTRY.size or not fixed.startswith(_ENTRY_MAGIC):
