@@ -1,6 +1,6 @@
 """Copies files and directories to a file server: the entry point of ``cp``.
 
-``file.py`` copies one file atomically. ``tree.py`` publishes the sources of ``cp -r`` together.
+``file.py`` copies one file atomically. ``tree/`` publishes the sources of ``cp -r`` together.
 """
 
 from __future__ import annotations
@@ -77,11 +77,13 @@ def _copy_all(
     bundle: bool | None,
     recursive: bool,
 ) -> Iterator[CopyOutcome]:
+    """Find the target of each source, and copy them as one tree or one by one."""
     into_directory, named = is_directory(destination), set(run.unfinished)
     run.unfinished = deque(_expand(run.unfinished, bundle, into_directory=into_directory))
     several = len(run.unfinished) > 1
     if several and not into_directory:
         raise UsageError(f"{os.fsdecode(destination)!r} must be a directory, for several sources")
+
     pairs = [
         (source, _target_in(destination, source) if into_directory else destination)
         for source in run.unfinished
@@ -92,6 +94,7 @@ def _copy_all(
     for source, target in pairs:
         if recursive and source in named and os.path.islink(source) and os.path.exists(source):
             yield CopyOutcome(source, target, notes=[FOLLOWED])  # /bin/cp -r would copy the link
+
     with closing(run):
         if recursive and (several or any(map(is_directory, run.unfinished))):
             yield from TreeCopy(run, pairs, destination).copy()

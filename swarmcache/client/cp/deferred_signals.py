@@ -34,7 +34,10 @@ FATAL = (
 
 
 class _Deferral:
-    """Shared by the publications of a process. ``progress_s``: when each last made progress."""
+    """The signals that are being deferred, for all publications of this process.
+
+    A publication is the renames of one ``cp -r``. ``progress_s``: when each last made progress.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -47,7 +50,8 @@ class _Deferral:
     def catch(self) -> None:
         """Catch the signals that have their default action, as far as descriptors are free."""
         with suppress(OSError), open("/proc/self/status", "rb") as status:
-            # Its descriptor is then free for the publication. Python knows no handler of C code.
+            # Only the kernel knows the handlers of C code. The file stays open while the pipes are
+            # made, so that its descriptor is free for the publication afterwards.
             masks = re.findall(rb"^Sig(?:Ign|Cgt):\s*(\w+)", status.read(), re.MULTILINE)
             for number in FATAL:
                 is_taken = any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
@@ -57,6 +61,7 @@ class _Deferral:
                     faulthandler.register(number, write_fd, all_threads=False)
 
     def received(self) -> list[int]:
+        """The signals that have arrived: those whose pipes are readable."""
         numbers = {read_fd: number for number, (read_fd, _) in self.pipes.items()}
         poll = select.poll()
         for read_fd in numbers:
@@ -75,11 +80,12 @@ class _Deferral:
         return received
 
     def release(self) -> None:
+        """Stop deferring, and send this process the signals that have arrived."""
         for number in self.restore():
             os.kill(os.getpid(), number)
 
     def watch(self, ended: threading.Event) -> None:
-        """Runs in a thread, because that of a publication may hang."""
+        """Release the signals if all publications hang. It runs in a thread of its own."""
         while not ended.wait(POLL_S):
             with self.lock:
                 if not self.is_progressing() and self.received():
@@ -121,6 +127,9 @@ def deferred_signals() -> Iterator[Callable[[], None]]:
 
 @atexit.register
 def await_publications() -> None:
-    """For a caller that leaves by an exception, after it has cancelled its call."""
+    """Wait until the publications have ended or stalled.
+
+    A caller that leaves by an exception calls this after it has cancelled its call.
+    """
     while _deferral.is_progressing():
         time.sleep(POLL_S)

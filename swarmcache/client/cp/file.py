@@ -141,7 +141,7 @@ class FileCopy:
         return Written(self.outcome, place.path, staged, status, self._found, self._digest.digest())
 
     def _open(self, stack: ExitStack, target: bytes) -> tuple[Source, Target]:
-        """Raises SourceUnreadable, CopyFailed."""
+        """Open the source and the target's directory. Raises SourceUnreadable, CopyFailed."""
         source = open_source(self.outcome.source)
         stack.callback(source.close)
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
@@ -164,6 +164,7 @@ class FileCopy:
         source.size_bytes = self._found.st_size
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
         place.recheck(source)
+
         same_fd = self._same(stack, slot, source, place)
         if same_fd is not None:
             self.outcome.notes.append("the destination was already identical")
@@ -175,6 +176,8 @@ class FileCopy:
         return fd
 
     def _wait(self, slot: Slot) -> None:
+        """Block until the slot allows the next operation. Raises CopyFailed at the deadline."""
+
         def show() -> None:
             self._progress.waiting_for = slot.file_server or "the file server"
             self._run.on_progress(self._progress)
@@ -198,6 +201,7 @@ class FileCopy:
     # --- writing --------------------------------------------------------------------------------
 
     def _write_and_rename(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
+        """Write a temporary file, rename it over the destination, and return its descriptor."""
         with copy_errors("create a temporary file in the destination directory"):
             fd, name = make_beside(place.directory_fd)
         stack.callback(open_files.close, open_files.track(fd))
@@ -216,6 +220,7 @@ class FileCopy:
             self._renaming = False
             self._remove(name, place)
             raise
+
         self._in_place, self._temporary = True, ""
         try:
             sync_directory(place.directory_fd)
@@ -289,6 +294,7 @@ class FileCopy:
                 else:
                     writeback.write(fd, piece, offset)
                 flushed = writeback.after_write(fd, len(piece))
+
             if offset == 0:
                 self._ends[0] = bytes(piece)
             offset += len(piece)
@@ -319,6 +325,7 @@ class FileCopy:
                 return True
         elif has_more or status.st_ctime_ns == found.st_ctime_ns:
             return has_more  # the size is wrong, as in /proc
+
         digest = blake3()
         for offset in range(0, source.size_bytes, PIECE_BYTES):
             with copy_errors("read the source"):
@@ -380,6 +387,7 @@ class FileCopy:
             acl = read_acl(place.path) if place.former else None
         except OSError as error:
             self.outcome.note(f"the ACL of the replaced file could not be read: {error.strerror}")
+
         mode, note = self._run.modes.of(source.real_path, os.fstat(source.fd))
         if note:
             self.outcome.note(note)
@@ -441,6 +449,10 @@ class FileCopy:
 
 
 def _allowed_after(error: OSError, former: os.stat_result) -> int:
-    """A user namespace cannot name other users or groups. No others may gain their access."""
+    """The mode bits that a copy may have if the group or ACL of ``former`` could not be kept.
+
+    EINVAL comes from a user namespace, which cannot name other users or groups. So that nobody
+    gains access, the group and the others then get at most what the others had.
+    """
     others = former.st_mode & 0o007
     return 0o700 | others << 3 | others if error.errno == errno.EINVAL else 0o777

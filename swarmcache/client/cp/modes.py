@@ -22,11 +22,14 @@ _FILE_MODES = (0o444, 0o555)  # in a cache
 
 
 class Modes:
-    """Remembers which directories are in a cache, so that other sources cost no call per file."""
+    """Chooses the modes for one ``cp``.
+
+    Remembers which directories are in a cache, so that other sources cost no call per file.
+    """
 
     def __init__(self) -> None:
-        self._tops = {b"/": b""}
-        self._mounted = own_points()
+        self._tops = {b"/": b""}  # the results of ``_top``
+        self._mounted = own_points()  # the original's mode for each mount point of ``run --mount``
 
     def of(self, real_path: bytes, status: os.stat_result) -> tuple[int, str]:
         """Return the mode for the copy of a file or directory, and a note or ""."""
@@ -35,6 +38,7 @@ class Modes:
             return self._mounted[real_path], ""
         if self._mounted and _is_below_any(real_path, self._mounted):
             return mode & stat.S_IRWXU | stat.S_IWUSR, _HIDDEN
+
         top = self._top(real_path if is_directory else os.path.dirname(real_path))
         if not top:
             return mode, ""
@@ -43,9 +47,11 @@ class Modes:
         if original.startswith(b"/" + os.fsencode(OWN_DIRECTORY)):  # such as an unpacked archive
             return 0o755 if is_sticky else mode, ""
         with suppress(OSError):
-            there = os.stat(original)
-            if stat.S_IFMT(there.st_mode) == stat.S_IFMT(status.st_mode):
-                return stat.S_IMODE(there.st_mode), ""
+            original_status = os.stat(original)
+            if stat.S_IFMT(original_status.st_mode) == stat.S_IFMT(status.st_mode):
+                return stat.S_IMODE(original_status.st_mode), ""
+
+        # The original is missing. Tell by the mode whether the cache or a job made the entry.
         is_copy = mode in _FILE_MODES or (
             mode ^ stat.S_IWUSR in _FILE_MODES and not was_written(status)
         )
@@ -60,8 +66,8 @@ class Modes:
             unknown.append(directory)
             directory = os.path.dirname(directory)
         top = self._tops.get(directory, b"")
-        for each in reversed(unknown):
-            top = self._tops[each] = top or (each if is_user_directory(each) else b"")
+        for path in reversed(unknown):
+            top = self._tops[path] = top or (path if is_user_directory(path) else b"")
         return top
 
 

@@ -1,4 +1,8 @@
-"""Renames the staged entries of ``cp -r`` into place, in an order that is safe to interrupt."""
+"""Renames the staged entries of ``cp -r`` into place, in an order that is safe to interrupt.
+
+A *marker* is a file or link that declares other files complete, such as a checkpoint's ``latest``.
+It must not appear before its data, not even after a crash.
+"""
 
 from __future__ import annotations
 
@@ -60,18 +64,23 @@ class Publication:
         self._note(target, is_data=is_data or is_newest)
 
     def sync(self) -> None:
+        """Make the renames so far durable."""
         while self._unsynced:
             sync(self._unsynced.popitem()[0])
             self._on_progress()
         self._has_unsynced_data = False
 
     def _note(self, target: bytes, *, is_data: bool) -> None:
+        """Record a new name, whose directory must be synced."""
         self._unsynced[os.path.dirname(target) or b"."] = None
         self._has_unsynced_data |= is_data
         self._on_progress()
 
     def _publish_directory(self, staged: bytes, target: bytes, ours: os.stat_result) -> None:
-        """Merge it if another process has created it since, as each rank of a job may."""
+        """Rename a staged directory into place, or else publish its entries one by one.
+
+        Another process may have created the target meanwhile, as each rank of a job may.
+        """
         Names().enter(os.path.dirname(target))
         if not os.path.lexists(target):  # a rename would replace an empty one that may be in use
             with suppress(OSError):  # it is there now, or the file system renames no directories
@@ -84,11 +93,12 @@ class Publication:
             if not is_real_directory(target, Names()):
                 raise
         self._note(target, is_data=True)
+
         Names().enter(target)
         keys = {}
         with os.scandir(staged) as entries:
-            for each in entries:
-                keys[each.name] = publication_key(each.stat(follow_symlinks=False))
+            for entry in entries:
+                keys[entry.name] = publication_key(entry.stat(follow_symlinks=False))
                 self._on_progress()
         newest = newest_file(keys)
         for name in sorted(keys, key=keys.__getitem__):
@@ -112,6 +122,10 @@ def is_real_directory(path: bytes, names: Names) -> bool:
 
 
 def _avoid_clash(staged: bytes, target: bytes, ours: os.stat_result) -> bool:
+    """Give a staged file a later mtime if caches could mistake it for the file at ``target``.
+
+    Returns whether the mtime was changed.
+    """
     predecessors = Predecessors()
     with suppress(FileNotFoundError):
         if stat.S_ISREG((there := os.lstat(target)).st_mode):

@@ -45,7 +45,7 @@ class Written:
 
 
 def offer(run: Run, outcome: CopyOutcome, digest: bytes, file_fd: int, source_fd: int) -> None:
-    """Offer an open copy, and record a failure in ``outcome``."""
+    """Ask the daemon to make a replica of an open copy. Record a failure in ``outcome``."""
     if outcome.size_bytes > SMALL_MAX_BYTES:
         run.close()  # building a replica is slow and needs no slot
     if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:
@@ -103,6 +103,8 @@ def _reopen(stack: ExitStack, written: Written) -> int:
     except PermissionError as error:
         if not written.staged:  # the mode of an earlier file is not ours to change
             raise CopyFailed("the identical destination is read-only; get can cache it") from error
+
+    # The copy is read-only, so make it writable just for the open.
     read_only, mode = checked(os.O_RDONLY), stat.S_IMODE(written.status.st_mode)
     try:
         os.fchmod(read_only, mode | _OWNER_RIGHTS)

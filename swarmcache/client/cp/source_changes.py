@@ -1,4 +1,8 @@
-"""Decides whether files that were read one after another belong to one state of their source."""
+"""Decides whether files that were read one after another belong to one state of their source.
+
+``cp -r`` may run while a job saves a checkpoint, and must not publish a mixture of two. A *marker*
+is a file or link that declares other files complete.
+"""
 
 from __future__ import annotations
 

@@ -46,6 +46,7 @@ class Staging:
         return os.path.join(self._paths[directory], name)
 
     def _make(self, directory: bytes) -> None:
+        """Create a staging directory in ``directory``, and remove abandoned ones beside it."""
         locked = len(self._lock_fds) < LOCKED_MAX
         fd, self._paths[directory] = make_staging(directory, locked=locked)
         self._lock_fds.append(open_files.track(fd))

@@ -41,6 +41,8 @@ class Predecessors:
     latest_ns: int = 0
 
     def add(self, there: os.stat_result, copy: os.stat_result) -> None:
+        """Record a file that was seen at the target. ``copy``: the file that will replace it."""
+        # The file system may round the copy's mtime down as far as this.
         kept_ns = copy.st_mtime_ns // TIME_STEP_NS_MAX * TIME_STEP_NS_MAX
         self.clash |= there.st_size == copy.st_size and there.st_mtime_ns >= kept_ns
         self.latest_ns = max(self.latest_ns, there.st_mtime_ns)
@@ -65,7 +67,7 @@ class Target:
     """
 
     def __init__(self, destination: bytes, source: Source, *, follow: bool) -> None:
-        """Raises CopyFailed if no file can be created there."""
+        """Open the destination's directory. Raises CopyFailed if no file can be created there."""
         self.predecessors = Predecessors()
         self.is_staged = False
         self.former: os.stat_result | None = None
@@ -78,6 +80,7 @@ class Target:
                     raise CopyFailed("the destination directory does not exist") from None
             else:
                 self._look_at(there, os.fstat(source.fd))
+
             self.path = link_target_of(destination) if follow else destination
             directory, name = os.path.split(self.path)
             directory, self.name = directory or b".", os.fsdecode(name)
@@ -89,6 +92,7 @@ class Target:
                 self.directory_fd = os.open(directory, LIST | os.O_PATH)
 
     def _look_at(self, there: os.stat_result, source: os.stat_result) -> None:
+        """Record the existing destination. Raises CopyFailed if it must not be replaced."""
         if os.path.samestat(there, source):
             raise CopyFailed("source and destination are the same file")
         if not (stat.S_ISREG(there.st_mode) or stat.S_ISLNK(there.st_mode)):
@@ -97,6 +101,7 @@ class Target:
         self._compare(there, source)
 
     def _compare(self, there: os.stat_result, source: os.stat_result) -> None:
+        """Record a file at the destination as a predecessor of the copy."""
         if stat.S_ISLNK(there.st_mode):  # the link's target is cached under another path
             return
         self.former = there

@@ -134,6 +134,7 @@ def remove_staging(path: bytes, dir_fd: int | None = None) -> int:
 
     def enter(fd: int, name: bytes) -> None:
         levels.append((fd, name, []))
+        # The lock file sorts first, and the names are taken from the end.
         levels[-1][2].extend(sorted(map(os.fsencode, os.listdir(fd)), key=last.__ne__))
 
     try:
@@ -159,7 +160,10 @@ def remove_staging(path: bytes, dir_fd: int | None = None) -> int:
 
 @contextmanager
 def open_directory(path: bytes) -> Iterator[int]:
-    """Raises OSError, also for a directory that is writable but not listable."""
+    """Keep a directory open during the block.
+
+    Raises OSError, also for a directory that is writable but not listable.
+    """
     fd = os.open(path, LIST)
     try:
         yield fd
@@ -273,6 +277,7 @@ def _remove_staging_if_left(
 
 
 def _is_abandoned(name: str, fd: int, now_s: float) -> bool:
+    """Whether the writer is gone: its file is unlocked, and either of this host or old."""
     status, locked = os.fstat(fd), _is_locked(fd)
     if locked is False and name.startswith(COPY_PREFIX + machine_tag()):
         return True
@@ -288,7 +293,7 @@ def _lock(fd: int) -> None:
 
 
 def _is_locked(fd: int) -> bool | None:
-    """Returns None if the file system has no locks."""
+    """Whether a writer has locked the file; None if the file system has no locks."""
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -301,6 +306,7 @@ def _is_locked(fd: int) -> bool | None:
 
 
 def _is_entry_for(name: str, directory_fd: int, fd: int) -> bool:
+    """Whether a name in the directory still leads to the open file ``fd``."""
     try:
         there = os.stat(name, dir_fd=directory_fd, follow_symlinks=False)
     except FileNotFoundError:

@@ -1,4 +1,8 @@
-"""Finds the sources that changed during a recursive copy, and withholds what is unfinished."""
+"""Finds the sources that changed during a recursive copy, and withholds what is unfinished.
+
+To *withhold* an entry is to leave it unpublished. A *unit* is what one rename publishes: a new
+directory, or a file or link in an existing one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The records of a recursive copy: what is staged, what has failed, and what that withholds."""
+"""The records of a recursive copy: what is staged, what has failed, and what that withholds.
+
+An entry is *staged* when it is written under a temporary name, and *published* by a rename. It is
+*withheld*, and so never published, if it may refer to data that could not be copied.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,7 @@ class Ledger:
         return self.skip(source, target, error)
 
     def note_growth(self, source: bytes, target: bytes, unit: Unit) -> None:
-        """Record a growing file that is not a log. One of a checkpoint is a failure like any."""
+        """Record a growing file that is not a log. If it is part of a checkpoint, it has failed."""
         named_source, named_target = next(
             pair for pair in self.pairs if (source + b"/").startswith(os.path.join(pair[0], b""))
         )

@@ -1,4 +1,8 @@
-"""The last steps of a recursive copy: sync, rename and set the final permissions."""
+"""The last steps of a recursive copy: sync, rename and set the final permissions.
+
+A *unit* is what one rename publishes. One that ``lacks`` a source is withheld, and one that is not
+``staged`` needs no rename.
+"""
 
 from __future__ import annotations
 

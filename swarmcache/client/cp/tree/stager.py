@@ -1,4 +1,8 @@
-"""Walks the sources of a recursive copy, and writes them under temporary names."""
+"""Walks the sources of a recursive copy, and writes them under temporary names.
+
+A *leaf* is a file or link. A *unit* is what one rename will publish: a new directory, or a leaf in
+an existing one. A *marker* is a small leaf that may declare other files complete.
+"""
 
 from __future__ import annotations
 
