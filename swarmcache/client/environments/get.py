@@ -2,6 +2,9 @@
 
 The layer overrides the files that name the environment's path. The interpreter takes the layer for
 its prefix, so it loads everything from the local disk.
+
+A *layer* is a directory of links into the copy. The *parts* of an environment are the paths that
+must be cached for it: itself, and those of its base Python.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> A
         return Answer(asked, source, cached=True, hit=True)
     if not is_environment(source):
         return Answer(asked, source, reason=NO_ENVIRONMENT, reason_code=ReasonCode.UNCACHEABLE)
+
     copy = get(asked, list(unneeded))
     if not copy.cached or isinstance(copy, MountedAnswer):
         return copy
@@ -121,6 +125,7 @@ def _getters(get: Get) -> Getters:
 def _answer(
     copy: Answer, layer: Layer, warnings: list[str], removed: list[str], where_to_install: str
 ) -> Answer:
+    """The answer with the layer's path. Its ``reason`` joins all warnings."""
     answer = copy.at(layer.path)
     undone = removed and (
         f"removed {', '.join(removed)}, which a job had installed into the copy: install packages"

@@ -32,9 +32,10 @@ def is_missing(source: bytes, name: bytes) -> bool:
 
 
 def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> list[str]:
-    """Returns their names and versions. The next ``Layer.write`` does the rest. Raises OSError.
+    """Remove the packages that jobs have installed, and return their names and versions.
 
-    ``is_added``: whether the source lacks a name.
+    ``is_added`` tells whether the source lacks a name. The next ``Layer.write`` cleans up the layer
+    itself. Raises OSError.
     """
     is_added = cache(is_added)
     packages = [
@@ -43,16 +44,20 @@ def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> li
         for name in glob.glob(_PACKAGES, root_dir=top)
         if _is_of_a_job(os.path.join(top, name)) and is_added(name)
     ]
+
     names = {each for top, package in packages for each in _recorded(top, package)}
-    going = {_first_added(name, is_added) for name in names} | {name for _, name in packages}
+    to_remove = {_first_added(name, is_added) for name in names} | {name for _, name in packages}
     # The records go last, so that the next call completes an interrupted one.
-    for name in sorted(filter(None, going), key=lambda each: each.endswith(_SUFFIX)):
+    for name in sorted(filter(None, to_remove), key=lambda each: each.endswith(_SUFFIX)):
         _remove(os.path.join(os.path.realpath(layer.copy), name))
     return sorted({os.fsdecode(os.path.basename(n).removesuffix(_SUFFIX)) for _, n in packages})
 
 
 def _is_of_a_job(path: bytes) -> bool:
-    """The daemon's directories are sticky. This saves asking the file server about each."""
+    """Whether a job has made this directory. The daemon's directories are sticky.
+
+    This test saves asking the file server about each package.
+    """
     try:
         mode = os.lstat(path).st_mode
     except FileNotFoundError:
@@ -78,7 +83,7 @@ def _first_added(name: bytes, is_added: Callable[[bytes], bool]) -> bytes:
 
 
 def _remove(path: bytes) -> None:
-    """Other tasks may be doing the same. Nothing is removed through a link."""
+    """Remove a file or directory, but never through a link. Other tasks may be doing the same."""
     if os.path.realpath(parent := os.path.dirname(path)) != parent:
         return
     if os.path.isdir(path):

@@ -66,6 +66,7 @@ class Layer:
         self.copy = os.path.join(top, within) if within else top
         self.path = os.path.join(top, LAYER_NAME)
         self._within = within
+        # For each real directory of the layer: its overrides by name. None is a subdirectory.
         self._directories: dict[bytes, dict[bytes, Override | None]] = {b"": {}}
 
     def programs(self) -> set[bytes]:
@@ -101,7 +102,10 @@ class Layer:
                     raise
 
     def _write_directory(self, name: bytes, directory: bytes, lock: StealableLock) -> None:
-        """``directory`` is its path, which has a temporary name in it while it is new."""
+        """Bring the layer's directory ``name`` up to date, with all below it.
+
+        ``directory`` is its path, which has a temporary name in it while the directory is new.
+        """
         lock.advance()
         wanted = {**self._mirror(name), **self._directories.get(name, {})}
         _make_accessible(directory)
@@ -109,6 +113,7 @@ class Layer:
         if os.path.basename(name) == _BYTECODE:  # Python maintains what is there
             wanted = {base: entry for base, entry in wanted.items() if base not in present}
             present = set()
+
         temporary = os.path.join(directory, _TEMPORARY + os.urandom(4).hex().encode())
         for base, entry in wanted.items():
             path = os.path.join(directory, base)
@@ -122,11 +127,13 @@ class Layer:
                 if stays_real or entry is None:
                     self._write_directory(os.path.join(name, base), path, lock)
                 continue
+
             _make(temporary, entry)
             if entry is None:
                 self._write_directory(os.path.join(name, base), temporary, lock)
             lock.advance()
             _replace(path, temporary)
+
         # A running job may use a base Python that this call could not cache.
         for base in present - wanted.keys() - {_BYTECODE, _LOCK, BASE_NAME}:
             lock.advance()
@@ -135,11 +142,11 @@ class Layer:
     def _mirror(self, name: bytes) -> dict[bytes, Link]:
         """The links that stand for the entries of one directory of the copy."""
         # Relative, because most file systems store a short target in the inode.
-        way = os.path.join(b"../" * (name.count(b"/") + 2 if name else 1), self._within, name)
+        to_copy = os.path.join(b"../" * (name.count(b"/") + 2 if name else 1), self._within, name)
         links = {}
         with suppress(FileNotFoundError), os.scandir(os.path.join(self.copy, name)) as entries:
             for entry in entries:
-                target = os.path.join(way, entry.name)
+                target = os.path.join(to_copy, entry.name)
                 if entry.is_symlink():  # a link within the copy must lead to the override
                     text = os.readlink(entry.path)
                     if not os.path.normpath(os.path.join(name, text)).startswith(b".."):
@@ -150,6 +157,7 @@ class Layer:
 
 
 def _is_current(path: bytes, entry: Override | None) -> bool:
+    """Whether a path already is what ``entry`` describes. None describes a real directory."""
     try:
         found = os.lstat(path)
     except FileNotFoundError:
@@ -212,7 +220,7 @@ def _make(temporary: bytes, entry: Override | None) -> None:
 
 
 def _replace(path: bytes, temporary: bytes) -> None:
-    """A running job sees the old entry or the new one, also if only one is a directory."""
+    """Replace an entry atomically, even if only one of the two is a directory."""
     try:
         os.rename(temporary, path)
     except (IsADirectoryError, NotADirectoryError):

@@ -45,7 +45,10 @@ class StealableLock:
             os.close(self._fd)
 
     def _wait(self) -> bool:
-        """False if the file is no longer the lock."""
+        """Wait for the lock on the open file, and remove the file if its holder stalls.
+
+        Returns False if the file has been removed, so that the caller must open a new one.
+        """
         mtime_ns, advanced_s = None, 0.0
         while True:
             with suppress(BlockingIOError):
@@ -63,7 +66,7 @@ class StealableLock:
             time.sleep(POLL_S)
 
     def advance(self) -> None:
-        """Call it before each change. Raises LockLost."""
+        """Show the waiters that the holder is alive, before each change. Raises LockLost."""
         if not os.fstat(self._fd).st_nlink:
             raise LockLost
         os.utime(self._fd)

@@ -1,4 +1,7 @@
-"""Gets one part of an environment, without a second scan of what ``run`` has just prefetched."""
+"""Gets one part of an environment, without a second scan of what ``run`` has just prefetched.
+
+A *part* is the environment's directory, or a path of its base Python.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,10 @@ def get_side_by_side(
 
 
 def _has_same_packages(copy: bytes, source: bytes) -> bool:
-    """The directories of a copy have the mtimes that the scan saw."""
+    """Whether no package was installed or removed at the source since the copy was scanned.
+
+    The directories of a copy have the mtimes that the scan saw.
+    """
     for name in (name for each in _INSTALLED_INTO for name in glob.glob(each, root_dir=copy)):
         original = os.path.join(source, name)
         refresh_attributes(original, -1)

@@ -1,4 +1,8 @@
-"""Decides which files of an environment its layer overrides: those that name its path."""
+"""Decides which files of an environment its layer overrides: those that name its path.
+
+The layer is the directory from which a cached environment runs. It links to the files of the copy,
+except for the overrides, in which the old path is replaced by the layer's.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,8 @@ Convert = Callable[[bytes], bytes]
 
 
 class CondaPath(msgspec.Struct):
+    """What conda has recorded about one installed file."""
+
     path: str = msgspec.field(name="_path")
     prefix_placeholder: str | None = None
     sha256: str | None = None
@@ -44,7 +50,10 @@ class CondaPath(msgspec.Struct):
 
     @property
     def has_prefix(self) -> bool:
-        """mamba records no placeholder, but the checksums before and after its replacement."""
+        """Whether the installer has written the environment's path into the file.
+
+        mamba records no placeholder, but the checksums before and after its replacement.
+        """
         changed = self.sha256 and self.sha256_in_prefix and self.sha256 != self.sha256_in_prefix
         return bool(self.prefix_placeholder or changed)
 
@@ -66,15 +75,18 @@ def plan_directory(layer: Layer, source: bytes, get: Getters) -> list[str]:
     # The paths under which the environment was installed may lead through links.
     old = {each for each in in_shebangs if real_path_of(each) == source} | activated(scripts)
     relocation = Relocation(old | {source}, layer.path)
+
     # A library finds others through "$ORIGIN/..", which must stay in the layer.
     libraries = {os.path.dirname(each.path): each.path for each in paths if _is_library(each.path)}
     for name in files(layer, map(os.fsencode, libraries.values())):
         if directory := os.path.dirname(name):
             layer.override(directory, None)
+
     recorded = [os.fsencode(each.path) for each in paths if each.has_prefix]
     named = min(activated(scripts), default=source)
     for name, convert in conversions(layer, relocation, scripts, recorded, named).items():
-        # 0.3.0 may have stored it with ``/usr/bin/env`` in place of a long shebang.
+        # 0.3.0 may have stored such a file with ``/usr/bin/env`` in place of a long shebang. The
+        # revision b"1" makes the layer derive it again.
         revised = name not in scripts or _OTHER_SHEBANG.match(scripts[name])
         path = os.path.join(layer.copy, name)
         layer.override(name, Derived(path, convert, b"1" if revised else b""))
@@ -86,6 +98,7 @@ def plan_directory(layer: Layer, source: bytes, get: Getters) -> list[str]:
         absolute = anchored(content, os.path.dirname(name), locate)
         if absolute != content:
             layer.override(name, Text(relocation.text(absolute)))
+
     warnings = [
         f"{os.fsdecode(name)!r} needs activation, since the path of its interpreter is too long"
         for name, head in sorted(scripts.items())
@@ -167,6 +180,7 @@ def activated(scripts: dict[bytes, bytes]) -> set[bytes]:
 
 
 def conda_paths(layer: Layer) -> list[CondaPath]:
+    """The files of all installed conda packages. Raises ValueError for a corrupt record."""
     paths: list[CondaPath] = []
     for name in _matches(layer, b"conda-meta/*.json"):
         try:

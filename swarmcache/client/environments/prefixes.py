@@ -30,12 +30,17 @@ class Relocation:
         self._old = sorted(set(old), key=len, reverse=True)
         self._new = new
         self._programs = programs
+
+        # A colon would split ``PATH``. A space is safe only if all old prefixes had one, so that
+        # the files quote them, and no shebang is to get the path.
         special = set(_NEEDS_QUOTES.findall(new)) - {b" "} | ({b":"} if b":" in new else set())
         if b" " in new and (programs or not all(b" " in each for each in self._old)):
             special.add(b" ")
         if special:
             shown = os.fsdecode(min(special))
             raise ValueError(f"scripts cannot be relocated to a path that contains {shown!r}")
+
+        # Match an old prefix unless a name continues after it. "(?!)" matches nothing.
         choices = b"|".join(map(re.escape, self._old)) or b"(?!)"
         self._prefix = re.compile(b"(?:%s)(?!%s)" % (choices, _NAME_BYTE))
 
@@ -56,6 +61,7 @@ class Relocation:
         return self._is_too_long(line) and not shebangs.can_start(line)
 
     def _first_line(self, line: bytes) -> bytes:
+        """Relocate the first line of a file, which may be a shebang."""
         if (found := _ENV_SHEBANG.match(line)) and found[1] in self._programs:
             return b"#!%s/bin/%s%s" % (self._new, found[1], self._replace(line[found.end() :]))
         return self._replace(line)

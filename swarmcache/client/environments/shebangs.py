@@ -21,6 +21,7 @@ _CODING = re.compile(rb"[ \t]*#.*?(coding[:=][ \t]*[-\w.]+)")
 
 
 def line_max_bytes(kernel_release: str) -> int:
+    """The longest shebang line that this kernel reads."""
     version = [int(each) for each in re.findall(r"\d+", kernel_release)[:2]]
     return LINE_MAX_BYTES if version >= [5, 1] else OLD_LINE_MAX_BYTES
 
@@ -29,7 +30,7 @@ def can_start(line: bytes) -> bool:
     """Whether ``shortened`` keeps the interpreter of a shebang. If not, ``PATH`` decides."""
     interpreter, *argument = _words(line)
     if _SHELLS.fullmatch(name := os.path.basename(interpreter)):
-        return not {*b"Cf"} <= {*b"".join(argument)}  # it would take itself for the first shell
+        return not {*b"Cf"} <= {*b"".join(argument)}  # ``shortened`` uses -Cf as its own mark
     return bool(_HASH_COMMENTS.match(name))
 
 
@@ -44,6 +45,7 @@ def shortened(line: bytes, rest: bytes) -> bytes:
     if _SHELLS.fullmatch(name):
         # Both shells run the second line. Two unusual options tell the first from the second.
         return b"#!/bin/sh -Cf\ncase $- in *C*f*|*f*C*) set +Cf; %s;; esac" % start
+
     first = b"#!/bin/sh"
     if _READ_THE_SHEBANG.match(name):  # beyond what the kernel reads
         first = b" ".join([first.ljust(LINE_MAX_BYTES + 1), name, *argument])

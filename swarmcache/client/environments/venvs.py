@@ -1,4 +1,8 @@
-"""Plans the part of a layer that only a venv has: its settings and its base Python."""
+"""Plans the part of a layer that only a venv has: its settings and its base Python.
+
+The layer is the directory from which a cached environment runs. The *base Python* is the
+installation from which the venv was made; it has the interpreter and the standard library.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,10 @@ Get = Callable[[bytes, list[bytes]], Answer]
 
 @dataclass(frozen=True)
 class Getters:
-    """Each caches a path except for the subdirectories in its second argument."""
+    """The functions that cache a plain path, and a whole environment.
+
+    Their second argument lists the subdirectories that are not needed.
+    """
 
     path: Get
     environment: Get
@@ -46,7 +53,9 @@ def is_environment(prefix: bytes) -> bool:
 
 
 def is_venv(prefix: bytes, source: bytes) -> bool:
-    """A conda environment may have settings too, but they name no other Python. Raises OSError.
+    """Whether an environment runs on a Python outside itself.
+
+    A conda environment may have settings too, but they name no other Python. Raises OSError.
 
     ``prefix`` is the environment at ``source``, or its copy.
     """
@@ -63,11 +72,15 @@ def interpreters(layer: Layer) -> list[bytes]:
 
 
 def plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Getters) -> str:
-    """Return a warning or "". Raises OSError, ValueError."""
+    """Cache a venv's base Python, and point the layer's settings and interpreters to it.
+
+    Returns a warning or "". Raises OSError, ValueError.
+    """
     config = read(os.path.join(layer.copy, CONFIG))
     settings = _settings(config)
     executable = _base_executable(source, settings)
     config, note = relocation.text(config), ""
+
     # The scan keeps a link to the node's own system, and caches the target of any other.
     scanned = source != layer.copy
     kept = scanned and os.path.realpath(layer.copy + b"/bin/python") == executable
@@ -77,6 +90,7 @@ def plan_venv(layer: Layer, source: bytes, relocation: Relocation, get: Getters)
             config = _with_base(config, executable)
         except (NotCached, SourceUnreadable) as error:
             note = f"its base Python runs from the original path: {error}"
+
     layer.override(CONFIG, Text(config))
     for name in interpreters(layer):
         layer.override(name, Link(executable))
@@ -95,24 +109,28 @@ def base_python(source: bytes) -> tuple[list[bytes], dict[bytes, list[bytes]]]:
         return [], {}
     prefix = os.path.dirname(os.path.dirname(executable))
     libraries = _libraries(prefix, _is_isolated(settings)).items()
-    return [executable], {real_path_of(os.path.join(prefix, name)): it for name, it in libraries}
+    return [executable], {
+        real_path_of(os.path.join(prefix, name)): unneeded for name, unneeded in libraries
+    }
 
 
 def _libraries(prefix: bytes, isolated: bool) -> dict[bytes, list[bytes]]:
     """The directories with a standard library, each with what the venv does not need of it."""
     standard = {
-        each: sorted(glob.glob(b"py*/os.py", root_dir=os.path.join(prefix, each)))[:UNNEEDED_MAX]
-        for each in _LIBRARIES
+        library: sorted(glob.glob(b"py*/os.py", root_dir=os.path.join(prefix, library)))[
+            :UNNEEDED_MAX
+        ]
+        for library in _LIBRARIES
     }
     return {
-        each: [os.path.dirname(name) + b"/site-packages" for name in found if isolated]
-        for each, found in standard.items()
+        library: [os.path.dirname(name) + b"/site-packages" for name in found if isolated]
+        for library, found in standard.items()
         if found
     }
 
 
 def _is_isolated(settings: dict[bytes, bytes]) -> bool:
-    """As in the module ``site``."""
+    """Whether a venv ignores the packages of its base Python, by the rule of ``site``."""
     return settings.get(b"include-system-site-packages", b"true").lower() != b"true"
 
 
@@ -161,7 +179,9 @@ class _Base:
             skipped = [each for each in _SIBLINGS if each in self.names] + packages
             self.parts = {prefix: skipped[:UNNEEDED_MAX]}
         else:
-            self.parts = {os.path.join(prefix, name): it for name, it in libraries.items()}
+            self.parts = {
+                os.path.join(prefix, name): unneeded for name, unneeded in libraries.items()
+            }
             self.parts[executable] = []
 
 
@@ -193,7 +213,9 @@ def _plan_base(layer: Layer, executable: bytes, get: Getters, isolated: bool) ->
         environment = get.environment(prefix, base.parts[prefix])
         return os.fsencode(environment.check()) + executable[len(prefix) :]
 
-    cached = {path: os.fsencode(get.path(path, it).check()) for path, it in base.parts.items()}
+    cached = {
+        path: os.fsencode(get.path(path, unneeded).check()) for path, unneeded in base.parts.items()
+    }
     if prefix in cached:
         copies = {name: os.path.join(cached[prefix], name) for name in base.libraries}
         interpreter = cached[prefix] + executable[len(prefix) :]
@@ -208,7 +230,10 @@ def _plan_base(layer: Layer, executable: bytes, get: Getters, isolated: bool) ->
 
 
 def _has_only_python(prefix: bytes, names: list[bytes]) -> bool:
-    """Any other prefix may hold much else, such as all environments of a conda installation."""
+    """Whether a prefix with these entries holds just one Python, and so may be cached whole.
+
+    Any other prefix may hold much else, such as all environments of a conda installation.
+    """
     others = (os.path.join(prefix, each) for each in {*names} - {b"bin", *_LIBRARIES, *_SIBLINGS})
     return os.path.basename(prefix) != b".local" and all(
         os.path.isfile(each) and os.path.getsize(each) <= _NOTE_MAX_BYTES for each in others
