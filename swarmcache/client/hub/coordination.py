@@ -31,6 +31,8 @@ def own_directory(repository: Repository, variables: Variables) -> str:
 
 
 class Coordination:
+    """The directory in which the processes meet. ``writable``: the Hub cache can hold it."""
+
     def __init__(self, repository: Repository, variables: Variables, *, writable: bool) -> None:
         self._job = variables.job
         self._directory = (
@@ -42,7 +44,7 @@ class Coordination:
     # --- the job's commit -------------------------------------------------------------------------
 
     def job_commit(self, revision: str) -> str:
-        """Empty if this job has none yet."""
+        """The commit that this job uses for a revision; empty if it has none yet."""
         if self._job:
             files.revalidate(path := self._job_path(revision))
             with suppress(OSError):
@@ -66,6 +68,7 @@ class Coordination:
         return f"{self._directory}/job-{files.digest(self._job, revision)}"
 
     def _prune(self) -> None:
+        """Remove the entries that are older than ``KEPT_S``, at most once a day."""
         marker, now_s = f"{self._directory}/pruned", time.time()
         with suppress(OSError):
             if os.path.exists(marker) and os.stat(marker).st_mtime > now_s - PRUNE_EVERY_S:
@@ -92,9 +95,10 @@ class Coordination:
         work: Callable[[Lock], Outcome],
         pause: Callable[[float, int], None],
     ) -> Outcome:
-        """Return an outcome that is later than ``former``: another process's, or that of ``work``.
+        """Do ``work`` under a lock, unless another process finishes the same task first.
 
-        So a crowd also fails with one request. ``pause``: see ``Lock.wait``. Raises OSError.
+        Returns an outcome that is later than ``former``. A failure is shared too, so many processes
+        cost the Hub one request. ``pause``: see ``Lock.wait``. Raises OSError.
         """
         lock = Lock(f"{self._directory}/{lock_name}.lock")
         while True:

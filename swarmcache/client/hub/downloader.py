@@ -69,6 +69,7 @@ def perform(task: Task) -> Outcome:
 
 
 def _look_up(task: Task, repository: Repository) -> str:
+    """Ask the Hub for a revision's commit, store its list of files, and return the commit."""
     from huggingface_hub import HfApi, constants
     from huggingface_hub.hf_api import RepoFile
 
@@ -97,6 +98,7 @@ def _look_up(task: Task, repository: Repository) -> str:
 
 
 def _download(task: Task, repository: Repository) -> str:
+    """Download the task's files into the Hub cache, and return their commit."""
     from huggingface_hub import hf_hub_download
 
     for path in filter(_NEVER_RESUMED.fullmatch, repository.unfinished()):
@@ -140,6 +142,7 @@ def _measurer(task: Task) -> Callable[[], int]:
                     path = f"{repository.path}/blobs/{name}"
                     size_bytes = sizes[blob] if name == blob else os.stat(path).st_size
                     done[name] = size_bytes
+
         if (total_bytes := sum(done.values())) != last_bytes:
             last_bytes, changed_s = total_bytes, time.monotonic()
         elif sizes and time.monotonic() > changed_s + IDLE_S:
@@ -172,12 +175,13 @@ def _failure(error: BaseException) -> Outcome:
             r"(\d{1,9})", headers.get("Retry-After", "")
         )
         return Outcome(time.time(), "", cause, f"HTTP {status}", int(wait[1]) if wait else 0)
-    system = next((each for each in chain if isinstance(each, OSError) and each.strerror), None)
-    detail = str(system.strerror) if system else type(chain[-1]).__name__
+
+    os_error = next((each for each in chain if isinstance(each, OSError) and each.strerror), None)
+    detail = str(os_error.strerror) if os_error else type(chain[-1]).__name__
     transports = ("httpx", "httpcore", "requests", "urllib3")
     if any(type(each).__module__.startswith(transports) for each in chain):
         return Outcome(time.time(), "", Cause.UNREACHABLE, detail)
-    is_disk = system and not isinstance(system, ssl.SSLError) and system.errno in _DISK_ERRORS
+    is_disk = os_error and not isinstance(os_error, ssl.SSLError) and os_error.errno in _DISK_ERRORS
     return Outcome(time.time(), "", Cause.CANNOT_WRITE if is_disk else Cause.OTHER, detail)
 
 

@@ -45,7 +45,7 @@ def remove(path: str) -> None:
 
 
 def names_in(directory: str) -> list[str]:
-    """Empty if the directory is missing or unreadable."""
+    """List a directory. A missing or unreadable one counts as empty."""
     try:
         return os.listdir(directory)
     except OSError:

@@ -25,7 +25,11 @@ Results = dict[int, Resolved | SourceUnreadable]  # by index in the request
 
 
 def get_with_hub_names(request: Request, stage: Stage, thorough: bool = False) -> Iterator[Answer]:
-    """Run a stage with a path in place of each name. A name that has none is not ``usable``."""
+    """Run a stage with a path in place of each name. A name that has none is not ``usable``.
+
+    ``thorough``: check each file in the Hub cache first. Otherwise only the copy is checked, and a
+    name whose copy lacks files is requested again, thoroughly.
+    """
     names = {index: asked for index, asked in enumerate(request.paths) if is_hub_name(asked)}
     results = _resolve(names, request.end_s, request.on_progress, thorough=thorough)
     paths = {i: os.fsencode(r.path) for i, r in results.items() if isinstance(r, Resolved)}
@@ -34,6 +38,7 @@ def get_with_hub_names(request: Request, stage: Stage, thorough: bool = False) -
         on_progress=request.on_progress and partial(_report_as_asked, request.on_progress, names),
         end_s=deadline_s(request.left_s()),  # the Hub may have used up the time of grace
     )
+
     failed = names.keys() - paths.keys()
     found = stage(resolved.part([i for i in range(len(request.paths)) if i not in failed]))
     for index, asked in enumerate(request.paths):
@@ -63,6 +68,7 @@ def resolve_one(
 def _resolve(
     names: dict[int, bytes], end_s: float | None, on_progress: OnProgress, *, thorough: bool
 ) -> Results:
+    """Resolve names in a call's thread, together if they share a repository and revision."""
     results: Results = {}
     groups: dict[str, dict[int, HubName]] = {}
     for index, text in names.items():
@@ -82,8 +88,8 @@ def _resolve(
 
     left_s = time_left_s(end_s)
     try:
-        for some in stream(produce, [os.fsencode(variables.cache)], left_s, on_progress):
-            results |= some
+        for group_results in stream(produce, [os.fsencode(variables.cache)], left_s, on_progress):
+            results |= group_results
     except TimedOut as error:
         return dict.fromkeys(names, SourceUnreadable(str(error))) | results
     return results
@@ -102,6 +108,7 @@ def _has_lost_files(resolved: Resolved, answer: Answer, left_s: float | None) ->
 def _report_as_asked(
     report: Callable[[Progress], None], names: dict[int, bytes], progress: Progress
 ) -> None:
+    """Report progress under the ``hf://`` name instead of the resolved path."""
     progress = copy(progress)
     progress.asked = os.fsdecode(names.get(progress.index, progress.asked))
     report(progress)
@@ -110,7 +117,7 @@ def _report_as_asked(
 def _report_download(
     report: Callable[[Progress], None], index: int, asked: bytes, done_bytes: int, total_bytes: int
 ) -> None:
-    """No byte has reached this node yet, so the download counts as a wait."""
+    """Report a download from the Hub as a wait, since no byte has reached this node yet."""
     counts = ("from_peers_bytes", "from_file_server_bytes", "recovered_bytes", "peers")
     sizes = f"{rounded_size(done_bytes)} of {rounded_size(total_bytes)}"
     message = {"size_bytes": total_bytes, "waiting_for": f"the download from the Hub ({sizes})"}

@@ -22,7 +22,10 @@ PAUSE_MAX_S = 2.0
 
 
 class Lock:
-    """The file holds the owner's random token, a counter and the bytes that the owner has done."""
+    """One process's handle on a lock file.
+
+    The file holds the owner's random token, a counter and the bytes that the owner has done.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -39,6 +42,7 @@ class Lock:
         return True
 
     def renew(self, done_bytes: int) -> None:
+        """Rewrite the file to show that its holder is alive, at most once in ``RENEW_S``."""
         if time.monotonic() >= self._renewed_s + RENEW_S:
             self._renewed_s = time.monotonic()
             if self._is_ours():
@@ -63,9 +67,11 @@ class Lock:
                 self._break(content, int(unchanged_s / STALE_S))
 
     def _break(self, content: bytes, attempt: int) -> None:
-        """One waiter may do this, or a second would remove the lock of the next holder.
+        """Remove a stale lock that still has this content.
 
-        The claim stays for late waiters. If its owner dies here, the next attempt has another name.
+        Only the waiter that creates a claim file may do so, or a second one would remove the lock
+        of the next holder. The claim stays for late waiters. If its owner dies here, the next
+        ``attempt`` uses another name.
         """
         with suppress(OSError):
             identity = files.digest(content.hex(), str(os.stat(self._path).st_mtime_ns))

@@ -14,6 +14,7 @@ _LOG_IN = 'run "hf auth login" or set HF_TOKEN'
 
 
 def failure(outcome: Outcome, name: HubName, cache: str) -> SourceUnreadable:
+    """The error for a failed task, with a remedy if one is known."""
     detail, remedy = outcome.detail, ""
     match outcome.cause:
         case Cause.GATED:
@@ -50,6 +51,7 @@ def download_elsewhere(name: HubName) -> str:
 
 
 def lacking(missing: Sequence[str]) -> str:
+    """List the first missing files, and count the others."""
     more = f" and {len(missing) - NAMED_MAX} more" if missing[NAMED_MAX:] else ""
     return ", ".join(missing[:NAMED_MAX]) + more
 

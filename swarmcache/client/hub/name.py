@@ -21,6 +21,8 @@ _SPECIAL_REVISION = re.compile(r"refs/(pr/\d+|convert/[\w-]+)(?=/|$)")
 
 @dataclass(frozen=True, slots=True)
 class HubName:
+    """A parsed ``hf://`` name. ``kind`` is "model", "dataset" or "space"."""
+
     kind: str
     repository: str
     revision: str = "main"
@@ -64,13 +66,14 @@ def is_inside(path: str) -> bool:
 
 
 def parse(name: bytes) -> HubName:
-    """Raises SourceUnreadable."""
+    """Parse a name of the form ``SYNTAX``. Raises SourceUnreadable."""
     location, _, query = os.fsdecode(name).removeprefix("hf:").partition("?")
     first, _, rest = (location := location.strip("/")).partition("/")
     if first == "buckets":
         raise SourceUnreadable("buckets have no commits, so they cannot be cached")
     if first in _KINDS:
         location = rest
+
     parts = location.split("/")
     count = 1 if "@" in parts[0] else 2  # the oldest repositories have no organization
     repository, at, revision = "/".join(parts[:count]).partition("@")
@@ -78,6 +81,7 @@ def parse(name: bytes) -> HubName:
     if special := _SPECIAL_REVISION.match(whole := f"{revision}/{path}"):
         revision, path = special[0], whole[special.end() + 1 :]
     revision = unquote(revision) if at else "main"
+
     valid = all(map(_WORD.fullmatch, repository.split("/"))) and "--" not in repository
     if not valid or not is_inside(revision) or (path and not is_inside(path)):
         raise SourceUnreadable(f"expected {SYNTAX}")
@@ -85,6 +89,7 @@ def parse(name: bytes) -> HubName:
 
 
 def _patterns(query: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Parse the text after "?" into the globs to include and the globs to exclude."""
     found: dict[str, set[str]] = {"include": set(), "exclude": set()}
     for option in filter(None, query.split("&")):
         key, _, glob = option.partition("=")

@@ -70,14 +70,14 @@ class Repository:
         return f"{self.path}/refs/{revision}"
 
     def commit_of(self, revision: str) -> str:
-        """Empty if the cache does not know the revision."""
+        """The commit that a revision stands for; empty if the cache does not know it."""
         if is_commit(revision):
             return revision
         commit = files.read(self.ref_path(revision)).decode(errors="replace").strip()
         return commit if is_commit(commit) else ""
 
     def set_commit(self, revision: str, commit: str) -> None:
-        """Do nothing if that fails: only later offline use depends on it."""
+        """Store a revision's commit. Errors are ignored: only later offline use depends on it."""
         if self.commit_of(revision) != commit:
             with suppress(OSError):
                 files.write(self.ref_path(revision), commit.encode())
@@ -86,6 +86,7 @@ class Repository:
         return f"{self.path}/trees/{commit}.json"
 
     def tree(self, commit: str) -> Tree | None:
+        """The stored list of a commit's files; None if it is missing or invalid."""
         try:
             stored = msgspec.json.decode(files.read(self.tree_path(commit)), type=_StoredTree)
         except (ValueError, msgspec.DecodeError):
@@ -94,7 +95,7 @@ class Repository:
         return stored.files if valid else None
 
     def set_tree(self, commit: str, tree: Tree) -> None:
-        """Raises OSError."""
+        """Store the list of a commit's files. Raises OSError."""
         files.write(self.tree_path(commit), msgspec.json.encode(_StoredTree(_TREE_FORMAT, tree)))
         os.makedirs(f"{self.path}/snapshots", exist_ok=True)  # or ``hf cache`` calls it corrupt
 

@@ -39,8 +39,11 @@ OnDownload = Callable[[int, int], None]  # gets the bytes that are done, and the
 
 @dataclass(frozen=True, slots=True)
 class Resolved:
-    """``path``: a file, or a directory that stands for ``name.path``. ``sizes``: the selected files
-    by their names in the repository; None if a size is unknown."""
+    """A name with its commit, and its place on the shared file system.
+
+    ``path``: a file, or a directory that stands for ``name.path``. ``sizes``: the size of each
+    selected file by its name in the repository; None if it is unknown.
+    """
 
     name: HubName
     commit: str
@@ -93,17 +96,20 @@ class Resolver:
             tree = self._tree(commit)
         except SourceUnreadable as error:
             return [error] * len(self._names)
+
         present = self._repository.present(commit)
         known = tree if tree is not None else present | self._repository.shards(commit, present)
         selections = [
             {file: tree[file].size_bytes if tree else None for file in name.select(known)}
             for name in self._names
         ]
+
         wanted = {file: size for selection in selections for file, size in selection.items()}
         missing, failure = self._missing(commit, wanted, present), None
         if missing and tree is not None and not self._obstacle():
             failure = self._download(commit, tree, missing)
             missing = self._missing(commit, wanted, self._repository.present(commit))
+
         results: list[Resolved | SourceUnreadable] = []
         for name, selection in zip(self._names, selections, strict=True):
             if not selection:
@@ -127,6 +133,7 @@ class Resolver:
     # --- the commit and its files -----------------------------------------------------------------
 
     def _commit(self) -> str:
+        """Choose the commit: the named one, the job's, the Hub's, or offline the cache's."""
         revision = self._first.revision
         if is_commit(revision):
             return revision
@@ -140,7 +147,7 @@ class Resolver:
         return self._coordination.propose(revision, commit)
 
     def _tree(self, commit: str) -> Tree | None:
-        """None if only the snapshot tells which files there are."""
+        """The list of a commit's files; None if only the snapshot tells which there are."""
         if (tree := self._repository.tree(commit)) is not None:
             return tree
         exists = self._repository.has_snapshot(commit)
@@ -156,6 +163,7 @@ class Resolver:
         key = self._look_up_key(revision)
         cached = self._repository.commit_of(revision)
         usable = bool(cached) and self._repository.has_snapshot(cached)
+
         former, endpoint = self._coordination.outcome(key), self._variables.first("HF_ENDPOINT")
         known = filter(None, (former, _hanging.get(endpoint)))
         outcome = next((each for each in known if self._still_counts(each, usable=usable)), None)
@@ -181,7 +189,10 @@ class Resolver:
         return cached
 
     def _still_counts(self, outcome: Outcome, *, usable: bool) -> bool:
-        """A failure that would stop the caller never does: the user may have fixed its cause."""
+        """Whether an earlier look-up can be reused. ``usable``: the cache has the revision.
+
+        A failure that would stop the caller is never reused: the user may have fixed its cause.
+        """
         if abs(time.time() - outcome.ended_s) > RECENT_S:
             return False
         if outcome.commit:
@@ -232,6 +243,7 @@ class Resolver:
         return None
 
     def _download(self, commit: str, tree: Tree, missing: set[str]) -> SourceUnreadable | None:
+        """Download the missing files, or wait for a process that does. Returns any error."""
         wanted: dict[str, int | None] = {file: tree[file].size_bytes for file in missing}
 
         def task() -> Task | None:  # the former holder of the lock may have wanted the same files
@@ -294,6 +306,7 @@ class Resolver:
             return Outcome(time.time(), "", Cause.CANNOT_WRITE, reason_of(error))
 
     def _tick(self, done_bytes: int, total_bytes: int) -> None:
+        """Check for a cancellation and the deadline, and report the download's progress."""
         check_cancelled()
         now_s = time.monotonic()
         if self._end_s is not None and now_s >= self._end_s:
@@ -308,6 +321,7 @@ class Resolver:
     def _resolved(
         self, name: HubName, commit: str, selection: dict[str, int | None], *, listed: bool
     ) -> Resolved:
+        """Build the result for a name. ``listed``: the commit's full list of files is known."""
         path = os.path.join(self._repository.snapshot(commit), name.path).rstrip("/")
         warnings = [self._warning]
         if not listed and self._repository.unfinished():
@@ -323,6 +337,7 @@ class Resolver:
         return Resolved(name, commit, path, selection, "; ".join(filter(None, warnings)))
 
     def _view(self, top: str, names: list[str]) -> str:
+        """A directory of links to these files below ``top``; empty if none can be made."""
         for parent in self._view_parents():
             with suppress(OSError):
                 return view_of(top, names, parent)
@@ -334,7 +349,7 @@ class Resolver:
         yield f"{own_directory(self._repository, self._variables)}/views"
 
     def _lacks(self, name: HubName, missing: Sequence[str] = ()) -> SourceUnreadable:
-        """``missing``: the files that it lacks, if they are known."""
+        """The error for a name that the Hub cache lacks. ``missing``: the files, if known."""
         problem = (
             f"the Hub cache {self._repository.cache} lacks {messages.lacking(missing) or 'it'}"
         )

@@ -26,8 +26,11 @@ _MAIN = (
 
 
 class Task(msgspec.Struct):
-    """Without ``files``: find the commit of ``revision``, and store its tree. With them: download
-    them, where ``revision`` is a commit."""
+    """A look-up or a download.
+
+    Without ``files`` it finds the commit of ``revision``, and stores the list of its files.
+    Otherwise it downloads the ``files``, and ``revision`` is a commit.
+    """
 
     cache: bytes
     folder: str

@@ -17,8 +17,11 @@ OFFLINE_VARIABLES = ("HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")  # likewise
 
 
 class Run(msgspec.Struct):
-    """The value of ``RUN_VARIABLE``. ``commits``: by ``HubName.key``. ``changed``: for each
-    variable that ``run`` has set, that value and the user's."""
+    """What ``run`` tells its job in ``RUN_VARIABLE``.
+
+    ``commits``: the commits that it has chosen, by ``HubName.key``. ``changed``: for each variable
+    that it has set, the new value and the user's former one.
+    """
 
     job: str = ""
     commits: dict[str, str] = {}
@@ -26,7 +29,10 @@ class Run(msgspec.Struct):
 
 
 class Variables:
-    """``environ``: as the user has set it, also inside ``run``. ``commits``: those of that run."""
+    """The environment as the user has set it, with the changes of ``run`` undone.
+
+    ``commits``: the commits that an enclosing ``run`` has chosen.
+    """
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         try:
@@ -43,6 +49,7 @@ class Variables:
         self.commits = run.commits if self.job in ("", run.job) else {}
 
     def first(self, *variables: str) -> str:
+        """The value of the first of these variables that is not empty, or ""."""
         return next(filter(None, map(self.environ.get, variables)), "")
 
     def directory(self, *variables: str) -> str:
