@@ -261,7 +261,10 @@ class Client:
         return [found[index] for index in range(len(request.paths))]
 
     async def _get_files_first(self, request: Request, rest: _GetBlocking) -> list[Answer]:
-        """The blocking client gets the ``rest``, and tells directories from unreadable files."""
+        """Request all paths as files, and pass those that cannot be opened as files to ``rest``.
+
+        That is the blocking client, which tells directories from unreadable files.
+        """
         answers = await self._get_files(request)
         if others := [index for index, answer in enumerate(answers) if not answer.usable]:
             found = await _in_thread(lambda _: rest(request.part(others)), request.end_s)
@@ -270,6 +273,7 @@ class Client:
         return answers
 
     async def _get_files(self, request: Request) -> list[Answer]:
+        """Request each path as a file. Threads do the steps, and the loop waits between them."""
         names, exchanges = request.paths, request.exchanges()
         steps, first = _Steps(exchanges), names[0] if names else None
 
@@ -290,6 +294,7 @@ class Client:
             steps.close()
 
     async def _take(self, request: HoldRequest, answer: Answer | None) -> Hold | None:
+        """Make one attempt at a hold, in a thread. Cancellation releases the hold."""
         try:
             end_s, pool = deadline_s(request.left_s()), self._pool(request.name)
             return await _in_thread(lambda _: request.advance(answer), end_s, pool)
@@ -325,7 +330,7 @@ class _Steps:
                 self._close_if_idle()
 
     def close(self) -> None:
-        """A step that is still running does the close when it ends."""
+        """Close the exchanges in another thread. A running step does that itself when it ends."""
         self._closing = True
         if self._in_use.locked():
             return
@@ -353,6 +358,7 @@ async def _in_thread(
     calls that have no timeout, the function gets a thread of its own.
     """
     loop = asyncio.get_running_loop()
+    # Whoever takes ``unclaimed`` first runs the function: the pool, or the extra thread.
     caller, unclaimed = Call(supervises=True), threading.Lock()
 
     def run() -> Result:

@@ -164,8 +164,8 @@ class Client(client.Client):
         with IMPORTING:
             from swarmcache.client.locate import locate
 
-        some = [paths] if isinstance(paths, str | bytes | os.PathLike) else paths
-        names = [os.fsencode(path) for path in some]
+        all_paths = [paths] if isinstance(paths, str | bytes | os.PathLike) else paths
+        names = [os.fsencode(path) for path in all_paths]
         return call(lambda _: list(locate(self.connections, names, limit)), names)
 
 

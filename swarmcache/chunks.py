@@ -71,7 +71,7 @@ class FileVersion:
 
     @property
     def home(self) -> str:
-        """See ``origin_of``."""
+        """The only machine or user that sees this file; empty on a shared file system."""
         return self.origin.partition(" ")[0]
 
     @property
@@ -188,6 +188,7 @@ class ChunkLayout:
     def mask_bytes(self, mask: int) -> int:
         """Total size of the chunks in a bit mask."""
         total = mask.bit_count() * self.chunk_size_bytes
+        # The last chunk may be shorter.
         if mask >> (self.chunk_count - 1) & 1 if self.chunk_count else 0:
             total -= self.chunk_count * self.chunk_size_bytes - self.size_bytes
         return total

@@ -87,6 +87,7 @@ def main() -> int:
 
 
 def _run_command() -> int:
+    """Run the command through the fast parser if that understands it, or else through typer."""
     from swarmcache.commands import BadOption, fail, fast_parser
     from swarmcache.errors import SwarmcacheError
 
@@ -94,6 +95,7 @@ def _run_command() -> int:
         from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
 
         sys.argv[2:] = with_repeated_paths(sys.argv[2:])
+
     if (values := fast_parser.parse(sys.argv[1:])) is not None:
         try:
             return fast_parser.prepare(sys.argv[1], values)()
@@ -101,6 +103,7 @@ def _run_command() -> int:
             pass  # nothing has run yet; typer reports it with the usage line
         except SwarmcacheError as error:
             return fail(error)
+
     from swarmcache.commands.start_up import lasting_imports
 
     if sys.argv[1:2] == ["__complete"]:  # not a typer command: its words are another command's

@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 
 class Branches:
-    """``parts``: the indexes of each part, and its stage. ``supervises``: see ``Call``."""
+    """The threads that work on the parts of one request, and the answers that they produce.
+
+    ``parts``: for each part, the indexes of its paths and the stage that answers them.
+    ``supervises`` is passed on to the ``Call`` in which the threads run.
+    """
 
     def __init__(
         self, request: Request, parts: Sequence[tuple[list[int], Stage]], *, supervises: bool
@@ -57,6 +61,7 @@ class Branches:
                 self._posted.wait(end_s)
 
     def _deliver(self) -> None:
+        """Report the progress that the threads have posted, and raise their first exception."""
         events = self._events[:]
         del self._events[: len(events)]
         for event in events:
@@ -66,12 +71,14 @@ class Branches:
                 self._request.on_progress(event)
 
     def _start(self, number: int) -> bool:
+        """Start a worker thread, and return whether that was possible."""
         self._running.add(number)
         if not (started := start_thread(self._work, number)):
             self._running.remove(number)
         return started
 
     def _work(self, number: int) -> None:
+        """The body of a worker thread. It posts progress and exceptions to the caller."""
         try:
             report = self._request.on_progress and self._post
             self._call.run_here(self._get_parts, self._request.replace(on_progress=report))
@@ -83,6 +90,7 @@ class Branches:
         self._posted.set()
 
     def _get_parts(self, request: Request) -> None:
+        """Take parts from the shared queue and store their answers, until none is left."""
         for indexes, stage in self._waiting:
             check_cancelled()
             for index, answer in zip(indexes, stage(request.part(indexes)), strict=True):

@@ -75,7 +75,7 @@ class Bundle:
 
 
 def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
-    """Run a stage with its members in place of each bundle, whose answer is a ``BundleAnswer``."""
+    """Expand the bundles, run ``stage`` on all paths, and give each bundle a ``BundleAnswer``."""
     connections, all_or_nothing = request.connections, request.all_or_nothing
     items = [_read(connections, path, request.bundle) for path in request.paths]
     for item in items:
@@ -83,10 +83,12 @@ def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
             item.lines = [_resolved(line) for line in item.lines]
         if all_or_nothing and isinstance(item, Bundle):
             item.error_text, item.reason_code = _precheck(connections, item)
+
     paths = [path for item in items for path in _paths_of(item)]
     members = request.replace(paths=paths, bundle=False, spare_s=_WRITING_S)
     members.per_file = all_or_nothing  # a rollback must know which files were there before
     answers = stage(members)
+
     returned: set[bytes] = set()  # copies in earlier results, which a rollback must keep
     for item in items:
         found = [next(answers) for _ in _paths_of(item)]
@@ -95,13 +97,16 @@ def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
             returned.update(new)
             yield item if isinstance(item, Answer) else found[0]
             continue
+
         usable = [_unless_multiline(_unless_evicted(answer)) for answer in found]
+        # These members were cached, but have just become fallbacks, which the daemon counts.
         lost = [
             after
             for before, after in zip(found, usable, strict=True)
             if before.cached > after.cached
         ]
         connections.report_fallbacks([answer.reason_code for answer in lost])
+
         if all_or_nothing and not all(answer.cached for answer in usable):
             item.error_text = "not all of its files can be cached"
             if not any(answer.reason_code for answer in usable):  # a member is missing
@@ -114,6 +119,7 @@ def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
 
 
 def _resolved(line: bytes) -> bytes:
+    """Replace a line that names a symbolic link with its real path, if that fits on one line."""
     is_link = is_member(line) and lexists(line) and os.path.islink(line)
     real_path = real_path_of(line) if is_link else line
     return line if b"\n" in real_path else real_path
@@ -168,6 +174,7 @@ def _answer(connections: Connections, bundle: Bundle, answers: list[Answer]) -> 
     path, error_text = original, bundle.error_text
     if not error_text and not cached:
         error_text = "none of its files is cached" if answers else "it lists no files"
+
     cached_here = [answer for answer in cached if not isinstance(answer, MountedAnswer)]
     if not error_text and cached_here:
         found = dict(zip(bundle.members, answers, strict=True))
@@ -179,6 +186,7 @@ def _answer(connections: Connections, bundle: Bundle, answers: list[Answer]) -> 
             bundle.reason_code = ReasonCode.COPY_UNUSABLE
     if bundle.reason_code:
         connections.report_fallbacks([bundle.reason_code])
+
     answer = BundleAnswer(
         bundle.asked,
         path,
@@ -223,12 +231,13 @@ def _precheck(connections: Connections, bundle: Bundle) -> tuple[str, str]:
     files = [file for member in bundle.members for file in files_of(member, False, note)]
     if errors:
         return errors[0], ReasonCode.UNCACHEABLE
+
     rest = iter(dict.fromkeys(files))
     needed_bytes = room_bytes = 0
-    while some := list(islice(rest, LOCATIONS_FILES_MAX)):
+    while batch := list(islice(rest, LOCATIONS_FILES_MAX)):
         with ExitStack() as stack:
             sources = []
-            for path in some:
+            for path in batch:
                 try:
                     sources.append(open_source(path))
                 except SourceUnreadable as error:
@@ -240,6 +249,7 @@ def _precheck(connections: Connections, bundle: Bundle) -> tuple[str, str]:
                 return str(error), error.reason_code
         needed_bytes += room.needed_bytes
         room_bytes = room.room_bytes
+
     if needed_bytes > room_bytes:
         with IMPORTING:
             from swarmcache.base.units import rounded_size

@@ -113,14 +113,18 @@ def parse_bundle(
 
 
 def _split_at_cr(line: bytes, directory: bytes, exists: Callable[[bytes], bool]) -> list[bytes]:
-    """A carriage return ends a line, unless it is part of a file's name."""
+    """Split a line at its carriage returns, unless a file has the whole line as its name."""
     if b"\r" not in line or exists(os.path.join(directory, line)):
         return [line]
     return line.rstrip(b"\r").split(b"\r")
 
 
 def _parse_line(line: bytes, directory: bytes, exists: Callable[[bytes], bool]) -> bytes:
-    """Return the first reading of the line that exists, or else the last."""
+    """Turn a line into an absolute path; a comment or blank line stays as it is.
+
+    The line is tried literally and then as each of its ``_readings``. The result is the first path
+    that exists, or else the last.
+    """
     path = line if line[0] == _SLASH else os.path.join(directory, line)
     if line[0] not in _ODD_ENDS and line[-1] not in _ODD_ENDS and _DOLLAR not in line:
         return path
@@ -186,6 +190,7 @@ def _has(path: bytes, data: bytes) -> bool:
 
 
 def _put(path: bytes, data: bytes) -> None:
+    """Write a read-only file atomically, through a temporary name."""
     name = b"new-" + os.urandom(8).hex().encode()
     beside = os.path.join(os.path.dirname(path), name)
     fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o444)

@@ -33,9 +33,9 @@ class DirectoryOptions:
             raise ValueError(f"max_stale_s must not be negative: {max_stale_s!r}")
         self.max_stale_s = max_stale_s
         self.writable = [os.fsencode(pattern) for pattern in writable]
-        self.unneeded: list[bytes] = []  # see ``Open``
-        self.excluded: dict[bytes, list[bytes]] = {}  # likewise, for each requested path
-        self.quota: Quota | None = None  # likewise, the same for each requested path
+        self.unneeded: list[bytes] = []  # globs of entries that are linked to instead of copied
+        self.excluded: dict[bytes, list[bytes]] = {}  # further such globs, by requested path
+        self.quota: Quota | None = None  # the room for each requested path, if a portion will do
         self.with_snapshot = False  # the answer for a directory has its snapshot
         self.began_s = now_s()
         # A daemon that has failed is not tried again during the call.
@@ -44,6 +44,7 @@ class DirectoryOptions:
             raise ValueError(f"writable: at most {WRITABLE_MAX} patterns are allowed")
 
     def request(self, left_s: float | None, selection: bytes = b"") -> Open:
+        """Build the message that opens a session for a directory with these options."""
         with IMPORTING:
             from swarmcache.protocol.directories import Open
 

@@ -98,8 +98,10 @@ class HoldRequest:
         self._taken: Hold | None = None
 
     def advance(self, answer: Answer | None) -> Hold | None:
-        """Return the result, or None if the caller must ``get`` the path and pass in that
-        answer."""
+        """Try to take the hold. ``answer`` is that of the caller's last ``get``, at first None.
+
+        Returns the result, or None if the caller must ``get`` the path and call again.
+        """
         if isinstance(answer, MountedAnswer):
             return Hold(answer, lambda: None)
         if answer is not None and not answer.cached:
@@ -120,12 +122,14 @@ class HoldRequest:
             self._taken.release()
 
     def _take(self, answer: Answer | None) -> Hold | None:
+        """Make an attempt in the call's thread, and undo it if the caller has given up."""
         self._taken = self._attempt(answer)
         if self._abandoned:
             self.abandon()
         return self._taken
 
     def _attempt(self, answer: Answer | None) -> Hold | None:
+        """Hold the path as a directory, or else as a file. None asks for another ``get``."""
         if answer is not None:
             hold = self._holder.take_all(answer, self._timeout_s) or Hold(answer)
             if hold.held or self._attempts == ATTEMPTS_MAX:
@@ -209,8 +213,10 @@ class Holder:
     def _ask(
         self, line: bytes, fds: tuple[int, ...], silence_max_s: float
     ) -> tuple[_HoldingConnection, dict[str, Any]] | None:
-        """Return the connection and reply if the copy is held. Raises DaemonUnavailable,
-        BadMessage."""
+        """Request a hold on the first connection that can take it, or else on a new one.
+
+        Returns the connection and reply if the copy is held. Raises DaemonUnavailable, BadMessage.
+        """
         for connection in chain(list(self._open), self._connect()):
             message = connection.ask(line, fds, silence_max_s)
             if connection.closed:
@@ -289,6 +295,7 @@ class _HoldingConnection:
                 return None
             message = self._exchange(line, fds, silence_max_s)
             self._holds += message.get("held") is True
+            # The daemon has the copy but refused the hold, so use this connection no more.
             self._ending = message.get("answer") == "cached" and message.get("held") is not True
             return message
         except BaseException:  # also ^C: a late reply would be taken for the next one

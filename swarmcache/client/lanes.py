@@ -25,10 +25,10 @@ DEPTH_MAX = 4  # the mounts whose links are read for one path
 
 
 class Lane:
-    """How far the paths of a request have been followed.
+    """The paths of a request whose lookups have reached the same mount.
 
-    ``device``: the mount whose links are read next; None if the lane is not divided further.
-    ``reached``: where the lookups of its paths go on.
+    ``device``: that mount, whose links are read next. It is empty at the start, and None if the
+    lane is not divided further. ``reached``: the paths at which the lookups continue.
     """
 
     def __init__(self, mounts: Mounts | None = None, depth: int = 0) -> None:
@@ -45,10 +45,13 @@ class Lane:
             request.call_timeout_s(),
             on_slow=request.connections.report_slow_file_server,
         )
+
+        # The key None collects the paths that stay on this mount, or for which no lane is left.
         groups: dict[bytes | None, dict[int, bytes]] = {}
         for index, (device, reached) in enumerate(places):
             has_lane = device != self.device and (device in groups or len(groups) < LANES_MAX)
             groups.setdefault(device if has_lane else None, {})[index] = reached
+
         parts = []
         for key, group in groups.items():
             lane = Lane(self._mounts, self._depth + 1)
@@ -59,7 +62,7 @@ class Lane:
 
 
 def get_by_mount(request: Request, stage: Stage, lane: Lane) -> Iterator[Answer]:
-    """Run a stage for the paths of each mount, side by side. It must end in time."""
+    """Run a stage for the paths of each mount, side by side. The stage must obey the timeout."""
     if lane.device is None:
         return stage(request)
     try:

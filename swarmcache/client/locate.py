@@ -128,8 +128,8 @@ def rank_hosts(files: Iterable[FileLocations]) -> list[NodeBytes]:
     A repeated file counts once, and so do several daemons on one node.
     """
     held: Counter[str] = Counter()
-    sizes = {file.path: file for file in files}
-    for file in sizes.values():
+    by_path = {file.path: file for file in files}
+    for file in by_path.values():
         for node in {replica.node for replica in file.replicas}:
             held[node] += file.size_bytes
     ranked = [NodeBytes(node, size_bytes) for node, size_bytes in held.items()]
@@ -155,6 +155,7 @@ def local_path(connections: Connections, path: bytes, config_file: Path | None =
             return path_by_settings(listing.root, config_file)
         of_first = local_path(connections, os.path.join(listing.root, first), config_file)
         return of_first.removesuffix(b"/" + first)
+
     source = open_source(path)
     try:
         return _copy_path(connections, CopyPathOf(source.real_path), source.fd)
@@ -201,6 +202,7 @@ def path_by_settings(real_path: bytes, config_file: Path | None = None) -> bytes
     below = b"/" + os.fsencode(user) + real_path
     owners = {directory: _owner_of(directory) for directory in directories}
     places = [each + below for each, owner in owners.items() if owner in (None, 0, uid)]
+
     if there := next(filter(os.path.lexists, places), None):
         return there
     first, owner = next(iter(owners.items()))
@@ -241,6 +243,7 @@ def files_of(
 def _members(
     path: bytes, bundle: bool | None, on_fault: Callable[[bytes, str], None]
 ) -> Iterable[bytes]:
+    """The paths that a bundle lists, or the path itself if it is no bundle."""
     try:
         lines = read_if_bundle(path, bundle)
     except SourceUnreadable:
@@ -259,7 +262,10 @@ def expand(
     *,
     copy: bool,
 ) -> Iterator[bytes | Tree]:
-    """``files_of``, with directories as ``get`` sees them. ``copy``: cache them too."""
+    """Like ``files_of``, but yield one ``Tree`` for a directory that has a snapshot.
+
+    ``copy``: cache such a directory too.
+    """
     for member in _members(path, bundle, on_fault):
         if not is_directory(member):
             yield member
@@ -302,6 +308,7 @@ class _Packed:
     found: FileLocations
 
 
+# A file to locate: by its path, by its path and its pack, or already located.
 _Target = bytes | _Packed | FileLocations
 _AskPacks = Callable[[Root, Sequence[Segment]], list[Locations]]
 
@@ -311,18 +318,19 @@ def _targets(
 ) -> Iterator[_Target]:
     """Yield the files of ``expand``, then an entry for each failure."""
     faults: list[FileLocations] = []
-    for each in expand(
+    for item in expand(
         connections, path, bundle, lambda *fault: faults.append(_unreadable(*fault)), copy=False
     ):
-        yield from _tree_targets(each, ask_packs) if isinstance(each, Tree) else [each]
+        yield from _tree_targets(item, ask_packs) if isinstance(item, Tree) else [item]
     yield from faults
 
 
 def _tree_targets(tree: Tree, ask_packs: _AskPacks) -> Iterator[_Target]:
+    """Yield a target for each file of a directory. Small files are located by their packs."""
     root, segments = tree.root.path, iter(tree.snapshot.segments)
-    few = tree.snapshot.files <= OPENED_FILES_MAX
-    while some := list(islice(segments, LOCATIONS_FILES_MAX)):
-        for segment, pack in zip(some, ask_packs(tree.root, some), strict=True):
+    opens_small_files = tree.snapshot.files <= OPENED_FILES_MAX
+    while batch := list(islice(segments, LOCATIONS_FILES_MAX)):
+        for segment, pack in zip(batch, ask_packs(tree.root, batch), strict=True):
             for entry in segment.entries():
                 if entry.large:
                     yield entry.real_path(root)
@@ -333,7 +341,7 @@ def _tree_targets(tree: Tree, ask_packs: _AskPacks) -> Iterator[_Target]:
                     )
                     path = os.path.join(root, entry.name)
                     found = FileLocations(path, entry.size_bytes, replicas, pack.more, pack.reason)
-                    yield _Packed(found) if few else found
+                    yield _Packed(found) if opens_small_files else found
 
 
 def _locate_packs(
@@ -350,6 +358,7 @@ def _locate_packs(
 def _locations(
     answers: Sequence[OfPlaces], count: int, on_notice: Callable[[str], None]
 ) -> list[Locations]:
+    """Report the notices among the replies, and return the ``count`` locations."""
     for answer in answers:
         if isinstance(answer, Notice):
             on_notice(answer.text)
@@ -389,11 +398,12 @@ def _locate_batch(
                 stack.callback(asked[number].close)
         fds = [source.fd for source in asked.values()]
         answers = _ask(connections, LocationsOf(len(fds), limit), fds) if fds else []
+
     locations = _locations(answers, len(asked), on_notice)
-    for (number, source), each in zip(asked.items(), locations, strict=True):
-        known = bool(each.path)
+    for (number, source), reply in zip(asked.items(), locations, strict=True):
+        known = bool(reply.path)
         found[number] = (
-            _file_locations(each) if known else _unreadable(source.real_path, each.reason)
+            _file_locations(reply) if known else _unreadable(source.real_path, reply.reason)
         )
     for number, target in enumerate(paths):
         single = found[number]

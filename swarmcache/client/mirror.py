@@ -129,6 +129,7 @@ def _list_if_directory(asked: bytes) -> bytes | Listing | Answer:
 def _answer_directory(
     connections: Connections, listing: Listing, files: list[Answer]
 ) -> DirectoryAnswer:
+    """Complete the mirror of a directory whose files have been requested, or fall back."""
     made: list[bytes] = []
     try:
         path = mirror(connections, listing, files, made)
@@ -194,6 +195,7 @@ def _list_one(listing: Listing, name: bytes) -> list[bytes]:
 
 
 def _note_link(listing: Listing, name: bytes) -> None:
+    """Record what a symbolic link becomes in the copy, according to where it leads."""
     path = os.path.join(listing.root, name)
     target = real_path_of(path)
     try:
@@ -232,17 +234,18 @@ def mirror(
                 f"{answer.asked!r}: {answer.reason}",
                 reason_code=answer.reason_code or ReasonCode.UNCACHEABLE,
             )
+
     copies = [os.fsencode(answer.path) for answer in answers]
     root = _root_of_copies(listing, copies)
     targets = dict(zip(listing.link_targets, copies[len(listing.names) :], strict=True))
     links = {name: text or targets[name] for name, text in listing.links.items()}
     try:
         _make_directory(root, made)
-        former, emptied = _compare(root, listing)
-        for name in reversed(emptied):  # children first
+        stale_files, stale_directories = _compare(root, listing)
+        for name in reversed(stale_directories):  # children first
             _remove_if_empty(os.path.join(root, name))
-        if former:  # afterwards, since the daemon removes a directory with its last file
-            _take_out(connections, listing, root, former)
+        if stale_files:  # afterwards, since the daemon removes a directory with its last file
+            _take_out(connections, listing, root, stale_files)
         _make_directory(root, made)  # the daemon may just have removed it
         for name in listing.directories:
             _make_directory(os.path.join(root, name), made)
@@ -254,6 +257,7 @@ def mirror(
 
 
 def _root_of_copies(listing: Listing, copies: list[bytes]) -> bytes:
+    """Derive the cached directory's path from the copies of its files. Raises NotMirrored."""
     prefixes = []
     for real_path, copy in zip(listing.files, copies, strict=True):
         if not copy.endswith(real_path):
@@ -267,16 +271,16 @@ def _root_of_copies(listing: Listing, copies: list[bytes]) -> bytes:
 def _make_directory(path: bytes, made: list[bytes]) -> None:
     """Make a directory and those above it, where they are not there yet. Raises OSError."""
     # Nothing may be written through a link to a neighbour's original.
-    for each in reversed(list(with_ancestors(path))):
-        if os.path.islink(each) and os.lstat(each).st_mtime_ns == LINK_MTIME_NS:
-            os.unlink(each)
+    for directory in reversed(list(with_ancestors(path))):
+        if os.path.islink(directory) and os.lstat(directory).st_mtime_ns == LINK_MTIME_NS:
+            os.unlink(directory)
     missing = []
     while not os.path.isdir(path):
         missing.append(path)
         path = os.path.dirname(path)
-    for each in reversed(missing):
-        os.makedirs(each, exist_ok=True)
-        made.append(each)
+    for directory in reversed(missing):
+        os.makedirs(directory, exist_ok=True)
+        made.append(directory)
 
 
 def _put_link(path: bytes, text: bytes, made: list[bytes]) -> None:
@@ -291,7 +295,7 @@ def _put_link(path: bytes, text: bytes, made: list[bytes]) -> None:
     except FileNotFoundError:
         new = True
     except OSError as error:
-        if error.errno != errno.EINVAL:
+        if error.errno != errno.EINVAL:  # EINVAL: the entry is not a link
             raise
         for directory, _, _ in os.walk(path, topdown=False):
             with suppress(FileNotFoundError):
@@ -358,6 +362,7 @@ def _take_out(connections: Connections, listing: Listing, root: bytes, former: l
         if stat.S_ISREG(mode) and os.path.realpath(path) == path:  # unless it is behind a link now
             reason = f"{os.fsdecode(name)!r} was created during the call"
             raise NotMirrored(reason, reason_code=ReasonCode.SOURCE_CHANGED)
+
     copies = [os.path.join(root, name) for name in former]
     try:
         outcomes = list(ask(connections, Rm(copies, spare_held=True)))

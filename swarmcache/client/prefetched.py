@@ -24,7 +24,10 @@ def describe(paths: Sequence[bytes], began_s: float, ended_s: float) -> str:
 
 
 def age_s(spellings: Iterable[bytes], environ: Mapping[str, str], now_s: float) -> float | None:
-    """How long ago the prefetch of a path began; None unless it had one that still counts."""
+    """How long ago the prefetch of a path began, or None if it had none that still counts.
+
+    ``spellings``: the different names under which the path may have been prefetched.
+    """
     words = environ.get(VARIABLE, "").split()
     try:
         began_s, ended_s = map(float, words[:2])

@@ -63,7 +63,7 @@ class Request:
         return other
 
     def part(self, indexes: Sequence[int]) -> Request:
-        """Some of the paths, in order. Their progress keeps the indexes of this request."""
+        """A request for the paths at ``indexes``. Its progress has this request's indexes."""
         part, report = self.replace(paths=[self.paths[i] for i in indexes]), self.on_progress
         if report is None or len(indexes) in (0, len(self.paths)):
             return part
@@ -90,6 +90,7 @@ class Request:
     def exchanges(
         self, trees: Mapping[bytes, bytes] | None = None, stream: bool = False
     ) -> Exchanges:
+        """Prepare the conversations with the daemon that request each path as a file."""
         return Exchanges(
             self.connections, self.paths, self.left_s(), self.on_progress, trees, stream=stream
         )
@@ -101,7 +102,7 @@ def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> I
 
 
 def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
-    """Run a stage in a call's thread. The answers that are late are the original paths."""
+    """Run a stage in a thread that is abandoned at the timeout. Late paths get their originals."""
     done = 0
     answers = stream(
         lambda relay: stage(request.replace(on_progress=relay)),

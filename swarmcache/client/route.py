@@ -57,7 +57,10 @@ def get_answers(request: Request) -> Iterator[Answer]:
 
 
 def resolve_single(request: Request) -> Request:
-    """The first stage alone, for one path. Raises SourceUnreadable, which does not name it."""
+    """Resolve the ``hf://`` name of a request for one path, if it has one.
+
+    Raises SourceUnreadable, whose message does not include the name.
+    """
     (asked,) = request.paths
     if not is_hub_name(asked):
         return request
@@ -83,6 +86,7 @@ def _divide(request: Request) -> Iterator[Answer]:
 
 
 def _supervise(request: Request) -> Iterator[Answer]:
+    """Run the remaining stages in a thread that is abandoned at the timeout."""
     return _get_at_once(request) if request.at_once else in_time(request, _expand)
 
 
@@ -105,6 +109,7 @@ def _route(request: Request) -> Iterator[Answer]:
 
 
 def _route_originals(request: Request) -> Iterator[Answer]:
+    """Choose the route for paths that ``run --mount`` has not mounted."""
     if request.per_file:
         return _get_mirrors(request)
     if _may_select(request) or any(map(is_directory, request.paths)):
@@ -113,11 +118,15 @@ def _route_originals(request: Request) -> Iterator[Answer]:
 
 
 def _may_select(request: Request) -> bool:
-    """The tracker does not know the files of a selection, but callers of ``cf`` locate them."""
+    """Whether the paths may be cached as a selection: the list is long and not from ``cf``.
+
+    The tracker does not know the files of a selection, but callers of ``cf`` locate them.
+    """
     return len(request.paths) >= SELECTION_FILES_MIN and not request.real_paths
 
 
 def _get_mixed(request: Request) -> Iterator[Answer]:
+    """Send each path by the selection, directory or file route, and merge the answers in order."""
     with IMPORTING:
         from swarmcache.client.directory_options import DirectoryOptions
 
@@ -128,6 +137,7 @@ def _get_mixed(request: Request) -> Iterator[Answer]:
             from swarmcache.client.directories.selections import get_selections
 
         selected = get_selections(request, SELECTION_FILES_MIN)
+
     rest = [index for index in range(len(request.paths)) if index not in selected]
     directories = {index for index in rest if is_directory(request.paths[index])}
     file_answers = get_files(request.part([index for index in rest if index not in directories]))
@@ -178,7 +188,10 @@ def tries_files_first(request: Request) -> bool:
 
 
 def _get_at_once(request: Request) -> Iterator[Answer]:
-    """Unlike ``in_time``, this keeps the answers that come after a late one."""
+    """Collect all answers in a call's thread, and return them together.
+
+    Unlike ``in_time``, this keeps the answers that come after a late one.
+    """
     paths, indexes = request.paths, range(len(request.paths))
     ready: dict[int, Answer] = {}
 

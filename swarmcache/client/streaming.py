@@ -82,6 +82,7 @@ class FileStream:
         timeout_s: float | None,
         strict: bool,
     ) -> None:
+        # The next files, each with its *early* request, which makes the daemon download it.
         self._coming: deque[tuple[bytes, _Request | None]] = deque()
         self._current: _Request | Hold | None = None
         if isinstance(paths, str | bytes):
@@ -105,6 +106,7 @@ class FileStream:
         self._coming.extend((name, None) for name in more)
         if not self._coming:
             raise StopIteration
+
         name, early = self._coming.popleft()
         end_s = deadline_s(self._timeout_s)
         answer = None
@@ -166,7 +168,7 @@ class FileStream:
         return answer
 
     def _request_coming(self) -> None:
-        """Also requests the files that were released for space."""
+        """Request each coming file that has no request, or whose request was released for space."""
         check_cancelled()
         for index, (name, request) in enumerate(list(self._coming)):
             if request is None:

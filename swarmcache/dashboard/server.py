@@ -79,7 +79,7 @@ class SharedDocument:
         return response
 
     async def _wait_for_turn(self, size_bytes: int) -> bool:
-        """Returns False at once if the queue is too long."""
+        """Sleep until the rate limits allow a reply. Returns False at once if that is too long."""
         turn_s = max(self._next_turn_s, now_s())
         if turn_s > now_s() + WAIT_MAX_S:
             return False
@@ -117,8 +117,11 @@ async def dashboard_routes(
 
 
 def _static_routes() -> list[web.RouteDef]:
-    """The files are read now: the event loop must not wait for a disk, and after an upgrade of the
-    package they would no longer match this process."""
+    """A route for each file in ``static/``.
+
+    The files are read now: the event loop must not wait for a disk, and after an upgrade of the
+    package they would no longer match this process.
+    """
 
     def handler(body: bytes, content_type: str) -> Handler:
         async def handle(_: web.Request) -> web.Response:

@@ -6,6 +6,10 @@ So the directories on a path are revalidated from the top, also those behind sym
 costs one GETATTR per directory on NFS, and one ``lstat`` per directory elsewhere.
 
 Imported on every cache hit: see ``local_socket.py``.
+
+``Mounts`` finds the mount of a path without touching one that may hang. Here a mount is a line of
+mountinfo, split into fields: [2] is the device, [4] the mount point, and the last three are the
+type, the source and the options.
 """
 
 from __future__ import annotations
@@ -65,18 +69,21 @@ class Names:
             return
 
     def _enter(self, path: bytes, links_left: list[int]) -> bytes:
-        """Revalidate a directory and those that lead to it, and return its real path."""
+        """Revalidate a directory and those that lead to it, and return its real path.
+
+        ``links_left`` has one item: a counter that the recursive calls share.
+        """
         missing = []
         while path not in self._real:
             missing.append(path)
             if not path.strip(b"/"):
                 break
             path = os.path.dirname(path)
-        for each in reversed(missing):
-            real, status = self._resolve(each, links_left)
+        for directory in reversed(missing):
+            real, status = self._resolve(directory, links_left)
             if real not in self._real:
                 _revalidate_directory(real, status.st_dev)
-            self._real[each] = self._real[real] = real
+            self._real[directory] = self._real[real] = real
         return self._real[missing[0] if missing else path]
 
     def _resolve(self, path: bytes, links_left: list[int]) -> tuple[bytes, os.stat_result]:
@@ -136,6 +143,11 @@ class Mounts:
     def _follow(
         self, path: bytes, device: bytes | None, reads_left: list[int]
     ) -> tuple[list[bytes] | None, bytes]:
+        """Resolve a path name by name, and return the mount and the path that it reaches.
+
+        With ``device``, stop at the first unknown name on another device that may hang.
+        ``reads_left`` has one item: how many more links all calls together may read.
+        """
         names = absolute(path).split(b"/")[::-1]
         trail = [(b"", self._by_point.get(b"/"))]  # the real directories so far, with their mounts
         links_left = LINKS_MAX
@@ -145,16 +157,19 @@ class Mounts:
                 trail.pop()
             if name in (b"", b".", b".."):
                 continue
+
             real, mount = trail[-1][0] + b"/" + name, trail[-1][1]
             if real in self._by_point:
                 trail.append((real, self._by_point[real]))
                 continue
+
             if device is not None and mount and real not in self._links:
                 if mount[2] != device and self._may_hang(mount):
                     return mount, b"/".join([real, *reversed(names)])
                 if reads_left[0]:
                     reads_left[0] -= 1
                     self._links[real] = _target_of(real)
+
             if target := self._links.get(real):
                 links_left -= 1
                 names += target.split(b"/")[::-1]
@@ -164,7 +179,7 @@ class Mounts:
         return trail[-1][1], trail[-1][0] or b"/"
 
     def _may_hang(self, mount: list[bytes]) -> bool:
-        """Every path depends on the root file system, so there is no use in avoiding it."""
+        """Whether to avoid touching a mount: any but the root, which every path needs anyway."""
         return mount is not self._by_point.get(b"/")
 
 
@@ -192,7 +207,7 @@ def is_hub_name(path: bytes) -> bool:
 
 
 def may_be_bundle(path: bytes, declared: bool | None) -> bool:
-    """The suffix decides, unless the user has ``declared`` whether the path is a bundle."""
+    """Whether to try a path as a bundle: as the user has ``declared``, or else by its suffix."""
     return path.lower().endswith(BUNDLE_SUFFIX) if declared is None else declared
 
 
@@ -207,6 +222,7 @@ def absolute(path: bytes) -> bytes:
 
 
 def _revalidate_directory(path: bytes, device: int) -> None:
+    """Make an NFS client fetch a directory's attributes. Does nothing on other file systems."""
     options = nfs_options(device)
     if options is None:
         return

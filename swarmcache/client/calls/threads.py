@@ -47,12 +47,16 @@ _exiting: list[int] = []  # the kernel's ids of the latest threads whose calls h
 
 
 def note_exit() -> None:
+    """Record that the current thread is about to end, so that a fork can wait for it."""
     _exiting.append(_thread.get_native_id())
     del _exiting[:-EXITING_MAX]
 
 
 def _await_exiting_threads() -> None:
-    """A thread outlives its call by microseconds, and Python 3.12 warns of a fork beside it."""
+    """Before a fork, wait briefly for the threads of finished calls to end.
+
+    A thread outlives its call by microseconds, and Python 3.12 warns of a fork beside it.
+    """
     end_s = time.monotonic() + POLL_S
     threads, _exiting[:] = set(_exiting) - {_thread.get_native_id()}, []
     for thread in threads:
@@ -93,7 +97,7 @@ class Call:
         self.supervises = supervises
         self._on_slow = on_slow
         self._alive_s = time.monotonic()
-        self.awaiting_daemon: set[int] = set()  # threads
+        self.awaiting_daemon: set[int] = set()  # the threads that wait for the daemon now
         self._paths = paths
         self.nested_paths: dict[object, Sequence[bytes]] = {}  # of the streams that run in it
         self._mount_points: frozenset[bytes] | None = None
@@ -145,7 +149,7 @@ class Call:
         on_progress: Report | None,
         cleanup_s: float,
     ) -> Generator[Result, None, None]:
-        """See ``stream``."""
+        """Run ``produce`` in a new thread and yield its results; see ``stream``."""
         end_s = _NEVER if timeout_s is None else time.monotonic() + timeout_s
         self._await_admission(end_s)
         relay = on_progress and (lambda progress: self._relay(on_progress, progress))
@@ -158,6 +162,7 @@ class Call:
         except BaseException:
             self._abandon(cleanup_s)
             raise
+
         if not self._ended:
             party = "the daemon" if self.awaiting_daemon else self._file_server()
             self._abandon(0.0)
@@ -180,6 +185,7 @@ class Call:
             time.sleep(POLL_S)
 
     def _file_server(self) -> str:
+        """Name the file servers of the call's paths, for a message."""
         paths = [path for each in list(self.nested_paths.values()) for path in each]
         servers = Mounts(self.names.links).file_servers(paths or self._paths)
         return f"the file server {' or '.join(servers)}".rstrip()
@@ -213,6 +219,7 @@ class Call:
             self._posted.wait(end_s)
 
     def _abandon(self, cleanup_s: float) -> None:
+        """Cancel the call and wait ``cleanup_s`` for it. It counts as stuck until it ends."""
         self.cancel()
         _cancelled.add(self)
         end_s = time.monotonic() + cleanup_s
@@ -246,7 +253,7 @@ class Call:
                 results.close()
 
     def _relay(self, report: Report, progress: object) -> None:
-        """Return when the caller has run the callback, whose exception cancels the call."""
+        """Have the caller run a progress callback, and wait. Its exception cancels the call."""
         check_cancelled()
         self._events.append((report, progress))
         self._posted.set()
@@ -274,6 +281,7 @@ class Wakeup:
 
 
 def start_thread(function: Callable[..., object], *args: object) -> bool:
+    """Run a function in a new thread, and return whether one could be started."""
     if sys.is_finalizing():  # a new thread would never run
         return False
     try:
@@ -325,6 +333,7 @@ def call(
 
 
 def _is_nested() -> bool:
+    """Whether this thread works for a call already, so that a further call needs no thread."""
     own = _running.get(_thread.get_ident())
     return own is not None and not own.supervises
 
@@ -377,7 +386,7 @@ class AwakeClock:
 
 
 def listen_for_daemon(arrivals: poll, silence_s: float) -> list[tuple[int, int]]:
-    """``await_daemon`` for a time on the ``AwakeClock``."""
+    """Like ``await_daemon``, but time in which this process is suspended does not count."""
     clock = AwakeClock()
     while True:
         if (ready := await_daemon(arrivals, clock.wait_s(silence_s))) or clock.now_s() >= silence_s:

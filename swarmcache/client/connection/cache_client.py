@@ -56,6 +56,7 @@ def remove_denied(
     ``paths`` are real paths. Returns the error if the daemon is unavailable.
     """
     timeout_s = SILENCE_MAX_S if timeout_s is None else min(max(timeout_s, 1.0), SILENCE_MAX_S)
+    # What lies below a directory that the caller can still search may be readable, so it stays.
     searchable = {path for path in paths if os.access(path, os.X_OK, effective_ids=True)}
     requests = (
         Rm(sorted(searchable), force=True, denied="entry"),
@@ -73,7 +74,10 @@ def remove_denied(
 
 
 def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
-    """See ``SpaceAt``. Raises DaemonUnavailable, DaemonRefused, BadMessage."""
+    """Ask how much space eviction could free, and how much more the copies of these paths take.
+
+    Raises DaemonUnavailable, DaemonRefused, BadMessage.
+    """
     total = Space(0, 0)
     for batch in _batches(paths):
         request = encode_request(SpaceAt(batch))
@@ -85,6 +89,7 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
 
 
 def _batches(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Split paths into lists that fit into one request. No paths give one empty list."""
     batch: list[bytes] = []
     size_bytes = 0
     for path in paths:

@@ -350,7 +350,7 @@ class Connections:
             return False
 
     def status(self) -> dict[str, Any]:
-        """See ``Client.status``."""
+        """Request the daemon's status document; see ``Client.status``."""
         connection, _ = self.send(b'{"op":"status"}\n')
         try:
             message = parse_answer(connection.receive_line(STATUS_MAX_BYTES))
@@ -485,7 +485,10 @@ def connect(
 
 
 def _successor_at(path: bytes) -> Connection | None:
-    """When the job with a node's shared daemon ends, another job starts the next one."""
+    """Wait for the next daemon at a socket, as long as another job stands by to start one.
+
+    When the job with a node's shared daemon ends, another job starts the next one.
+    """
     with IMPORTING:
         from swarmcache.base.locks import is_locked
 
@@ -500,6 +503,7 @@ def _successor_at(path: bytes) -> Connection | None:
 
 
 def _candidates(socket_path: bytes | None, config_file: bytes | None) -> Iterator[bytes]:
+    """The sockets to try, in order. Those of jobs' swarms come last, unless one was named."""
     yield from standing_sockets(socket_path, config_file)
     if socket_path or _sockets_of_variable():
         return
@@ -522,6 +526,7 @@ def standing_sockets(socket_path: bytes | None, config_file: bytes | None) -> li
 
 
 def _sockets_of_variable() -> list[bytes]:
+    """The sockets that ``SWARMCACHE_SOCKET`` stands for; none if it is unset."""
     try:
         path = os.fsdecode(_expanded(os.environb.get(b"SWARMCACHE_SOCKET", b"")))
     except ValueError as error:

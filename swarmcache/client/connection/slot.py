@@ -56,8 +56,10 @@ class Slot:
     def __init__(
         self, connections: Connections, directory_fd: int, fault: str = "", *, scan: bool = False
     ) -> None:
-        """``directory_fd`` must stay open until ``close``. ``fault``: a reason to skip the daemon.
-        ``scan``: the slot is for a scan of the directory."""
+        """Prepare the request. ``directory_fd`` must stay open until ``close``.
+
+        ``fault``: a reason to skip the daemon. ``scan``: the slot is for a scan of the directory.
+        """
         self.file_server = ""
         self.silent = False
         self.reason = fault
@@ -108,8 +110,8 @@ class Slot:
                     )
                 finally:
                     self._waiters -= 1
-                told, self._queued = self._queued, False
-            if told:
+                was_queued, self._queued = self._queued, False
+            if was_queued:
                 on_wait()
         return left_s > 0
 
@@ -191,14 +193,15 @@ class Slot:
                     raise DaemonUnavailable(f"the daemon went away: {error}") from error
 
     def _take(self, message: dict[str, Any]) -> None:
+        """Apply a message of the daemon: a new deadline, a place in the queue or a keepalive."""
         until_s = message["until_s"]
         self._received_at_s = now_s()
         with self._lock:
             self.file_server = str(message["file_server"]) or self.file_server
             self._queued = until_s is None and bool(message["file_server"])  # or a keepalive
             if until_s is not None:
-                over = float(until_s) < now_s() - DEADLINE_SKEW_MAX_S
-                self._expired = self._expired + 1 if over else 0
+                long_expired = float(until_s) < now_s() - DEADLINE_SKEW_MAX_S
+                self._expired = self._expired + 1 if long_expired else 0
                 if self._expired >= EXPIRED_MAX or float(until_s) > now_s() + DEADLINE_SKEW_MAX_S:
                     raise BadMessage("its clock differs from this process's (time namespace?)")
                 self._until_s = float(until_s)

@@ -43,7 +43,10 @@ Send = Callable[[Message, bytes | memoryview], None]
 
 
 class Agent:
-    """``steps``: see ``Alive``."""
+    """Scans a directory, reads its packs and gets its large files, as the daemon asks.
+
+    ``steps`` counts its operations, from which the daemon sees that it makes progress.
+    """
 
     def __init__(
         self,
@@ -68,13 +71,14 @@ class Agent:
         self._closed = False
 
     def begin(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
-        """Raises RuntimeError if no thread can be started."""
+        """Start a task in a new thread. Raises RuntimeError if no thread can be started."""
         if isinstance(task, ReadPack):
             with self._changed:
                 self._leases[task.task] = task.until_s
         threading.Thread(target=self._run, args=(task, payload), daemon=True).start()
 
     def renew(self, leases: dict[int, float | None]) -> None:
+        """Set the deadlines of the pack reads, by task. None ends a task's lease."""
         with self._changed:
             for task, until_s in leases.items():
                 if until_s is None:
@@ -93,14 +97,15 @@ class Agent:
 
     def add_progress(self, total: Progress) -> int:
         """Add the bytes of the large files, and return how many of them are complete."""
-        for each in list(self._large.values()):
-            total.from_peers_bytes += each.from_peers_bytes
-            total.from_file_server_bytes += each.from_file_server_bytes
-            total.recovered_bytes += each.recovered_bytes
-            total.peers = max(total.peers, each.peers)
+        for progress in list(self._large.values()):
+            total.from_peers_bytes += progress.from_peers_bytes
+            total.from_file_server_bytes += progress.from_file_server_bytes
+            total.recovered_bytes += progress.recovered_bytes
+            total.peers = max(total.peers, progress.peers)
         return len(self._large_done)
 
     def _run(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
+        """Carry out a task, and send the daemon its result or error."""
         reply = Reply(task.task)
         result: bytes | memoryview = b""
         try:
@@ -130,6 +135,7 @@ class Agent:
         self.steps += 1
 
     def _scan(self, task: Scan) -> bytes:
+        """Scan the source, each operation only while the slot is valid. Returns the snapshot."""
         no_slot = "" if task.use_slot else "no tracker"
         with closing(Slot(self._connections, self._root.fd, no_slot, scan=True)) as slot:
             slot.begin()
@@ -144,6 +150,8 @@ class Agent:
             return scan_directory(self._root, task, self._workers, gate)
 
     def _read_pack(self, task: int, segment: bytes) -> memoryview:
+        """Read the pack of an encoded segment, pausing whenever its deadline has passed."""
+
         def gate() -> None:
             while now_s() >= self._leases.get(task, 0.0):
                 with self._changed:
@@ -167,7 +175,7 @@ class Agent:
             self.renew({task: None})
 
     def _get_files(self, entries: list[Entry], reply: Reply) -> None:
-        """Raises SourceChanged, SourceFailed."""
+        """Cache large files, counting bytes in ``reply``. Raises SourceChanged, SourceFailed."""
         paths = [entry.real_path(self._root.path) for entry in entries]
 
         def on_progress(progress: Progress) -> None:
@@ -188,6 +196,7 @@ class Agent:
                 self._large_done.add(entry.name)
 
     def _cause_of_failure(self, entry: Entry) -> type[SourceChanged | SourceFailed]:
+        """Examine a file that was not cached, to tell whether it has changed since the scan."""
         try:
             fd = os.open(entry.real_path(self._root.path), FILE)
             try:

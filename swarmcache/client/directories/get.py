@@ -61,10 +61,12 @@ def get_tree(request: Request) -> Answer | None:
     failure: SwarmcacheError | None = None
 
     def original(path: bytes, reason: object, reason_code: str) -> Answer:
+        """The answer for a fallback. The daemon has counted those that it decided on."""
         path = fallback_path(asked, path, reason_code)
         return Answer(asked, path, reason=str(reason), reason_code=reason_code)
 
     def fall_back(path: bytes, reason: object, reason_code: str) -> Answer:
+        """The answer for a fallback that the client decides on, and so must report."""
         return reported(connections, original(path, reason, reason_code))
 
     for _ in range(ATTEMPTS_MAX):
@@ -87,6 +89,7 @@ def get_tree(request: Request) -> Answer | None:
         except (DaemonUnavailable, BadMessage) as error:
             failure = options.daemon_fault = failure or error
             break
+
         if not root.is_at(asked):
             failure = SourceChanged("it keeps being replaced")
         elif isinstance(result, Fallback):

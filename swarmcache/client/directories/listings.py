@@ -76,6 +76,7 @@ class Listings:
         self._failures: dict[int, int] = {}  # by device
 
     def may_refresh(self, device: int) -> bool:
+        """Whether a listing on this device is worth trying as a way to refresh attributes."""
         options = nfs_options(device)
         if options is None or _getdirentries is None or _UNCACHED.intersection(options):
             return False
@@ -89,15 +90,17 @@ class Listings:
         """
         first = _read_batch(fd, _FIRST_BATCH_BYTES)
         os.lseek(fd, 0, os.SEEK_SET)
+
         names: list[bytes] = []
         untyped: set[bytes] = set()
-        is_small = sum(each.name not in _DOTS for each in first) <= FEW_ENTRIES
-        for each in self._entries(fd) if is_small else self._without_attributes(fd, first[0]):
-            names.append(each.name)
-            if not each.has_type:
-                untyped.add(each.name)
+        is_small = sum(entry.name not in _DOTS for entry in first) <= FEW_ENTRIES
+        for entry in self._entries(fd) if is_small else self._without_attributes(fd, first[0]):
+            names.append(entry.name)
+            if not entry.has_type:
+                untyped.add(entry.name)
             if len(names) > entries_max:
                 break
+
         if is_small or len(names) > entries_max:
             yield from map(Listed, names)
         elif len(untyped) <= FEW_ENTRIES:
@@ -112,24 +115,26 @@ class Listings:
             self._gate()
             if not (batch := _read_batch(fd, BATCH_BYTES)):
                 return
-            yield [each for each in batch if each.name not in _DOTS]
+            yield [entry for entry in batch if entry.name not in _DOTS]
 
     def _entries(self, fd: int) -> Iterator[_Dirent]:
         for batch in self._batches(fd):
             yield from batch
 
     def _without_attributes(self, fd: int, first: _Dirent) -> Iterator[_Dirent]:
+        """The first listing: read one entry, drop the cached pages, and read the rest."""
         try:
             skipped = _read_batch(fd, first.size_bytes)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
             skipped = []  # the first entry now has a longer name
-        yield from (each for each in skipped if each.name not in _DOTS)
+        yield from (entry for entry in skipped if entry.name not in _DOTS)
         _drop_pages(fd)
         yield from self._entries(fd)
 
     def _with_attributes(self, fd: int, device: int, untyped: set[bytes]) -> Iterator[Listed]:
+        """The second listing. An entry is proven if it was ``untyped`` and has a type now."""
         os.lseek(fd, 0, os.SEEK_SET)
         _drop_pages(fd)
         before, any_proven = cached_stat(fd), False
@@ -137,13 +142,14 @@ class Listings:
             # In a directory that changes, each ``lstat`` needs a lookup. Those are faster in
             # parallel.
             is_steady = cached_stat(fd) == before
-            for each in batch:
-                proven = each.has_type and each.name in untyped
+            for entry in batch:
+                proven = entry.has_type and entry.name in untyped
                 any_proven |= proven
-                yield Listed(each.name, (device, each.inode) if proven and is_steady else None)
+                yield Listed(entry.name, (device, entry.inode) if proven and is_steady else None)
         self._count(device, any_proven)
 
     def _count(self, device: int, proven: bool) -> None:
+        """Count the directories in a row whose listing has proven nothing."""
         self._failures[device] = 0 if proven else self._failures.get(device, 0) + 1
 
 
@@ -162,6 +168,7 @@ def _read_batch(fd: int, size_bytes: int) -> list[_Dirent]:
             break
         if code != errno.EINTR:
             raise OSError(code, os.strerror(code))
+
     data, offset, entries = buffer.raw, 0, []
     while offset < end:
         inode, length, kind = _DIRENT.unpack_from(data, offset)

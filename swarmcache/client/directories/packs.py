@@ -77,7 +77,10 @@ def read_pack(
 
 
 def _wait_until_settled(files: list[Entry]) -> None:
-    """A second write within one tick of the file server's clock would leave the same marks."""
+    """Sleep until any further write to these files must change their timestamps.
+
+    A second write within one tick of the file server's clock would leave the same marks.
+    """
     newest_ns = max((entry.ctime_ns for entry in files), default=0)
     time.sleep(FileVersion(b"", 0, newest_ns).settled_in_s(time.time_ns()))
 
@@ -130,6 +133,8 @@ class _Nfs4Devices(dict[int, bool]):
 def _check_unchecked(
     root: Root, pack: Pack, group: TaskGroup, gate: Callable[[], None], step: Callable[[], None]
 ) -> None:
+    """Compare the ``unchecked`` files with the server: by listings first, and the rest singly."""
+
     def advance() -> None:
         gate()
         step()
@@ -141,6 +146,7 @@ def _check_unchecked(
         if len(paths) >= LISTED_FILES_MIN:
             group.submit(_check_by_listing, root, pack, paths, listings, advance)
     group.wait()
+
     paths = list(pack.unchecked)
     for start in range(0, len(paths), FILES_PER_TASK):
         group.submit(_check_each, root, pack, paths[start : start + FILES_PER_TASK], advance)

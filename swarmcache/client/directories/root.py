@@ -16,7 +16,7 @@ FILE = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 class Root:
-    """Lookups relative to ``fd`` are not affected by a rename of the directory.
+    """An open directory. Lookups relative to ``fd`` are not affected if it is renamed.
 
     The descriptor is closed with the last reference, since threads may outlive their call.
     """
@@ -24,7 +24,7 @@ class Root:
     fd = -1
 
     def __init__(self, asked: bytes) -> None:
-        """Raises SourceUnreadable."""
+        """Open the directory. Raises SourceUnreadable."""
         current_names().revalidate(asked)
         try:
             self.fd = os.open(asked, DIRECTORY)
@@ -51,7 +51,7 @@ class FileSystemTypes:
         self._types: dict[int, str] = {}
 
     def of(self, device: int) -> str:
-        """Empty for a device that is no mount of its own, such as a Btrfs subvolume."""
+        """The type, such as "nfs4". Empty for a device that is no mount, like a Btrfs subvolume."""
         if device not in self._types:  # the table is read again, because of automounts
             types = {device: ""}
             with suppress(OSError):

@@ -55,7 +55,7 @@ _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READABLE_BY_ALL = stat.S_IRGRP | stat.S_IROTH
 _FILE_KEY_BYTES = 16
-_UNIQUE = bytes(_FILE_KEY_BYTES)
+_UNIQUE = bytes(_FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 
@@ -136,6 +136,7 @@ class _Scanner:
         self.sparse: dict[bytes, int] = {}  # see ``Snapshot``
 
     def scan(self) -> None:
+        """Record the whole tree, and then the directories to which its links lead."""
         try:
             self._list(self._regions[self._root.path], b"", self._status(b"."))
             self._group.wait()
@@ -148,6 +149,7 @@ class _Scanner:
                 self._follow(link, target)
 
     def select(self, names: Sequence[bytes]) -> None:
+        """Record the named files that can be packed, and their parent directories."""
         self._gate()
         self._names.enter(self._root.path)
         for start in range(0, len(names), NAMES_PER_TASK):
@@ -162,7 +164,7 @@ class _Scanner:
 
     def recheck(self) -> tuple[bool, bool]:
         """Whether a directory has changed since it was listed, and whether one was replaced."""
-        replaced: list[bool] = []
+        replaced: list[bool] = []  # one item for each directory that has changed
 
         def check(directories: list[tuple[bytes, Marks]]) -> None:
             for path, marks in directories:
@@ -202,6 +204,7 @@ class _Scanner:
         self._records.append(b"".join((entry.name, b"\0", key, _encode(entry))))
 
     def _add_original(self, name: bytes, why: str | OSError) -> None:
+        """Record an entry as a link to the original. A lack of resources is raised instead."""
         if isinstance(why, OSError):
             if why.errno in _OUT_OF_RESOURCES:
                 raise why
@@ -209,7 +212,10 @@ class _Scanner:
         self._add(Entry(name, Kind.ORIGINAL, target=why.encode()))
 
     def _status(self, path: bytes, refreshed: bool = False) -> os.stat_result:
-        """``refreshed``: this scan has already refreshed the cached attributes."""
+        """``lstat`` with the file server's current attributes.
+
+        ``refreshed``: this scan has already refreshed the cached attributes.
+        """
         self._gate()
         if refreshed or not self._refresh_first:
             status = os.lstat(path, dir_fd=self._root.fd)
@@ -220,6 +226,7 @@ class _Scanner:
         return os.lstat(path, dir_fd=self._root.fd)
 
     def _list(self, region: Region, name: bytes, status: os.stat_result) -> None:
+        """Record a directory, list it, and queue its entries to be examined."""
         source = region.source_of(name)
         path = source or name or b"."
         self._gate()
@@ -237,6 +244,7 @@ class _Scanner:
             stale, current = self._read(region, name + b"/" if name else b"", fd, status.st_dev)
         finally:
             os.close(fd)
+
         for names, refreshed in ((stale, False), (current, True)):
             for batch in self._workers.batches(names, NAMES_PER_TASK):
                 self._group.submit(self._examine, region, batch, refreshed)
@@ -290,6 +298,7 @@ class _Scanner:
         return plain and not self._task.careful and self._mode_grants_reading(status)
 
     def _examine(self, region: Region, names: list[bytes], refreshed: bool) -> None:
+        """Get the status of each name, and record it according to its type."""
         if len(self._records) + len(names) > self._records_max:
             raise _TooLarge
         for name in names:
@@ -328,7 +337,7 @@ class _Scanner:
                 continue  # the request for the single file reports the error
 
     def _add_file(self, name: bytes, source: bytes, status: os.stat_result) -> None:
-        """Raises OSError if the file cannot be read."""
+        """Record a regular file. Raises OSError if it cannot be read."""
         if self._task.careful or not self._is_readable(source or name, status):
             fd = open_files.track(os.open(source or name, FILE, dir_fd=self._root.fd))
             try:
@@ -337,6 +346,7 @@ class _Scanner:
                 open_files.close(fd)
         if abs(status.st_mtime_ns) >= 2**63:
             raise OSError(0, "its modification time is out of range")
+
         stable = self._task.stable_inodes and status.st_dev == self._root.status.st_dev
         entry = Entry(
             name,
@@ -356,7 +366,9 @@ class _Scanner:
         self._add(entry, _file_key(source, status) if linked else _UNIQUE)
 
     def _is_readable(self, path: bytes, status: os.stat_result) -> bool:
-        """If an ACL denies it nevertheless, the pack fails and the next scan is ``careful``.
+        """Whether the user may read a file, judged without opening it.
+
+        If an ACL denies it nevertheless, the pack fails and the next scan is ``careful``.
 
         Access through a group is checked at the source. The mode does not tell which group an ACL
         admits, and when a user leaves it the file does not change, so a peer would send its pack.
@@ -373,11 +385,13 @@ class _Scanner:
     # --- symbolic links -------------------------------------------------------------------------
 
     def _add_link(self, region: Region, link: Entry, source: bytes) -> None:
+        """Record a symbolic link. If it leads to data outside the tree, that is copied instead."""
         name = link.name
         text = os.readlink(source or name, dir_fd=self._root.fd)
         if _stays_inside(text, depth=name[len(region.name) :].lstrip(b"/").count(b"/")):
             self._add(replace(link, target=text))
             return
+
         path = source or os.path.join(self._root.path, name)
         self._names.revalidate(os.path.join(os.path.dirname(path), text))
         target = os.path.realpath(path)
@@ -389,6 +403,7 @@ class _Scanner:
             # A relative text would leave the copy, and could reach an old copy of the target.
             self._add(replace(link, target=text if text.startswith(b"/") else target))
             return
+
         inside = self._regions[self._root.path].name_of(target)
         if inside is not None:
             self._add_relative_link(link, inside)
@@ -436,16 +451,17 @@ class _Scanner:
             self._add_region(region)
 
     def _add_region(self, region: Region) -> None:
+        """Scan a linked directory. If that fails, undo its records and link to the original."""
         lists: list[list[Any]] = [self._records, self._directories, self._linked_directories]
-        lengths = [len(each) for each in lists]
+        lengths = [len(items) for items in lists]
         try:
             self._group.submit(self._list, region, region.name, self._status(region.path))
             self._group.wait()
             self._regions[region.path] = region
         except (_TooLarge, OSError) as error:
             self._group = TaskGroup(self._workers)
-            for each, length in zip(lists, lengths, strict=True):
-                del each[length:]
+            for items, length in zip(lists, lengths, strict=True):
+                del items[length:]
             too_large = "it leads to a directory with too many entries"
             self._add_original(region.name, error if isinstance(error, OSError) else too_large)
 
@@ -455,7 +471,10 @@ def _mtime_ns(status: os.stat_result) -> int:
 
 
 def _file_key(real_path: bytes, status: os.stat_result) -> bytes:
-    """Equal for the names of one file. Btrfs subvolumes behind one export repeat inode numbers."""
+    """A key that is equal for all names of one file.
+
+    It includes the size and times, since Btrfs subvolumes behind one export repeat inode numbers.
+    """
     marks = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
     only_name = real_path if status.st_nlink < 2 else b""
     return blake3(b"%d %d %d %d %d " % marks + only_name).digest(_FILE_KEY_BYTES)

@@ -1,6 +1,6 @@
 """Caches a long list of small files like a directory that has only those files.
 
-The list costs one scan for the whole crowd and travels in packs. Its files are stored as a whole
+The list costs one scan for all nodes and travels in packs. Its files are stored as a whole
 and, like those of a directory, have no records of their own at the tracker.
 """
 
@@ -35,14 +35,15 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
     """
     paths, options = request.paths, request.options or DirectoryOptions()
     answers: dict[int, Answer] = {}
-    for indexes in _by_file_system(paths):
-        if len(indexes) < files_min or options.daemon_fault:
+    for indexes_by_path in _by_file_system(paths):
+        if len(indexes_by_path) < files_min or options.daemon_fault:
             continue
-        top = os.path.commonpath({os.path.dirname(path) for path in indexes})
+
+        top = os.path.commonpath({os.path.dirname(path) for path in indexes_by_path})
         start = len(os.path.join(top, b""))
-        names = sorted(path[start:] for path in indexes)
+        names = sorted(path[start:] for path in indexes_by_path)
         opening = options.request(request.left_s(), blake3(b"\0".join(names)).digest())
-        first = next(iter(indexes.values()))[0]
+        first = next(iter(indexes_by_path.values()))[0]
         progress = None if request.on_progress is None else (first, top, request.on_progress)
         try:
             root = Root(top)
@@ -50,7 +51,7 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
             if not isinstance(done, Done) or not root.is_at(top) or not _is_usable(done):
                 continue
             for name, size_bytes in _files(Snapshot(data)):
-                for index in indexes[os.path.join(top, name)]:
+                for index in indexes_by_path[os.path.join(top, name)]:
                     answers[index] = _answer(paths[index], name, size_bytes, done)
         except (SourceUnreadable, DaemonUnavailable, BadMessage):
             continue  # the requests for single files report the cause
@@ -63,7 +64,7 @@ def _is_usable(done: Done) -> bool:
 
 def _files(snapshot: Snapshot) -> Iterator[tuple[bytes, int]]:
     """The name and size of each file, hard links included."""
-    targets = {e.target: 0 for e in snapshot.entries() if e.kind is Kind.HARD_LINK}
+    targets = {link.target: 0 for link in snapshot.entries() if link.kind is Kind.HARD_LINK}
     for entry in snapshot.entries():
         if entry.kind is Kind.FILE:
             if entry.name in targets:
@@ -74,7 +75,10 @@ def _files(snapshot: Snapshot) -> Iterator[tuple[bytes, int]]:
 
 
 def _answer(asked: bytes, name: bytes, size_bytes: int, done: Done) -> Answer:
-    """The daemon counts bytes per pack. They are attributed to the files in order."""
+    """The answer for one file. It takes its share out of the byte counts in ``done``.
+
+    The daemon counts bytes per pack, so they are attributed to the files in order.
+    """
     from_peers_bytes = min(size_bytes, done.from_peers_bytes)
     from_file_server_bytes = min(size_bytes - from_peers_bytes, done.from_file_server_bytes)
     done.from_peers_bytes -= from_peers_bytes
@@ -91,7 +95,10 @@ def _answer(asked: bytes, name: bytes, size_bytes: int, done: Done) -> Answer:
 
 
 def _by_file_system(paths: Sequence[bytes]) -> list[dict[bytes, list[int]]]:
-    """For each file system, the indexes of the paths by real parent directory and name."""
+    """Group the paths by file system.
+
+    Each group maps a path, with its parent directory resolved, to its indexes in ``paths``.
+    """
     parents: dict[bytes, tuple[bytes, int]] = {}
     names = current_names()
 
@@ -108,6 +115,7 @@ def _by_file_system(paths: Sequence[bytes]) -> list[dict[bytes, list[int]]]:
         for parent in distinct:
             group.submit(resolve, parent)
         group.wait()
+
     found: dict[int, dict[bytes, list[int]]] = defaultdict(dict)
     for index, path in enumerate(paths):
         parent, name = os.path.split(path)

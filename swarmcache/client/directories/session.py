@@ -111,7 +111,7 @@ class Session:
                 self._socket.close()
 
     def _open(self, session_fd: int) -> bool:
-        """Pass the session to the daemon. Version 0.2.0 refuses the request."""
+        """Pass the session to the daemon, and return whether it accepts. Version 0.2.0 does not."""
         connection, _ = self._connections.send(_REQUEST, self._root.fd, session_fd)
         with closing(connection):
             try:
@@ -122,6 +122,7 @@ class Session:
     def _serve(
         self, progress: tuple[int, bytes, Callable[[Progress], None]] | None
     ) -> tuple[Done | Fallback, bytes]:
+        """Start the daemon's tasks and answer its ticks, until its last message arrives."""
         while True:
             message, payload = self._receive()
             if isinstance(message, Done | Fallback):
@@ -136,6 +137,7 @@ class Session:
                 self._agent.renew(message.leases)
             with suppress(OSError):  # the daemon's last message may still be unread
                 self._send(Alive(now_s(), self._agent.steps if self._agent else 0))
+
             if progress is not None:
                 index, asked, report = progress
                 total = DirectoryProgress(index, asked, message)
@@ -145,6 +147,7 @@ class Session:
                 report(total)
 
     def _agent_with(self, threads: int) -> Agent:
+        """The agent that carries out the tasks. The first task creates it."""
         if self._agent is None:
             with IMPORTING:
                 from swarmcache.client.directories.agent import Agent
@@ -170,6 +173,7 @@ class Session:
         return max(0.0, min(SILENCE_MAX_S, self._end_s - now_s()))
 
     def _read(self, size_bytes: int) -> bytes:
+        """Receive exactly this many bytes. Raises DaemonUnavailable."""
         parts = []
         arrival = select.poll()
         arrival.register(self._socket, select.POLLIN)

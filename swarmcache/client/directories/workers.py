@@ -29,7 +29,10 @@ class Workers:
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
     def submit(self, task: Callable[[], None]) -> None:
-        """Raises RuntimeError after ``close``, or if the process limit allows no thread at all."""
+        """Queue a task, and start another thread if the limit allows.
+
+        Raises RuntimeError after ``close``, or if the process limit allows no thread at all.
+        """
         with self._lock:
             if not self._threads_max:
                 raise RuntimeError("the request has ended")

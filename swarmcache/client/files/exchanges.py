@@ -105,7 +105,10 @@ class Backlog:
         self.batch_files = self._batch_files_max = max(files, FEW_FILES)
 
     def adapt(self, *, scarce: bool) -> None:
-        """``scarce``: most files of the latest batch are small, and still missing."""
+        """Choose the size of the next batch, and shuffle the rest once files turn out scarce.
+
+        ``scarce``: most files of the latest batch are small, and still missing.
+        """
         self.batch_files = FEW_FILES if scarce else self._batch_files_max
         if scarce and not self._shuffled:
             self._shuffled, rest = True, self.paths[::-1]
@@ -157,14 +160,14 @@ class Exchanges:
         self._resume_at_s: float | None = None  # the end of the pause after such a refusal
 
     def use_full_batches(self) -> None:
-        """No answer is needed early, so even the first files form one large group."""
+        """Skip the small first batch, for a caller that needs no answer early."""
         self._backlog.adapt(scarce=False)
 
     def close(self) -> None:
         """Cancel the requests in flight and close all sources, and report the fallbacks."""
-        for each in self._unanswered():  # not ``_forget``: a signal may have interrupted it
-            if each.connection is not None:
-                each.connection.close()
+        for request in self._unanswered():  # not ``_forget``: a signal may have interrupted it
+            if request.connection is not None:
+                request.connection.close()
         self._look_ups.clear()
         self._in_flight.clear()
         self._missed.clear()
@@ -239,9 +242,9 @@ class Exchanges:
             # This process may have been suspended (SIGSTOP) after poll() returned. Replies that
             # arrived since then were on time, so poll again.
             self._poll(0.0)
-            for each, fault in self._timed_out():
-                self._forget(each).close()
-                self._give_up(each.files if isinstance(each, LookUp) else [each], fault)
+            for request, fault in self._timed_out():
+                self._forget(request).close()
+                self._give_up(request.files if isinstance(request, LookUp) else [request], fault)
 
     def _poll(self, wait_s: float) -> None:
         arrivals = select.poll()  # unlike epoll, gevent provides a cooperative poll
@@ -259,10 +262,10 @@ class Exchanges:
             fault = DaemonUnavailable(
                 "the daemon did not answer in time", reason_code=ReasonCode.TIMEOUT
             )
-            return [(each, fault) for each in self._unanswered()]
+            return [(request, fault) for request in self._unanswered()]
         fault = DaemonUnavailable(f"the daemon did not respond for {SILENCE_MAX_S:.0f} s")
         now_s = self._awake.now_s()
-        return [(each, fault) for each in self._unanswered() if now_s >= each.silent_at_s]
+        return [(request, fault) for request in self._unanswered() if now_s >= request.silent_at_s]
 
     def _unanswered(self) -> list[Exchange | LookUp]:
         return [*self._in_flight.values(), *self._look_ups.values()]
@@ -282,15 +285,15 @@ class Exchanges:
             try:
                 opened.append(Exchange(index, asked, self._open(asked)))
             except SourceUnreadable as error:
-                short = _is_out_of_fds(error)
-                if short and (opened or self._in_flight or self._look_ups):
+                out_of_fds = _is_out_of_fds(error)
+                if out_of_fds and (opened or self._in_flight or self._look_ups):
                     self._backlog.paths.append(item)  # retried when other sources are closed
                     if len(opened) > SPARE_FDS:
                         self._put_back(opened[-SPARE_FDS:])
                         del opened[-SPARE_FDS:]
                     break
-                self._answers[index] = answer = _not_opened(asked, error, usable=short)
-                if short:
+                self._answers[index] = answer = _not_opened(asked, error, usable=out_of_fds)
+                if out_of_fds:
                     answer.reason_code = ReasonCode.OVERLOADED
                     self._note_fallback(asked, answer.reason_code)
                 elif is_denied(error):
@@ -301,7 +304,7 @@ class Exchanges:
         return opened, settled
 
     def _open(self, asked: bytes) -> Source:
-        """Raises SourceUnreadable."""
+        """Open a source, and remember it for ``close``. Raises SourceUnreadable."""
         source = open_source(asked, real=asked in self._trees, names=self._names)
         self._sources.add(source)
         return source
@@ -324,6 +327,7 @@ class Exchanges:
     # --- looking up -----------------------------------------------------------------------------
 
     def _look_up(self, look_up: LookUp) -> None:
+        """Send a batch of open files to the daemon."""
         look_up.group = self._connections.knows_groups and not self._stream
         tree = self._trees.get(look_up.files[0].asked)
         line = look_up_line(len(look_up.files), self._wait_s(), tree, group=look_up.group)
@@ -380,6 +384,7 @@ class Exchanges:
             self._missed += refused
 
     def _take_found(self, files: list[Exchange], found: Found) -> None:
+        """Answer each file of a lookup, or queue it for a request of its own."""
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
         small = [each for each in missing if each.source.size_bytes <= SMALL_MAX_BYTES]
         self._backlog.adapt(scarce=2 * len(small) >= len(files))
@@ -399,6 +404,7 @@ class Exchanges:
                 self._missed.append(exchange)
 
     def _settle_fetched(self, exchange: Exchange, copy: bytes, read_bytes: int) -> None:
+        """Answer a file that a lookup has fetched, ``read_bytes`` of it from the file server."""
         size_bytes = exchange.source.size_bytes
         answer = Answer(
             exchange.asked,
@@ -410,13 +416,14 @@ class Exchanges:
         )
         if self._on_progress is not None:  # ``_settle`` fills in the bytes
             counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
-            come = {**dict.fromkeys(counts, 0), "peers": int(read_bytes < size_bytes)}
-            exchange.progress = Progress(exchange.index, exchange.asked, come)
+            message = {**dict.fromkeys(counts, 0), "peers": int(read_bytes < size_bytes)}
+            exchange.progress = Progress(exchange.index, exchange.asked, message)
         self._settle(exchange, answer)
 
     # --- single requests --------------------------------------------------------------------------
 
     def _ask(self, exchange: Exchange) -> None:
+        """Send the request for one file, or fall back if the daemon has failed."""
         if self._fault:
             self._give_up([exchange], self._fault)
             return
@@ -467,6 +474,7 @@ class Exchanges:
             self._fall_back(exchange, str(fault), fault.reason_code)
 
     def _receive(self, exchange: Exchange) -> None:
+        """Handle what has arrived for one file: progress, the answer or a failure."""
         try:
             progress, answer, retry = exchange.read(self._on_progress is not None)
         except DaemonUnavailable as error:
@@ -546,6 +554,7 @@ class Exchanges:
             self._on_progress(progress)
 
     def _settle(self, exchange: Exchange, answer: Answer) -> None:
+        """Record the final answer for a file, and close its source."""
         if answer.cached and exchange.progress is not None:
             exchange.progress.complete(answer)
             self._report(exchange.progress)
@@ -554,6 +563,7 @@ class Exchanges:
         if single:
             answer = keep_requested_name(answer, source)
         self._close(source)
+        # This call has put the copy there, so older copies beside it may no longer match it.
         if single and (answer.replaced or not answer.hit or source.linked_ns >= self._began_ns):
             self._check_neighbours(answer, source.real_path)
         self._answers[exchange.index] = answer
@@ -565,6 +575,7 @@ class Exchanges:
         if key in self._checked or user_dir in (b"", answer.copy_path):
             return
         self._checked.add(key)
+
         printed = os.fsencode(answer)
         requested = real_path
         if printed != answer.copy_path:
@@ -579,6 +590,8 @@ class Exchanges:
             if answer.replaced:
                 answer.reason = f"cannot check the copies beside it: {reason_of(error)}"
             return
+
+        # Outdated copies that could not be removed are updated instead.
         trees = {path: os.path.dirname(path) for path in kept}
         for update in Exchanges(self._connections, kept, self._wait_s(), None, trees).run():
             if not update.cached:

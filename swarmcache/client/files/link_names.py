@@ -37,6 +37,7 @@ def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tup
             return user_dir + link, _put_alias(user_dir, link, copy)
         except OSError:  # for example, an older copy is there from when the link was a file
             pass
+
     numbered = b"/%s/%d-%d/" % (ALIASES_DIRECTORY.encode(), directory.st_dev, directory.st_ino)
     below = numbered + b"/".join(filter(None, link.split(b"/")[-2:]))
     return user_dir + below, _put_alias(user_dir, below, copy)

@@ -24,6 +24,8 @@ class Exchange:
     """The state of one file of a call.
 
     ``reused``: the request went over a pooled connection, and the daemon has not replied yet.
+
+    ``silent_at_s``: when the daemon counts as hung, unless it sends something before.
     """
 
     __slots__ = (
@@ -99,7 +101,10 @@ class Exchange:
 
 
 class LookUp:
-    """A batch of files whose copies are looked up in one request."""
+    """A batch of files whose copies are looked up in one request.
+
+    ``group``: the daemon may fetch the missing files as one group.
+    """
 
     __slots__ = ("connection", "files", "group", "silent_at_s")
 
@@ -129,12 +134,17 @@ class LookUp:
 
 
 class Found:
-    """The reply to a lookup; see ``protocol/local.py``."""
+    """The reply to a lookup. ``copies``: the path of each file's copy, or None.
+
+    The sets hold positions in the batch: the files that were ``fetched`` for this request, those
+    ``read`` from the file server (``read_bytes`` of each, if known), and those that ``timed_out``,
+    for ``reason``.
+    """
 
     __slots__ = ("copies", "fetched", "read", "read_bytes", "reason", "reason_code", "timed_out")
 
     def __init__(self, line: bytes, count: int) -> None:
-        """Raises BadMessage, TypeError."""
+        """Decode the reply for ``count`` files. Raises BadMessage, TypeError."""
         self.copies, fields = parse_found(line, count)
         self.fetched = set(fields.get("fetched", ()))
         self.read = set(fields.get("read", ()))

@@ -38,7 +38,10 @@ class Siblings:
     """The entries beside one printed path, and the source directory that they come from."""
 
     def __init__(self, printed: bytes, requested: bytes, user_dir: bytes, end_s: float) -> None:
-        """``end_s``: the caller's deadline by ``time.monotonic``."""
+        """``printed``: the path that ``get`` returns for the source ``requested``.
+
+        ``end_s``: the caller's deadline by ``time.monotonic``.
+        """
         self._directory, self._name = os.path.split(printed)
         self._requested = requested
         self._user_dir = user_dir
@@ -51,7 +54,8 @@ class Siblings:
         """
         if not (replaced or self._sample_is_outdated()):
             return []
-        copies: dict[bytes, int] = {}
+
+        copies: dict[bytes, int] = {}  # the inode of each entry that the daemon must remove
         plain: set[bytes] = set()  # not replicas
         for name in os.listdir(self._directory):
             if time.monotonic() >= self._end_s:
@@ -69,6 +73,8 @@ class Siblings:
                     replace_link(self._entry(name), self._source(name))
                 else:
                     os.unlink(self._entry(name))
+
+        # A plain file that the daemon has left in place is the job's own, and needs no update.
         of_job: set[bytes] = set()
         with suppress(SwarmcacheError):  # for example, an older daemon: the copies remain
             self._remove(connections, copies)
@@ -109,6 +115,7 @@ class Siblings:
             copy = os.stat(path) if is_link else entry
         except OSError:
             return False
+
         plain = copy.st_nlink < 2
         written = copy.st_mode & 0o222 and (is_link or was_written(copy))
         if not stat.S_ISREG(copy.st_mode) or (plain and written):
@@ -121,12 +128,12 @@ class Siblings:
             # A link to a plain file may be the job's, and the daemon is not asked about links.
             return isinstance(error.__cause__, FileNotFoundError) and not (is_link and plain)
         try:
-            now = os.fstat(source.fd)
+            source_status = os.fstat(source.fd)
         finally:
             source.close()
         if is_link and not os.path.realpath(path).endswith(source.real_path):
             return True
-        return not is_alike(copy, now) or now.st_ctime_ns > copy.st_ctime_ns
+        return not is_alike(copy, source_status) or source_status.st_ctime_ns > copy.st_ctime_ns
 
     def _remove(self, connections: Connections, copies: dict[bytes, int]) -> None:
         """Have the daemon replace these inodes, but not a version that has replaced one since."""

@@ -74,7 +74,7 @@ def open_source(asked: bytes, *, real: bool = False, names: Names | None = None)
 
 
 def refuse_hub_name(asked: bytes) -> None:
-    """For operations that do not resolve ``hf://`` names. Raises SourceUnreadable."""
+    """Raise SourceUnreadable for an ``hf://`` name, in operations that do not resolve them."""
     if is_hub_name(asked):
         raise SourceUnreadable(HUB_NAME_REFUSED)
 
@@ -95,7 +95,10 @@ def is_denied(error: SourceUnreadable) -> bool:
 def give_up_copies(
     connections: Connections, denied: list[bytes], timeout_s: float | None
 ) -> DaemonUnavailable | None:
-    """See ``cache_client.remove_denied``, which a hit does not import."""
+    """Remove the caller's copies of the sources that the caller may no longer read.
+
+    Returns the error if the daemon is unavailable.
+    """
     with IMPORTING:
         from swarmcache.client.connection.cache_client import remove_denied
 
@@ -232,6 +235,7 @@ def keep_requested_name(answer: Answer, source: Source) -> Answer:
         return answer.at(requested_path(os.fsencode(answer.asked)))
     if not source.is_link:
         return answer
+
     link, copy = requested_path(os.fsencode(answer.asked)), os.fsencode(answer)
     user_dir = copy.removesuffix(source.real_path)
     if user_dir == copy or link == source.real_path:
