@@ -189,7 +189,7 @@ class ChunkLayout:
         """Total size of the chunks in a bit mask."""
         total = mask.bit_count() * self.chunk_size_bytes
         # The last chunk may be shorter.
-        if mask >> (self.chunk_count - 1) & 1 if self.chunk_count else 0:
+        if self.chunk_count and mask >> (self.chunk_count - 1) & 1:
             total -= self.chunk_count * self.chunk_size_bytes - self.size_bytes
         return total
 

@@ -33,9 +33,11 @@ def age_s(spellings: Iterable[bytes], environ: Mapping[str, str], now_s: float) 
         began_s, ended_s = map(float, words[:2])
     except ValueError:
         return None
-    if not began_s <= now_s <= ended_s + VALID_S or set(words[2:]).isdisjoint(
-        map(_mark, spellings)
-    ):
+
+    if not began_s <= now_s <= ended_s + VALID_S:
+        return None
+    prefetched_marks = set(words[2:])
+    if prefetched_marks.isdisjoint(map(_mark, spellings)):
         return None
     return now_s - began_s
 

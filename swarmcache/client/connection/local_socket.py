@@ -518,7 +518,9 @@ def _candidates(socket_path: bytes | None, config_file: bytes | None) -> Iterato
 
 def standing_sockets(socket_path: bytes | None, config_file: bytes | None) -> list[bytes]:
     """The named socket, or else the default ones. Raises DaemonUnavailable for bad settings."""
-    if named := [socket_path] if socket_path else _sockets_of_variable():
+    if socket_path:
+        return [socket_path]
+    if named := _sockets_of_variable():
         return named
     if configured := configured_socket(config_file):
         return [configured]

@@ -33,7 +33,9 @@ class Relocation:
 
         # A colon would split ``PATH``. A space is safe only if all old prefixes had one, so that
         # the files quote them, and no shebang is to get the path.
-        special = set(_NEEDS_QUOTES.findall(new)) - {b" "} | ({b":"} if b":" in new else set())
+        special = set(_NEEDS_QUOTES.findall(new)) - {b" "}
+        if b":" in new:
+            special.add(b":")
         if b" " in new and (programs or not all(b" " in each for each in self._old)):
             special.add(b" ")
         if special:

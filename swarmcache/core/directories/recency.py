@@ -114,11 +114,14 @@ class Recency:
 
         The snapshot with ``digest`` is known to agree, so the mark does not restrict it.
         """
-        at_s = max(at_s, self._marks.pop(path, (at_s,))[0])
+        if path in self._marks:
+            former_s, _ = self._marks.pop(path)
+            at_s = max(at_s, former_s)
         self._marks[path] = (at_s, digest)
         self.marked_s = max(self.marked_s, at_s)
         if len(self._marks) > MARKS_MAX:
-            self._everywhere_s = max(self._everywhere_s, self._marks.popitem(last=False)[1][0])
+            _, (oldest_s, _) = self._marks.popitem(last=False)
+            self._everywhere_s = max(self._everywhere_s, oldest_s)
 
     def is_marked(self, path: bytes, after_s: float, digest: bytes) -> bool:
         """Whether a mark after that time forbids the snapshot with this digest to change a path."""

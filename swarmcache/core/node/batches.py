@@ -38,7 +38,7 @@ from swarmcache.core.node.events import (
     NodeEffect,
     SendToTracker,
 )
-from swarmcache.protocol.control import LOCATE_MAX, HeldBy, WhoHas
+from swarmcache.protocol.control import LOCATE_MAX, HeldBy, NodeAddress, WhoHas
 
 SMALL_MAX_BYTES = CHUNK_SIZE_MIN_BYTES  # such a file is one chunk at any chunk size
 # File versions in all batches together. Any more become single downloads.
@@ -143,23 +143,7 @@ class Batches:
                 continue
             held = _open_among(batch, asked, holder.held)
             for portion in _portions([each for each in held if each.size_bytes <= SMALL_MAX_BYTES]):
-                for version in portion:
-                    del batch.open[version.version_id]
-                self._numbers += 1
-                batch.in_flight[self._numbers] = {each.version_id: each for each in portion}
-                self._fetches[self._numbers] = batch
-                size_bytes = sum(version.size_bytes for version in portion)
-                deadline_s = DEADLINE_S + size_bytes / DEADLINE_RATE_BYTES_PER_S
-                effects.append(
-                    FetchFiles(
-                        self._numbers,
-                        batch.request,
-                        holder.address,
-                        portion,
-                        deadline_s=deadline_s,
-                        stall_s=STALL_S,
-                    )
-                )
+                self._fetch(batch, holder.address, portion, effects)
 
         groups = []
         for mask in message.groups:
@@ -287,6 +271,32 @@ class Batches:
             query.large = mask_to_bytes(mask_of(large))
             query.split = gains_from_split(sizes)
         effects.append(SendToTracker(query))
+
+    def _fetch(
+        self,
+        batch: Batch,
+        address: NodeAddress,
+        portion: list[FileVersion],
+        effects: list[NodeEffect],
+    ) -> None:
+        """Request open files from one holder. They are in flight from here on."""
+        for version in portion:
+            del batch.open[version.version_id]
+        self._numbers += 1
+        batch.in_flight[self._numbers] = {each.version_id: each for each in portion}
+        self._fetches[self._numbers] = batch
+        size_bytes = sum(version.size_bytes for version in portion)
+        deadline_s = DEADLINE_S + size_bytes / DEADLINE_RATE_BYTES_PER_S
+        effects.append(
+            FetchFiles(
+                self._numbers,
+                batch.request,
+                address,
+                portion,
+                deadline_s=deadline_s,
+                stall_s=STALL_S,
+            )
+        )
 
     def _group(self, batch: Batch, members: list[FileVersion], split: bool) -> Group | None:
         """Move open files into a new group. Returns None if they cannot form one."""

@@ -112,28 +112,40 @@ class LeasedReads:
             self._downloads.join_again(version_id, effects)
         if not lease.returned:
             self._range_ends(lease)
-            if lease.cancelled is not None:
-                cancelled = control.RangeFailed(lease_id, version_id, b"", lease.cancelled)
-                self._session.send(cancelled, effects)
-            elif isinstance(event, ev.RangeReadDone):
-                done = control.RangeRead(lease_id, version_id, event.read_bytes, event.elapsed_s)
-                run_bytes = shortest_run_bytes(self._downloads.flights.rate.bytes_per_s)
-                if fetching is not None and run_bytes >= 2 * fetching.chunk_size_bytes:
-                    done.run_bytes = run_bytes
-                self._session.send(done, effects)
-            else:
-                held = b"" if event.source_changed else self._held_of(lease)
-                failed = control.RangeFailed(
-                    lease_id, version_id, held, event.reason, event.source_changed
-                )
-                if event.unreadable:
-                    failed.unreadable = True
-                self._session.send(failed, effects)
-                if event.source_changed:
-                    self._downloads.source_changed(failed, now_s, effects)
+            self._report_end(event, lease, fetching, now_s, effects)
 
         if not lease.detached:
             self._downloads.end_io(version_id, effects)
+
+    def _report_end(
+        self,
+        event: ev.RangeReadDone | ev.RangeReadFailed,
+        lease: NodeLease,
+        fetching: Fetching | None,
+        now_s: float,
+        effects: list[NodeEffect],
+    ) -> None:
+        """Tell the tracker that a range was cancelled, was read or has failed."""
+        version_id, lease_id = event.version_id, event.lease_id
+        if lease.cancelled is not None:
+            cancelled = control.RangeFailed(lease_id, version_id, b"", lease.cancelled)
+            self._session.send(cancelled, effects)
+        elif isinstance(event, ev.RangeReadDone):
+            done = control.RangeRead(lease_id, version_id, event.read_bytes, event.elapsed_s)
+            run_bytes = shortest_run_bytes(self._downloads.flights.rate.bytes_per_s)
+            if fetching is not None and run_bytes >= 2 * fetching.chunk_size_bytes:
+                done.run_bytes = run_bytes
+            self._session.send(done, effects)
+        else:
+            held = b"" if event.source_changed else self._held_of(lease)
+            failed = control.RangeFailed(
+                lease_id, version_id, held, event.reason, event.source_changed
+            )
+            if event.unreadable:
+                failed.unreadable = True
+            self._session.send(failed, effects)
+            if event.source_changed:
+                self._downloads.source_changed(failed, now_s, effects)
 
     def registered(self, message: control.Registered) -> None:
         """Give up the leases that the tracker has not adopted at a registration."""
