@@ -32,7 +32,7 @@ def cluster_keys(config: Config, uid: int | None = None) -> list[ClusterKey]:
         return [ClusterKey.from_secret(None, label)]
     return [
         ClusterKey.from_secret(secret, label, other_spellings(secret))
-        for secret in load_secrets(file)
+        for secret in load_secrets(file, uid)
     ]
 
 
