@@ -25,6 +25,7 @@ from swarmcache.protocol.run import (
 # srun splits lines of more than 1,024 bytes.
 _LINE_MAX_BYTES = 1000
 _TEXT_MAX_BYTES = 700
+_KIND_MAX_BYTES = 150  # fits on a line even if each byte needs an escape of six
 _PART_MAX_BYTES = 700  # base64 makes it a third longer
 
 
@@ -66,7 +67,7 @@ def parts_of(data: bytes) -> list[bytes]:
 
 
 def send_problem(text: str, *, fatal: bool = False, kind: str = "") -> None:
-    send(Problem(text, fatal, kind))
+    send(Problem(text, fatal, _cut(kind, _KIND_MAX_BYTES)))
 
 
 def listed(paths: Sequence[bytes], named_max: int = 4) -> str:
@@ -82,6 +83,11 @@ def listed(paths: Sequence[bytes], named_max: int = 4) -> str:
 
 def _shorten(report: Problem | Unusable | Unfit | Unsaved) -> None:
     """Cut the text so that the report fits on one line of srun."""
-    report.text = report.text.encode(errors="replace")[:_TEXT_MAX_BYTES].decode(errors="ignore")
+    report.text = _cut(report.text, _TEXT_MAX_BYTES)
     while len(encode(report)) > _LINE_MAX_BYTES:  # escapes have made it longer
         report.text = report.text[: len(report.text) // 2]
+
+
+def _cut(text: str, max_bytes: int) -> str:
+    """The start of a text, as valid UTF-8."""
+    return text.encode(errors="replace")[:max_bytes].decode(errors="ignore")
