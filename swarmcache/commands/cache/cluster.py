@@ -69,8 +69,8 @@ def replicas(
     nodes that hold it, the time since its last use on any node, and its path. --json also names the
     nodes. Only root and the user who runs the daemon may call it.
 
-    Other nodes do not report paths, only a hash that identifies each version of a file, its version
-    id. So a file that is not cached on this node too is shown by that hash.
+    Other nodes do not report paths, only version ids: hashes that identify each version of a file.
+    So a file that this node has not cached is shown by its hash.
 
     The command also works on a head node that runs the tracker but no daemon, if you can read the
     cluster's secret file. That node caches nothing, so all files are shown by their hashes.
@@ -114,9 +114,9 @@ def forget(
 ) -> None:
     """Remove files from the caches of all nodes.
 
-    Removes the copies of the files at or below PATH, or those that --unused-for selects. The
-    originals and downloads in progress are not affected. Only root and the user who runs the daemon
-    may call it.
+    Removes the copies of the files at or below PATH that have been unused for the time in
+    --unused-for. If you give that option, you may omit PATH to cover all files. The originals and
+    downloads in progress are not affected. Only root and the user who runs the daemon may call it.
 
     A copy that is in use is kept and named on stderr; "swarmcache rm" on its node can remove it. A
     copy also counts as in use while its daemon sends it to a peer, or syncs it to disk after a

@@ -128,9 +128,10 @@ def rm(
 ) -> None:
     """Remove files from this node's cache, but not their sources.
 
-    Removes your copy. If other users have cached the same file, its space is freed only when the
-    last copy is removed. Root can name the original's path to remove all users' copies, or the path
-    of one user's copy to remove only that. Processes that have the file open can keep reading it.
+    Removes your copy. If other users have cached the same file, all copies share its disk space,
+    which is freed only with the last one. Root can name the original's path to remove all users'
+    copies, or the path of one user's copy to remove only that. Processes that have the file open
+    can keep reading it.
 
     Files that "swarmcache pin" protects are kept, and a directory that a job has mounted is removed
     only when that job ends. --force overrides both. Files being downloaded are always kept.

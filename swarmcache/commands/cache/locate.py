@@ -55,9 +55,9 @@ def locate_command(
     A replica is a complete copy on one node. Each is checked first, and is omitted if it is
     missing, modified or of an older version of FILE. --limit applies to each FILE.
 
-    NODE is the host name and SIZE is in bytes. PATH is the location of your copy on that node. If
-    you have not requested FILE there yet, PATH does not exist; "swarmcache get FILE" on that node
-    creates it without a download.
+    NODE is the host name and SIZE is in bytes. PATH is the location of your copy on that node. Each
+    user has their own PATH to a replica, which exists only once they have requested FILE there.
+    "swarmcache get FILE" on that node creates yours without a download.
 
     Exit code 1: a FILE, or a file below it, is missing or unreadable, or the tracker is
     unreachable. The known replicas are still printed.

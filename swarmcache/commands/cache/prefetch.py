@@ -96,14 +96,14 @@ def prefetch(
 
     FILE may be a directory, a Hugging Face model as hf://ORG/NAME, or a *.bundle file with one path
     per line. If no node has a FILE yet, this node reads it for the others and keeps a copy. A
-    directory is always cached on this node first, and then sent as a whole.
+    directory is always cached on this node first, and then sent whole to each chosen node.
 
     A prefetched file is a cache hit for any user who can read it. The exception is the small files
     of a directory, those of up to 1 MiB: they are hits only for the user who has prefetched it.
 
-    If root prefetches a directory, its small files also serve every user who can read them. That
-    user must request them in bulk: as the directory, as a parent of it, or in a list of at least
-    1,000 files.
+    If root prefetches a directory, its small files also serve every user who can read them. To get
+    these hits, a user must request the directory, a parent of it, or a list of at least 1,000
+    files.
 
     Exit code 0: the nodes have all FILEs. 1: a FILE, or a file below it, is missing or unreadable.
     2: usage error. 3: a node lacks some FILEs; stderr names it and the reason. With 1 and 3, the

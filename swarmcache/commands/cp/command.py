@@ -45,9 +45,9 @@ def cp(
     directory; symbolic links in it stay links.
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
-    and renamed into place, with the mode and modification time of SRC. It is also cached on this
-    node without a second transfer. If the daemon or tracker is unavailable, the file is still
-    copied, with a notice.
+    and renamed into place, with the mode and modification time of SRC. The destination file is also
+    cached on this node, without a second transfer. If the daemon or tracker is unavailable, the
+    file is still copied, with a notice.
 
     With -r, nothing appears at DST until all data is on the server. Each new directory then appears
     at once with all its content. Files that go into existing directories follow, oldest first, so
@@ -55,6 +55,6 @@ def cp(
 
     Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
     stderr and its destination is unchanged. Without -r, the other files are still copied. With -r,
-    files that may belong to the same checkpoint are held back too, and named on stderr.
+    files that may form one checkpoint with the failed file are held back too, and named on stderr.
     """
     execute(prepare_cp, locals())

@@ -26,7 +26,7 @@ PortOption = Annotated[
     typer.Option(
         "--port",
         metavar="PORT",
-        help="With --head: the tracker's port. Daemons use the next two. Default: 7380 for"
+        help="With --head: the tracker's port. Daemons use the next two ports. Default: 7380 for"
         " root, and for other users a port derived from the uid.",
     ),
 ]
@@ -52,7 +52,8 @@ CommandOption = Annotated[
     typer.Option(
         "--command",
         metavar="PATH",
-        help="The swarmcache command that the units run. Default: the real path of this one.",
+        help="The swarmcache executable that the units run. Default: the real path of the"
+        " one that you are running.",
     ),
 ]
 
@@ -99,8 +100,8 @@ def setup(
     another user, it sets up services for that user alone. It starts nothing, and prints the
     remaining steps.
 
-    Existing settings are kept if they agree with the options. If any file conflicts, nothing is
-    written and the exit code is 1.
+    Existing settings are kept if they agree with the options. If an existing settings file or unit
+    conflicts with the options, nothing is written and the exit code is 1.
     """
     if head == (join is not None):
         raise typer.BadParameter("give exactly one of them", param_hint="--head, --join")

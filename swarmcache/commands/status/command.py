@@ -73,8 +73,9 @@ def status(
     cluster's secret file. With --json, the keys "node" and "members" are then null, since they come
     from a daemon.
 
-    --watch redraws a terminal and appends to a pipe or file. With --json it prints one object per
-    line, with the Unix time as "time_s". It continues while the daemon or the tracker is down.
+    --watch repeats the output: in place on a terminal, and appended in a pipe or file. With --json
+    it prints one object per line, with the Unix time as "time_s". It continues while the daemon or
+    the tracker is down.
 
     Exit code 1: this node's daemon does not answer. With --tracker, or on a head node without a
     daemon, the exit code is also 1 if the tracker does not answer.

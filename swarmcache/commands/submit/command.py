@@ -29,7 +29,7 @@ def submit(
         typer.Option(
             "--prefetch",
             help="List the job's files in its Slurm comment. If the site has installed"
-            " swarmcache's prolog, that copies them to the job's nodes.",
+            " swarmcache's prolog, the prolog copies them to the job's nodes.",
         ),
     ] = False,
     dry_run: Annotated[

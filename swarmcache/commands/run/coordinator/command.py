@@ -83,7 +83,7 @@ StartTimeoutOption = Annotated[
     float,
     timeout_option(
         "Stop waiting for a node that sends no message for this long. Once another node"
-        " has all its copies, also stop waiting for one that makes no progress for this"
+        " has all its copies, also stop waiting for a node that makes no progress for this"
         " long.",
         min_s=1,
     ),
@@ -103,7 +103,7 @@ ExcludeOption = Annotated[
         metavar="GLOB",
         show_default=False,
         help="Do not mount this path, or the matching files and directories: the job reads"
-        " and writes their originals. They are normally not copied either, but may be,"
+        " and writes their originals. They are normally not copied either, though some are,"
         " for example inside a Python package. May be repeated.",
     ),
 ]
@@ -122,7 +122,7 @@ NoWaitOption = Annotated[
     typer.Option(
         "--no-wait",
         help="Start COMMAND without waiting for the copies, except those of --extract and"
-        " --env. It reads each original until the copy is complete. These early reads"
+        " --env. COMMAND reads each original until the copy is complete. These early reads"
         " bypass the slots that limit the file server's load, and can slow the job.",
     ),
 ]
@@ -137,7 +137,7 @@ EnvOption = Annotated[
     typer.Option(
         metavar="DIR",
         show_default=False,
-        help="Cache this venv or conda environment, and activate the copy. It may be an"
+        help="Cache this venv or conda environment, and activate the copy. DIR may be an"
         " archive, as from conda-pack.",
     ),
 ]
@@ -201,8 +201,9 @@ def run(
     /nfs/hg38 for hg38.fa and hg38.dict.
 
     A job usually writes in its working directory. So if a --mount directory contains the working
-    directory, its top-level entries in which you have changed something in the last 30 days are not
-    mounted. Giving --exclude or --writable turns this rule off.
+    directory, run leaves your recent work unmounted: each top-level entry of the --mount directory
+    in which you have changed something in the last 30 days. Giving --exclude or --writable turns
+    this rule off.
 
     The exit code is normally COMMAND's. It is 2 for a usage error, 126 if COMMAND cannot be
     executed, and 127 if it was not found.
