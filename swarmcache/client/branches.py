@@ -25,7 +25,8 @@ class Branches:
     """The threads that work on the parts of one request, and the answers that they produce.
 
     ``parts``: for each part, the indexes of its paths and the stage that answers them.
-    ``supervises`` is passed on to the ``Call`` in which the threads run.
+    ``supervises``: like the main thread, each thread runs its blocking calls in further threads,
+    which it can abandon at the timeout. Otherwise it makes those calls itself.
     """
 
     def __init__(
@@ -43,8 +44,11 @@ class Branches:
     def run(self, threads_max: int) -> Iterator[Answer]:
         """Yield the answers in order. Progress and exceptions arrive in the calling thread."""
         try:
-            if not sum(map(self._start, range(min(threads_max, len(self._parts))))):
-                self._get_parts(self._request)  # the process limit allows no thread at all
+            thread_count = min(threads_max, len(self._parts))
+            started = [self._start(number) for number in range(thread_count)]
+            if not any(started):  # the process limit allows no thread at all
+                self._get_parts(self._request)
+
             for index in range(len(self._request.paths)):
                 while index not in self._ready:
                     check_cancelled()
@@ -63,7 +67,7 @@ class Branches:
     def _deliver(self) -> None:
         """Report the progress that the threads have posted, and raise their first exception."""
         events = self._events[:]
-        del self._events[: len(events)]
+        del self._events[: len(events)]  # not ``clear``: a thread may have posted more
         for event in events:
             if isinstance(event, BaseException):
                 raise event
@@ -80,7 +84,9 @@ class Branches:
     def _work(self, number: int) -> None:
         """The body of a worker thread. It posts progress and exceptions to the caller."""
         try:
-            report = self._request.on_progress and self._post
+            report = self._request.on_progress
+            if report:  # it must run in the calling thread
+                report = self._post
             self._call.run_here(self._get_parts, self._request.replace(on_progress=report))
         except BaseException as error:
             if not self._call.cancelled:

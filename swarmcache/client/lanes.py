@@ -27,8 +27,14 @@ DEPTH_MAX = 4  # the mounts whose links are read for one path
 class Lane:
     """The paths of a request whose lookups have reached the same mount.
 
-    ``device``: that mount, whose links are read next. It is empty at the start, and None if the
-    lane is not divided further. ``reached``: the paths at which the lookups continue.
+    ``device`` says how the lane is divided next:
+
+    * ``b""``, in the first lane: by the mount table, without reading links.
+    * ``b"MAJOR:MINOR"``: by reading the links on that mount.
+    * None: not at all.
+
+    ``reached``: the paths, with the links that are known so far resolved. A timeout uses them to
+    name the file server.
     """
 
     def __init__(self, mounts: Mounts | None = None, depth: int = 0) -> None:
@@ -39,26 +45,38 @@ class Lane:
 
     def divide(self, request: Request) -> list[tuple[list[int], Lane]]:
         """Return indexes and a lane for each mount to which the paths lead. Raises TimedOut."""
+        parts = []
+        for device, reached_by_index in self._group(self._locate(request)).items():
+            lane = Lane(self._mounts, self._depth + 1)
+            is_divisible = len(reached_by_index) > 1 and self._depth < DEPTH_MAX
+            lane.device = device if is_divisible else None
+            lane.reached = list(set(reached_by_index.values()))
+            parts.append((list(reached_by_index), lane))
+        return parts
+
+    def _locate(self, request: Request) -> list[tuple[bytes, bytes]]:
+        """Return the device and the path that each lookup reaches next. Raises TimedOut."""
+        # Reading a link can hang, so ``stream`` does it in a thread. It yields a single result.
         (places,) = stream(
             lambda _: (self._mounts.locate(request.paths, self.device),),
             self.reached,
             request.call_timeout_s(),
             on_slow=request.connections.report_slow_file_server,
         )
+        return places
 
-        # The key None collects the paths that stay on this mount, or for which no lane is left.
+    def _group(self, places: list[tuple[bytes, bytes]]) -> dict[bytes | None, dict[int, bytes]]:
+        """Group the reached paths by device, each under its index in the request.
+
+        The key None collects the paths that stay on this mount, or for which no lane is left.
+        """
         groups: dict[bytes | None, dict[int, bytes]] = {}
         for index, (device, reached) in enumerate(places):
-            has_lane = device != self.device and (device in groups or len(groups) < LANES_MAX)
-            groups.setdefault(device if has_lane else None, {})[index] = reached
-
-        parts = []
-        for key, group in groups.items():
-            lane = Lane(self._mounts, self._depth + 1)
-            lane.device = key if len(group) > 1 and self._depth < DEPTH_MAX else None
-            lane.reached = list(set(group.values()))
-            parts.append((list(group), lane))
-        return parts
+            leaves_mount = device != self.device
+            has_lane = device in groups or len(groups) < LANES_MAX
+            key = device if leaves_mount and has_lane else None
+            groups.setdefault(key, {})[index] = reached
+        return groups
 
 
 def get_by_mount(request: Request, stage: Stage, lane: Lane) -> Iterator[Answer]:
@@ -79,4 +97,5 @@ def get_by_mount(request: Request, stage: Stage, lane: Lane) -> Iterator[Answer]
 
 
 def _in_lane(stage: Stage, lane: Lane) -> Stage:
+    """Wrap a stage, so that its paths are first divided further from this lane."""
     return lambda request: get_by_mount(request, stage, lane)

@@ -111,10 +111,17 @@ class Backlog:
         """
         self.batch_files = FEW_FILES if scarce else self._batch_files_max
         if scarce and not self._shuffled:
-            self._shuffled, rest = True, self.paths[::-1]
-            parts = [rest[start : start + FEW_FILES] for start in range(0, len(rest), FEW_FILES)]
-            parts.sort(key=lambda _: os.urandom(8))  # importing ``random`` would take longer
-            self.paths = [item for part in parts for item in part][::-1]
+            self._shuffled = True
+            self._shuffle()
+
+    def _shuffle(self) -> None:
+        """Shuffle the paths in blocks of ``FEW_FILES``, each of which keeps its order."""
+        queue = self.paths[::-1]
+        blocks = [queue[start : start + FEW_FILES] for start in range(0, len(queue), FEW_FILES)]
+        blocks.sort(key=lambda _: os.urandom(8))  # importing ``random`` would take longer
+
+        self.paths = [item for block in blocks for item in block]
+        self.paths.reverse()  # a stack again
 
 
 class Exchanges:
@@ -134,7 +141,11 @@ class Exchanges:
         *,
         stream: bool = False,
     ) -> None:
-        """``stream``: no job gets the paths, so ``cache.min_age`` need not keep the copies."""
+        """Queue the paths, without opening any.
+
+        ``trees``: for each file that is requested as part of a directory, that directory.
+        ``stream``: no job gets the paths, so ``cache.min_age`` need not keep the copies.
+        """
         self._connections = connections
         self._stream = stream
         self._trees = trees or {}
@@ -145,7 +156,7 @@ class Exchanges:
         self._checked: set[tuple[str, bool]] = set()  # see ``_check_neighbours``
         self._on_progress = on_progress
         self._deadline_s = deadline_s(timeout_s)
-        self._awake = AwakeClock()  # of each ``silent_at_s``
+        self._awake = AwakeClock()  # the clock of each request's ``silent_at_s``
         self._sources: set[Source] = set()  # all open sources, so that ``close`` finds them
         self._missed: list[Exchange] = []  # open, not cached, not yet requested
         self._in_flight: dict[int, Exchange] = {}  # by the connection's file descriptor
@@ -196,7 +207,7 @@ class Exchanges:
 
     @property
     def done(self) -> bool:
-        """Whether the answer for every path has been taken."""
+        """Whether all answers were taken. Valid only after ``start`` has returned False."""
         return not (self._look_ups or self._in_flight or self._missed or self._answers)
 
     def take(self) -> list[Answer]:
@@ -216,12 +227,12 @@ class Exchanges:
             return True
         if self._missed or len(self._look_ups) >= LOOK_UPS_MAX:
             return False
-        opened, settled = self._open_batch()
+        opened, any_failed = self._open_batch()
         if len(opened) > 1 and not self._fault:
             self._look_up(LookUp(opened))
         else:
             self._missed += opened  # a single file needs no lookup
-        return settled or bool(opened)
+        return any_failed or bool(opened)
 
     def poll_timeout_s(self) -> float:
         """Return the longest time to wait for a reply."""
@@ -276,7 +287,7 @@ class Exchanges:
         """Open the next batch. Also returns whether a source failed to open."""
         opened: list[Exchange] = []
         denied: list[bytes] = []
-        settled = False
+        any_failed = False
         while len(opened) < self._backlog.batch_files and self._backlog.paths:
             index, asked = item = self._backlog.paths.pop()
             if opened and self._trees.get(asked) != self._trees.get(opened[0].asked):
@@ -298,10 +309,10 @@ class Exchanges:
                     self._note_fallback(asked, answer.reason_code)
                 elif is_denied(error):
                     denied.append(asked)
-                settled = True
+                any_failed = True
         if denied and not self._fault:
             self._fault = give_up_copies(self._connections, denied, self._wait_s())
-        return opened, settled
+        return opened, any_failed
 
     def _open(self, asked: bytes) -> Source:
         """Open a source, and remember it for ``close``. Raises SourceUnreadable."""
@@ -391,7 +402,7 @@ class Exchanges:
         for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
             if place in found.timed_out:
                 self._fall_back(exchange, found.reason, found.reason_code)
-            elif copy is None or check_copy(copy, exchange.source):
+            elif copy is None or check_copy(copy, exchange.source) != "":  # missing or unusable
                 self._missed.append(exchange)
             elif place not in found.fetched:
                 size_bytes = exchange.source.size_bytes
@@ -414,9 +425,12 @@ class Exchanges:
             from_peers_bytes=size_bytes - read_bytes,
             from_file_server_bytes=read_bytes,
         )
-        if self._on_progress is not None:  # ``_settle`` fills in the bytes
+
+        if self._on_progress is not None:
+            # A blank progress report, in which ``_settle`` fills in the bytes.
             counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")
-            message = {**dict.fromkeys(counts, 0), "peers": int(read_bytes < size_bytes)}
+            message = dict.fromkeys(counts, 0)
+            message["peers"] = 1 if read_bytes < size_bytes else 0
             exchange.progress = Progress(exchange.index, exchange.asked, message)
         self._settle(exchange, answer)
 
@@ -509,9 +523,10 @@ class Exchanges:
 
     def _finish(self, exchange: Exchange, answer: Answer, retry: bool) -> None:
         """Accept the daemon's final reply, or retry if the source has changed."""
+        is_final_fallback = not answer.cached and not retry
         if answer.cached and (fault := check_copy(answer.copy_path, exchange.source)):
             self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
-        elif answer.hit or not (answer.cached or retry):
+        elif answer.hit or is_final_fallback:
             self._settle(exchange, answer)
         else:  # a hit was validated a moment ago, but a transfer may have taken hours
             self._recheck_source(exchange, answer)
@@ -558,27 +573,39 @@ class Exchanges:
         if answer.cached and exchange.progress is not None:
             exchange.progress.complete(answer)
             self._report(exchange.progress)
+
         source = exchange.source
-        single = answer.cached and exchange.asked not in self._trees
-        if single:
+        is_single_copy = answer.cached and exchange.asked not in self._trees
+        if is_single_copy:
             answer = keep_requested_name(answer, source)
         self._close(source)
-        # This call has put the copy there, so older copies beside it may no longer match it.
-        if single and (answer.replaced or not answer.hit or source.linked_ns >= self._began_ns):
+
+        # Older copies beside a new one, such as its index file, may no longer match it.
+        if is_single_copy and self._is_new_copy(answer, source):
             self._check_neighbours(answer, source.real_path)
         self._answers[exchange.index] = answer
 
+    def _is_new_copy(self, answer: Answer, source: Source) -> bool:
+        """Whether the copy was replaced, fetched or linked for the user during this call."""
+        return answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
+
     def _check_neighbours(self, answer: Answer, real_path: bytes) -> None:
-        """Leave no outdated copy beside a new one; each directory is checked once per call."""
+        """Remove or update the outdated copies beside a new one.
+
+        A call checks each directory once for added copies, and once for replaced ones.
+        """
         user_dir = answer.copy_path.removesuffix(real_path)
+        if user_dir in (b"", answer.copy_path):  # the copy is not at <user_dir>/<real_path>
+            return
+
         key = (os.path.dirname(answer), answer.replaced)
-        if key in self._checked or user_dir in (b"", answer.copy_path):
+        if key in self._checked:
             return
         self._checked.add(key)
 
-        printed = os.fsencode(answer)
+        printed = os.fsencode(answer)  # an answer is also the path that ``get`` prints
         requested = real_path
-        if printed != answer.copy_path:
+        if printed != answer.copy_path:  # an alias, which keeps the requested name
             requested = requested_path(os.fsencode(answer.asked))
         end_s = float("inf") if self._deadline_s is None else self._deadline_s + GRACE_S
         try:

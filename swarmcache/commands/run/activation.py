@@ -36,29 +36,42 @@ def activated(prefix: str, context: Context, *, quiet: bool = False) -> Context:
     """
     before = context.environ
     environ = {name: value for name, value in before.items() if name != "PYTHONHOME"}
-    if is_conda := os.path.isdir(f"{prefix}/conda-meta"):
-        context = _deactivated(context._replace(environ=environ), quiet)
-        environ = dict(context.environ)
-        environ.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
-        environ |= {"CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix, **_conda_variables(prefix)}
-        _put_on_path(prefix, environ)
+    context = context._replace(environ=environ)
 
-    scripts = sorted(_files(prefix, "etc/conda/activate.d/*.sh" if is_conda else "bin/activate"))
-    context = _sourced(scripts, context._replace(environ=environ), quiet)
+    is_conda = os.path.isdir(f"{prefix}/conda-meta")
+    if is_conda:
+        context = _deactivated(context, quiet)
+        context = _conda_activated(prefix, context, quiet)
+    else:
+        context = _sourced(_files(prefix, "bin/activate"), context, quiet)
 
-    # Collect the environment's other paths, and replace them by ``prefix`` in changed variables.
-    environ, names = dict(context.environ), [os.path.realpath(prefix)]
+    # The scripts may know the environment by other paths, but only ``prefix`` is valid everywhere.
+    environ = dict(context.environ)
+    aliases = [os.path.realpath(prefix)]
     if not is_conda:
         # The script names the place where the venv was made, even if it has been moved since.
         if environ.get("VIRTUAL_ENV") != before.get("VIRTUAL_ENV"):
-            names.append(environ.get("VIRTUAL_ENV", ""))
+            aliases.append(environ.get("VIRTUAL_ENV", ""))
         environ["VIRTUAL_ENV"] = prefix
+
     for name, value in environ.items():
         if value != before.get(name):
-            parts = (_below(prefix, names, part) for part in value.split(os.pathsep))
+            parts = (_replace_aliases(part, aliases, prefix) for part in value.split(os.pathsep))
             environ[name] = os.pathsep.join(parts)
+
     _put_on_path(prefix, environ)
     return context._replace(environ=environ)
+
+
+def _conda_activated(prefix: str, context: Context, quiet: bool) -> Context:
+    """Set the variables of a conda environment, and then source its activation scripts."""
+    environ = dict(context.environ)
+    environ.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
+    environ |= {"CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix, **_conda_variables(prefix)}
+    _put_on_path(prefix, environ)
+
+    scripts = sorted(_files(prefix, "etc/conda/activate.d/*.sh"))
+    return _sourced(scripts, context._replace(environ=environ), quiet)
 
 
 def _deactivated(context: Context, quiet: bool) -> Context:
@@ -66,7 +79,9 @@ def _deactivated(context: Context, quiet: bool) -> Context:
     if not (former := context.environ.get("CONDA_PREFIX")):
         return context
     scripts = sorted(_files(former, "etc/conda/deactivate.d/*.sh"), reverse=True)
-    context, former_variables = _sourced(scripts, context, quiet), _conda_variables(former)
+    context = _sourced(scripts, context, quiet)
+
+    former_variables = _conda_variables(former)
     environ = {
         name: value for name, value in context.environ.items() if name not in former_variables
     }
@@ -81,10 +96,10 @@ def _put_on_path(prefix: str, environ: dict[str, str]) -> None:
         environ["PATH"] = os.pathsep.join([f"{prefix}/bin", path])
 
 
-def _below(prefix: str, names: list[str], text: str) -> str:
-    """Replace each of ``names`` in ``text`` by ``prefix``, also within options such as ``-I/x``."""
-    for name in filter(None, names):
-        text = re.sub(rf"{re.escape(name)}(?=[/ ]|$)", lambda _: prefix, text)
+def _replace_aliases(text: str, aliases: list[str], prefix: str) -> str:
+    """Replace the paths ``aliases`` by ``prefix``, also within options such as ``-I/x``."""
+    for alias in filter(None, aliases):
+        text = re.sub(rf"{re.escape(alias)}(?=[/ ]|$)", lambda _: prefix, text)
     return text
 
 

@@ -8,6 +8,12 @@ similar, so deflate shrinks a member from 82 bytes to about 17.
 * The name is omitted if it equals the host of the address, as it nearly always does.
 * Members are sorted by address and stored by column, which compresses better than by row.
 
+Before compression, a part consists of:
+
+1. One byte: the number of members.
+2. A table with a row of ``ROW_BYTES`` per member: byte 0 of all rows, then byte 1, and so on.
+3. The *words*, strings that end with NUL: all addresses, then all names, racks and versions.
+
 Decoding raises only BadMessage, for any input, and inflates at most ``INFLATED_MAX_BYTES``.
 """
 
@@ -45,9 +51,9 @@ _RECORD_COLUMNS = [
 ]
 _RECORD_BYTES = len(_RECORD_COLUMNS)
 _HEAD_BYTES = PROFILE_HEAD_BYTES + 1
-_FLAGS_AT = DIGEST_AT - ID_BYTES
+_FLAGS_AT = DIGEST_AT - ID_BYTES  # in a row; the omitted digest belongs just before the flags
 ROW_BYTES = _RECORD_BYTES + _HEAD_BYTES
-WORDS = 4
+WORDS = 4  # per member: address, name, rack and version
 # This many members with realistically varied disks fit into a datagram.
 TOGETHER_MAX = 80
 # With little memory zlib writes short blocks, so numbers and names get separate Huffman codes. That
@@ -75,12 +81,13 @@ def pack_introductions(members: Sequence[Introduction], free_bytes: int) -> Iter
             if not members:
                 return
         else:
+            # Too large: retry with proportionally fewer members, and at least one fewer.
             count = min(count, len(members))
             count = max(min(count * free_bytes // len(packed), count - 1), 1)
 
 
 def read_introductions(packed: bytes) -> list[Introduction]:
-    """Raises BadMessage."""
+    """Decode one part. The replica digests of its records are zero. Raises BadMessage."""
     inflater = zlib.decompressobj(-zlib.MAX_WBITS)
     try:
         data = inflater.decompress(packed, INFLATED_MAX_BYTES + 1)
@@ -88,15 +95,20 @@ def read_introductions(packed: bytes) -> list[Introduction]:
         raise BadMessage("introductions that are not deflated") from error
     if not inflater.eof or inflater.unused_data or not data:
         raise BadMessage("truncated or oversized introductions")
+
+    # Split the data into its three sections. The last NUL leaves an empty word at the end.
     count, at = data[0], 1 + data[0] * ROW_BYTES
     table, words = data[1:at], data[at:].split(b"\0")
     if len(table) < count * ROW_BYTES or len(words) != count * WORDS + 1 or words[-1]:
         raise BadMessage("introductions that do not match their count")
+
+    # The data is stored by column, so every ``count``-th byte or word belongs to one member.
     found: list[Introduction] = []
     no_digest = bytes(DIGEST_BYTES)
     for number in range(count):
         row = table[number::count]
         subject, tag, profile = _read(row[_RECORD_BYTES:] + b"\0".join(words[number:-1:count]))
+        # Put the omitted id, digest and tag back into the record.
         record = (subject, row[:_FLAGS_AT], no_digest, row[_FLAGS_AT:_RECORD_BYTES], tag)
         found.append((b"".join(record), profile))
     return found
@@ -106,7 +118,7 @@ def read_introductions(packed: bytes) -> list[Introduction]:
 def _read(travelled: bytes) -> tuple[bytes, bytes, NodeProfile]:
     """The id, tag and profile for a transmitted header and strings."""
     node, name, rack, version = travelled[_HEAD_BYTES:].split(b"\0")
-    if travelled[PROFILE_HEAD_BYTES]:
+    if travelled[PROFILE_HEAD_BYTES]:  # the name was omitted
         name = _host(node)
     text = b"\0".join((node, name, rack, version, b""))
     profile = read_profile(travelled[:PROFILE_HEAD_BYTES] + text)
@@ -115,6 +127,7 @@ def _read(travelled: bytes) -> tuple[bytes, bytes, NodeProfile]:
 
 @lru_cache(maxsize=1 << 14)
 def _head_and_words(profile: NodeProfile) -> tuple[bytes, ...]:
+    """The transmitted form of a profile: its header, then its four words."""
     packed = pack_profile(profile)
     node, name, rack, version = packed[PROFILE_HEAD_BYTES:-1].split(b"\0")
     is_host = name == _host(node)
@@ -123,6 +136,7 @@ def _head_and_words(profile: NodeProfile) -> tuple[bytes, ...]:
 
 
 def _deflated(members: Sequence[Introduction]) -> bytes:
+    """Encode and compress these members as one part."""
     records = b"".join([record for record, _ in members])
     profiles = [_head_and_words(profile) for _, profile in members]
     heads = b"".join([each[0] for each in profiles])

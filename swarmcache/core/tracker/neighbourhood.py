@@ -6,6 +6,8 @@ and most traffic local (Bindal et al., ICDCS 2006). A member without a rack labe
 rack. It uses only a part of its limit, and keeps the rest in reserve for when it stalls. A node
 with many downloads, such as the shards of a directory, gets the same few neighbours in each.
 
+A neighbour is *near* if it is in the member's rack, and otherwise *far*.
+
 Invariants: the neighbour relation is symmetric and irreflexive; ``racks`` lists each labelled
 member under its label.
 """
@@ -49,8 +51,9 @@ class Neighbourhood:
         self._rng = rng
         self._peers_max = peers_max
         self._active_max = math.ceil(ACTIVE_PART * peers_max)
-        self._some = -(-peers_max // 4)  # a new member's neighbours within a large rack
-        self._few = -(-peers_max // FAR_PART)  # its neighbours in other racks
+        self._near_wanted = math.ceil(peers_max / 4)  # for a new member of a large rack
+        self._far_wanted = math.ceil(peers_max / FAR_PART)
+        self._draws_max = 8 * peers_max  # ends a random search among members that are mostly full
         self._positions: dict[str, Position] = {}
         self._racks: dict[str, list[str]] = {}
 
@@ -101,8 +104,10 @@ class Neighbourhood:
         neighbours_min = self._limit(position) // 4
         if len(self._positions) <= neighbours_min:
             return False
-        few_far = position.far < min(self._few, len(self._positions) - self._rack_size(position))
-        return len(position.neighbours) < neighbours_min or few_far
+
+        far_members = len(self._positions) - self._rack_size(position)
+        far_min = min(self._far_wanted, far_members)
+        return len(position.neighbours) < neighbours_min or position.far < far_min
 
     def choose(
         self, name: str, members: Sequence[str], familiar: Iterable[str] = (), downloads: int = 1
@@ -118,35 +123,38 @@ class Neighbourhood:
         """
         position = self._positions[name]
         present = (other for other in familiar if other in self._positions)
-        drawn = chain(present, self._drawn(members, 8 * self._peers_max))
+        drawn = chain(present, self._drawn(members, self._draws_max))
         limit = self._limit(position)
 
         if downloads > DOWNLOADS_WITH_ALL_NEIGHBOURS and not position.rack:
             return self._pick(name, drawn, min(FEW_NEIGHBOURS, limit) - len(position.neighbours))
-        if len(members) - 1 <= limit // 2:
+        if len(members) - 1 <= limit // 2:  # a small swarm: full mesh
             return self._pick(name, members, limit - len(position.neighbours))
 
         # A large swarm: fill a quarter of the limit, from the member's own rack first.
         near = self._choose_near(name, position)
-        far = -(-limit // 4) - len(position.neighbours) - len(near)
-        if position.rack in self._racks and len(self._racks[position.rack]) > 1:
-            far = max(far, self._few - position.far)
-        others = (other for other in drawn if self._are_far(position, self._positions[other]))
-        return near + self._pick(name, others, max(far, 0))
+        far_count = math.ceil(limit / 4) - len(position.neighbours) - len(near)
+        if self._rack_size(position) > 1:  # near neighbours alone would isolate the rack
+            far_count = max(far_count, self._far_wanted - position.far)
+
+        far = (other for other in drawn if self._are_far(position, self._positions[other]))
+        return near + self._pick(name, far, max(far_count, 0))
 
     def choose_one(self, name: str, members: Sequence[str]) -> list[str]:
         """Choose one more neighbour at random, or none if the member is full."""
         if len(self._positions[name].neighbours) >= self._peers_max:
             return []
-        return self._pick(name, self._drawn(members, 8 * self._peers_max), 1)
+        return self._pick(name, self._drawn(members, self._draws_max), 1)
 
     def _choose_near(self, name: str, position: Position) -> list[str]:
         """Choose neighbours in the member's rack: all of a small rack, or some at random."""
         rack = self._racks.get(position.rack, [])
         if len(rack) - 1 <= self._peers_max // 2:
             return self._pick(name, rack, self._peers_max)
-        count = self._some - (len(position.neighbours) - position.far)
-        return self._pick(name, self._drawn(rack, 8 * self._peers_max), max(count, 0))
+
+        near_count = len(position.neighbours) - position.far
+        count = self._near_wanted - near_count
+        return self._pick(name, self._drawn(rack, self._draws_max), max(count, 0))
 
     def _pick(self, name: str, candidates: Iterable[str], count: int) -> list[str]:
         """The first ``count`` candidates that have spare capacity and are not neighbours yet."""
@@ -165,13 +173,19 @@ class Neighbourhood:
 
         A member with a rack label reserves capacity both for its own rack and for others.
         """
-        known = len(position.neighbours)
-        if not position.rack or known >= self._peers_max:
-            return known < self._limit(position)
-        if not self._are_far(position, other):
-            return known - position.far < self._peers_max - self._few
-        alone = self._rack_size(position) == 1
-        return position.far < self._peers_max - (self._some if alone else self._peers_max // 2)
+        degree = len(position.neighbours)
+        if degree >= self._limit(position):
+            return False
+        if not position.rack:
+            return True
+
+        if self._are_far(position, other):
+            is_alone = self._rack_size(position) == 1
+            reserved_for_near = self._near_wanted if is_alone else self._peers_max // 2
+            return position.far < self._peers_max - reserved_for_near
+
+        near_count = degree - position.far
+        return near_count < self._peers_max - self._far_wanted
 
     def _limit(self, position: Position) -> int:
         """The most neighbours of a member that has not stalled."""

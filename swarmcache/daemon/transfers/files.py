@@ -86,7 +86,7 @@ class FileTransfers:
         self._cache = context.cache
         self._submit = context.submit
         self._transfers: dict[bytes, FileTransfer] = {}
-        self._recent: OrderedDict[bytes, None] = OrderedDict()
+        self._recently_ended: OrderedDict[bytes, None] = OrderedDict()
         self._tail: dict[bytes, Task] = {}  # the last disk task queued for each file version
         self._unsynced: set[bytes] = set()  # for the next fsync
         self._sync_lock = asyncio.Lock()
@@ -117,7 +117,8 @@ class FileTransfers:
         return () if transfer is None else transfer.users
 
     def ended_recently(self, version_id: bytes) -> bool:
-        return version_id in self._recent
+        """Whether a download has ended lately, so that a cache miss may be out of date."""
+        return version_id in self._recently_ended
 
     # --- start and end --------------------------------------------------------------------------
 
@@ -158,6 +159,7 @@ class FileTransfers:
         The state machine blocks its download until the batch ends, and starts it if that failed.
         """
         if 0 < version.size_bytes <= SMALL_MAX_BYTES and version.version_id not in self._transfers:
+            # No client waits for the batch itself, so its reply only removes the request.
             pending = self._context.pending
             number = pending.add(lambda reply: pending.remove(reply.request), user)
             self._submit(events.FilesWanted(number, [version]))
@@ -177,9 +179,9 @@ class FileTransfers:
 
     def _end(self, version_id: bytes) -> list[Task]:
         """End a download, unless it is wanted again. Returns the tasks that reply to clients."""
-        self._recent[version_id] = None
-        while len(self._recent) > RECENT_MAX:
-            self._recent.popitem(last=False)
+        self._recently_ended[version_id] = None
+        while len(self._recently_ended) > RECENT_MAX:
+            self._recently_ended.popitem(last=False)
         transfer = self._transfers.get(version_id)
         self.release_if_unwanted(version_id)
         return [] if transfer is None else transfer.replies
@@ -212,8 +214,10 @@ class FileTransfers:
         self._enqueue(version_id, self._drop(version_id, partial, keep=effect.keep))
 
     def load_manifest(self, version_id: bytes) -> None:
+        """Load a replica's digests after its queued disk work, unless only an fsync is left."""
         load = self._load_manifest(version_id)
-        if self._tail.get(version_id) in self._sync_tasks:
+        last_task = self._tail.get(version_id)
+        if last_task in self._sync_tasks:
             self._context.spawn(load)  # peers wait for it, and an fsync can take minutes
         else:
             self._enqueue(version_id, load)
@@ -286,14 +290,20 @@ class FileTransfers:
             on_chunks,
             lambda: context.state.leases.progressed(lease_id, now_s()),
         )
+
         reader = self._io.reader
         extent = (source.fd, partial.version, partial.layout, effect.first, effect.count)
-        direct = reader.is_remote(partial.version.path)
-        client = source.client if direct else None
+        is_remote = reader.is_remote(partial.version.path)
+        credentials = source.client if is_remote else None  # as whom to ask the file server
         window = reader.window(fetching.file_server, version_id)
         try:
             read_bytes = read_range(
-                *extent, sink, window=window, direct=direct, client=client, threads=reader.threads
+                *extent,
+                sink,
+                window=window,
+                direct=is_remote,
+                client=credentials,
+                threads=reader.threads,
             )
         except SwarmcacheError as error:
             context.traffic.read_bytes += kept_bytes  # ``ChunkIO`` counts whole ranges
@@ -333,7 +343,8 @@ class FileTransfers:
         ``read_bytes``: how much of each came from the file server, by version id.
         """
         for version_id, from_server_bytes in read_bytes.items():
-            self._recent[version_id] = None  # now, because a miss may be handled before the sync
+            # Noted now, because a miss may be handled before the sync.
+            self._recently_ended[version_id] = None
             if (transfer := self._transfers.get(version_id)) is not None:
                 transfer.from_peers_bytes = transfer.size_bytes - from_server_bytes
                 transfer.from_file_server_bytes = from_server_bytes
@@ -444,8 +455,9 @@ class FileTransfers:
         assert partial is not None, "publishing without a partial file"
         version_id = partial.version.version_id
         try:
-            # A user's link to another version stays, since that one may be newer. It is replaced
-            # when the user is handed this version, after a check of the source.
+            # Users go into ``partial.users`` and not to ``publish``, which would replace their
+            # links to another, possibly newer version. Such a link is replaced when the user is
+            # handed this version, after a check of the source.
             partial.users += users
             await self._context.on_disk(partial.publish, ())
         except LocalError as error:

@@ -106,7 +106,7 @@ class Evictor:
         self.hooks.evictions.outdated(version_id)
 
     def newest_s(self) -> float:
-        """Copies that were used after this time are young."""
+        """The cutoff for eviction: copies used after this time are *young*, and normally stay."""
         job_start_s = self.hooks.job_start_s
         return time.time() - self._min_age_s if job_start_s is None else job_start_s
 
@@ -143,6 +143,8 @@ class Evictor:
         now_s = time.time()
         if newest_s is None:
             newest_s = self.newest_s()
+
+        # The cutoff for young copies that may go for a user's share or limit.
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
         count = self.hooks.count_elsewhere
         return Search(self._store, self.directories, newest_s, idle_s, measure, count)
@@ -160,19 +162,24 @@ class Evictor:
         An upper bound, because open files are not checked for.
         """
         newest_s = self.newest_s()
-        if version_id is None:
-            held_bytes = sum(self._old_bytes(key, newest_s) for key in self._uses.all_held())
-            packs = self._registry.packs.spare.sizes()
-            pack_bytes = sum(size - self._old_bytes(key, newest_s) for key, size in packs)
-            return self._unprotected()[0] - held_bytes + pack_bytes
-        return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
+        if version_id is not None:
+            return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
+
+        # Held replicas stay although they are old, and unpacked packs go although they are young.
+        old_held_bytes = sum(self._old_bytes(key, newest_s) for key in self._uses.all_held())
+        packs = self._registry.packs.spare.sizes()
+        young_pack_bytes = sum(size - self._old_bytes(key, newest_s) for key, size in packs)
+        old_bytes, _ = self._unprotected()
+        return old_bytes - old_held_bytes + young_pack_bytes
 
     def _old_bytes(self, version_id: bytes, newest_s: float) -> int:
         """The size of a replica that is neither pinned nor recently used; otherwise 0."""
         replica = self._index.find(version_id)
-        if replica is None or self._index.wanted([version_id], newest_s):
+        if replica is None:
             return 0
-        return replica.stored_bytes
+
+        protected = self._index.wanted([version_id], newest_s)
+        return 0 if protected else replica.stored_bytes
 
     def _unprotected(self) -> tuple[int, int]:
         """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
@@ -247,18 +254,24 @@ class Evictor:
         for version_id in outdated:
             self._note_outdated(version_id)
         with self._pass_lock:
-            packs, in_packs = [], 0
-            for version_id, stored_bytes in self._registry.packs.spare.sizes():
-                if in_packs >= wanted:
-                    break
-                packs.append(version_id)
-                in_packs += measure.of(stored_bytes)
+            packs = self._spare_packs(wanted, measure)
             try:
-                wanted -= self._evict_outdated(packs, wanted, goal)
+                wanted -= self._evict_at_any_age(packs, wanted, goal)
                 self._make_room(wanted, goal)
             except NoSpace:
                 if not self._last_resort([*outdated, *packs], wanted, goal):
                     raise
+
+    def _spare_packs(self, wanted: int, measure: Measure) -> list[bytes]:
+        """The ids of just enough unpacked packs to free ``wanted``, or else of all."""
+        packs = []
+        total = 0
+        for version_id, stored_bytes in self._registry.packs.spare.sizes():
+            if total >= wanted:
+                break
+            packs.append(version_id)
+            total += measure.of(stored_bytes)
+        return packs
 
     def lower_charge(self, user: str, wanted_bytes: int, outdated: Sequence[bytes]) -> None:
         """``make_room`` among the idle copies of one user, who is at the limit.
@@ -274,14 +287,14 @@ class Evictor:
                     raise
 
     def _last_resort(self, outdated: Sequence[bytes], wanted: int, goal: _Goal) -> bool:
-        """Make room with outdated and streamed replicas too; False if there are none."""
-        outdated = [*outdated, *self._consumed(wanted, goal)]
-        freed = self._evict_outdated(outdated, wanted, goal)
+        """Make room with outdated and streamed replicas too; False if they free nothing."""
+        expendable = [*outdated, *self._idle_streamed(wanted, goal)]
+        freed = self._evict_at_any_age(expendable, wanted, goal)
         if freed:
             self._make_room(wanted - freed, goal)
         return bool(freed)
 
-    def _consumed(self, wanted: int, goal: _Goal) -> Iterator[bytes]:
+    def _idle_streamed(self, wanted: int, goal: _Goal) -> Iterator[bytes]:
         """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
         for batch in in_slices(list(self.hooks.streamed)):
             self._forget_streamed(set(batch) - self._index.find_all(batch).keys())
@@ -303,7 +316,7 @@ class Evictor:
                 self.hooks.streamed.pop(version_id, None)
 
     def is_protected(self, version_id: bytes) -> bool:
-        """Whether a replica is pinned or was used within ``min_age_s``. Raises LocalError."""
+        """Whether a replica is pinned or young. Raises LocalError."""
         newest_s = self.newest_s()
         used = self._uses.used_s(version_id) > newest_s
         return used or bool(self._index.wanted([version_id], newest_s))
@@ -332,13 +345,13 @@ class Evictor:
             if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
         }
 
-    def _evict_outdated(self, outdated: Sequence[bytes], wanted: int, goal: _Goal) -> int:
-        """Evict the ``outdated`` replicas that are not in use, and return the amount freed.
+    def _evict_at_any_age(self, version_ids: Sequence[bytes], wanted: int, goal: _Goal) -> int:
+        """Evict these replicas unless they are pinned or in use, and return the amount freed.
 
         Raises NoSpace, and evicts none, if they and the ordinary candidates together are not
         enough.
         """
-        replicas = self._not_kept(outdated, goal.limited)
+        replicas = self._not_kept(version_ids, goal.limited)
         going: set[bytes] = set()
         for batch in in_slices(replicas):
             with self._store.unused(batch) as unused:
@@ -358,7 +371,9 @@ class Evictor:
 
         ``used_s``: the last use of the directory that held them.
         """
-        for replica in evicted if goal.for_space else ():
+        if not goal.for_space:
+            return
+        for replica in evicted:
             self.hooks.evictions.replica_evicted(replica, max(replica.last_used_s, used_s))
 
     def drop_unused(self, since_s: float, now_s: float, files_max: int) -> tuple[int, int]:
@@ -480,24 +495,36 @@ class Evictor:
             victims = self._choose(search, wanted, goal, spared)
             spared.update(victim.version_id for victim in victims)
 
-            freed = 0
+            old = [victim.version_id for victim in victims if not victim.young]
+            freed = self._evict_victims(old, search.newest_s, goal, own_only=bool(goal.limited))
+
             # Young victims were chosen for a user's share or limit, and need only be idle.
-            for young, newest_s in ((False, search.newest_s), (True, search.idle_s)):
-                ids = [victim.version_id for victim in victims if victim.young == young]
-                cached_dirs = {key for key in ids if self._registry.get(key) is not None}
-                own_only = young or bool(goal.limited)
-                for directory_id in cached_dirs:
-                    freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
-                replicas = [key for key in ids if key not in cached_dirs]
-                taken = self._take_from(goal.limited, replicas, newest_s)
-                self._log_replicas(taken, goal)
-                freed += _amount(taken, goal)
+            young = [victim.version_id for victim in victims if victim.young]
+            freed += self._evict_victims(young, search.idle_s, goal, own_only=True)
+
             wanted -= freed
             # Only for debugging: a full cache does it for every new file.
             log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
 
         # ``wanted`` is now zero or negative. What was freed beyond it may stay in the trash.
         trash.shrink_to(-wanted, goal.measure, goal.limited)
+
+    def _evict_victims(
+        self, ids: Sequence[bytes], newest_s: float, goal: _Goal, *, own_only: bool
+    ) -> int:
+        """Evict the chosen directories, then the chosen replicas, and return the amount freed.
+
+        Those used after ``newest_s`` stay. ``own_only``: see ``_evict_directory``.
+        """
+        freed = 0
+        directory_ids = {key for key in ids if self._registry.get(key) is not None}
+        for directory_id in directory_ids:
+            freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
+
+        replica_ids = [key for key in ids if key not in directory_ids]
+        taken = self._take_from(goal.limited, replica_ids, newest_s)
+        self._log_replicas(taken, goal)
+        return freed + _amount(taken, goal)
 
     def _choose(
         self, search: Search, wanted: int, goal: _Goal, skip: Collection[bytes]
@@ -547,6 +574,7 @@ class Evictor:
         removed: list[Replica] = []
         try:
             with self._store.unused(version_ids) as unused:
+                # ``leave`` stops the daemon from serving a replica, until ``left`` below.
                 leaving += [
                     version_id
                     for version_id in version_ids

@@ -33,10 +33,11 @@ _SCRATCH = {
     "/opt/dlami/nvme": False,
 }
 SCRATCH_VARIABLES = tuple(entry[1:] for entry in _SCRATCH if entry.startswith("$"))
-# Meant for any temporary file. The others are guesses, and need a file system of a known type.
+# The entries of ``_SCRATCH`` that are meant for any temporary file. All other entries are guesses,
+# and are used only on a file system that is known to be local.
 _STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
-# An environment that runs from /tmp must not move to where it cannot. So the others are avoided if
-# they are mounted noexec.
+# The entries that keep their rank if they are mounted noexec. Any other is then avoided, because an
+# environment that would run from /tmp could not run from there.
 _MAY_BE_NOEXEC = ("$SLURM_TMPDIR", "$TMPDIR", "/tmp")  # noqa: S108
 _LINKS_MAX = 40  # as in the kernel
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
@@ -111,15 +112,23 @@ def cache_candidates(job: str, environ: Mapping[str, str]) -> list[Place]:
 def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
     """Sort places by their fitness for a cache.
 
-    Full places come last, and disks before memory; with ``keep``, then lasting places.
-    Then the job's own directory wins, unless it is a mere part of /tmp or /var/tmp. Then room does.
+    ``keep``: the cache is to outlast the job.
     """
 
     def drawbacks(place: Place) -> tuple[int, ...]:
-        full = place.full and not (keep and place.has_kept)  # a kept cache can evict
-        lasting = (place.per_job, not place.has_kept) if keep else ()
-        own = place.per_job and not _is_in_defaults(place.path.parent)
-        return (full, place.in_memory, *lasting, place.avoided, not own, -place.free_bytes)
+        """The sort key, with the worst drawback first."""
+        can_evict = keep and place.has_kept
+        # A job's directory within /tmp or /var/tmp is no better than those.
+        is_job_scratch = place.per_job and not _is_in_defaults(place.path.parent)
+        return (
+            place.full and not can_evict,
+            place.in_memory,
+            keep and place.per_job,
+            keep and not place.has_kept,
+            place.avoided,
+            not is_job_scratch,
+            -place.free_bytes,
+        )
 
     return sorted(candidates, key=drawbacks)
 
@@ -147,8 +156,10 @@ def _has_tmpdir(found: Mapping[str, Place], environ: Mapping[str, str]) -> bool:
 def _foreign_type(path: str, mounts: dict[bytes, Mount], *, strict: bool) -> str:
     """The type of the network file system or automount that a path leads into; or empty.
 
-    Unlike ``realpath`` it looks up no name there, except on a root file system, without which
-    nothing runs. ``strict``: any unknown type counts too. Raises OSError, SourceUnreadable.
+    It resolves links one at a time and stops at such a mount, where ``realpath`` could hang. It
+    goes on if that mount is the root file system, without which nothing runs anyway.
+
+    ``strict``: any unknown type counts too. Raises OSError, SourceUnreadable.
     """
     for _ in range(_LINKS_MAX):
         normalised = Path(os.path.normpath("/" + path.lstrip("/")))
@@ -168,7 +179,8 @@ def _foreign_type(path: str, mounts: dict[bytes, Mount], *, strict: bool) -> str
 def _first_link(path: Path, mount: Mount) -> Path | None:
     """The first symbolic link on the way from a mount point to a path. Raises OSError."""
     for step in [*reversed(path.parents), path]:
-        if bytes(step) > mount.point and stat.S_ISLNK(step.lstat().st_mode):
+        is_below_mount = bytes(step) > mount.point  # of two prefixes, the longer sorts last
+        if is_below_mount and stat.S_ISLNK(step.lstat().st_mode):
             return step
     return None
 
@@ -194,14 +206,18 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
 
     # Slurm's job_container/tmpfs mounts a directory that is named after the job on /tmp.
     is_named_after_job = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
-    job_scratch = (
-        _expanded(entry, environ) for entry, ends_with_job in _SCRATCH.items() if ends_with_job
-    )
-    per_job = is_named_after_job or any(map(Path(path).is_relative_to, filter(None, job_scratch)))
+    per_job = is_named_after_job or _is_in_job_scratch(Path(path), environ)
 
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
     free_bytes = disk.f_bavail * disk.f_frsize
     return Place(Path(path), "", in_memory, per_job, has_kept, _is_full(disk), free_bytes)
+
+
+def _is_in_job_scratch(path: Path, environ: Mapping[str, str]) -> bool:
+    """Whether a path is in a scratch directory that always ends with the job."""
+    entries = [entry for entry, ends_with_job in _SCRATCH.items() if ends_with_job]
+    directories = [_expanded(entry, environ) for entry in entries]
+    return any(path.is_relative_to(directory) for directory in directories if directory)
 
 
 def _is_in_memory(mount: Mount, mounts: dict[bytes, Mount], disk: os.statvfs_result) -> bool:
