@@ -234,13 +234,13 @@ BUGS = (
     ),
     PlantedBug(
         "the end of a lease is not reported",
-        "core.node.reads:LeasedReads._handle_reader_end",
+        "core.node.reads:LeasedReads._report_end",
         "self._session.send(done, effects)",
         "pass",
     ),
     PlantedBug(
         "a lease that was cancelled is not given back",
-        "core.node.reads:LeasedReads._handle_reader_end",
+        "core.node.reads:LeasedReads._report_end",
         "self._session.send(cancelled, effects)",
         "pass",
     ),
