@@ -187,7 +187,7 @@ def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
 
 
 def _remove(item: Stored, request: Rm) -> Outcomes:
-    if item.is_fetched():
+    if item.is_being_fetched():
         return item.outcomes(FETCHED)
     if request.spare_held and item.is_held():
         return item.outcomes("a client holds it")

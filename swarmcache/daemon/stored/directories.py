@@ -52,7 +52,7 @@ class StoredDirectory:
     def sources(self) -> Sequence[bytes]:
         return self.selected.sources
 
-    def is_fetched(self) -> bool:
+    def is_being_fetched(self) -> bool:
         return self.selected.cached.busy
 
     def is_held(self) -> bool:

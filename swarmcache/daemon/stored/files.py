@@ -70,7 +70,7 @@ class StoredFile:
     def sources(self) -> Sequence[bytes]:
         return [self.entry.replica.path]
 
-    def is_fetched(self) -> bool:
+    def is_being_fetched(self) -> bool:
         return self.context.state.fetching(self.version_id) is not None
 
     def is_held(self) -> bool:
@@ -134,7 +134,7 @@ class StoredFile:
         context, cache, version_id = self.context, self.context.cache, self.version_id
         goes = await context.on_disk(cache.removal, version_id, owner, even_pinned) is Removal.GONE
         in_use = goes and bool(await context.on_disk(cache.in_use, [version_id]))
-        if self.is_fetched():  # it began meanwhile
+        if self.is_being_fetched():  # it began meanwhile
             return self._refused(FETCHED)
         if goes:
             context.submit(ReplicaDropped(version_id))

@@ -22,7 +22,7 @@ class Stored(Protocol):
     def sources(self) -> Sequence[bytes]:
         """The real paths that a user must be able to read to get it."""
 
-    def is_fetched(self) -> bool:
+    def is_being_fetched(self) -> bool:
         """Whether it is being fetched right now."""
 
     def is_held(self) -> bool:
