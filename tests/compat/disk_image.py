@@ -157,7 +157,8 @@ def _use(cluster, fill):
     observed["unpacked"]["listed_as"] = archives
     if (CACHE / str(BORROWER)).exists():
         observed["borrowed"] = _contents(_borrow(cluster, daemon))
-        observed["used_bytes"] = _status(daemon)["node"]["disk"]["used_bytes"]
+        # Not the bytes: those of the environment's layer are counted at some later time.
+        observed["file_count"] = _status(daemon)["node"]["disk"]["file_count"]
     observed["verify"] = daemon.run("verify").returncode
     observed["contents"] = _contents(CACHE / "root")
     peer = cluster.daemon("b", **settings)

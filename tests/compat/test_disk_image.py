@@ -81,4 +81,4 @@ def test_a_user_keeps_the_files_of_a_site_copy_and_they_count_once(release_since
 
     assert new["borrowed"]["part1/1"] == roots_file
     assert differences(old["borrowed"], new["borrowed"]) == []
-    assert new["used_bytes"] == old["used_bytes"]
+    assert new["file_count"] == old["file_count"]

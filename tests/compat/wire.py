@@ -84,6 +84,8 @@ def _sample(info, name, numbers, default=None):
             return _sample(first, name, numbers)
         case inspect.ListType():
             return [_sample(info.item_type, name, numbers)]
+        case inspect.VarTupleType():
+            return (_sample(info.item_type, name, numbers),)
         case inspect.LiteralType():
             return next(each for each in info.values if each != default)
         case inspect.TupleType():
