@@ -119,7 +119,7 @@ class Swarms:
         """Handle a neighbour's announcement. Returns the download that can use it, if any.
 
         ``message.again``: the neighbour asks for this node's announcements once more.
-        ``message.first``: it restarts its own, and may have lost chunks.
+        ``Have.first``: it restarts its own, and may have lost chunks.
         """
         neighbour = self._neighbours.get(node)
         if neighbour is None:
