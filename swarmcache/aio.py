@@ -358,7 +358,7 @@ async def _in_thread(
     calls that have no timeout, the function gets a thread of its own.
     """
     loop = asyncio.get_running_loop()
-    # Whoever takes ``unclaimed`` first runs the function: the pool, or the extra thread.
+    # The first to take ``unclaimed`` runs the function: the pool, or the extra thread.
     caller, unclaimed = Call(supervises=True), threading.Lock()
 
     def run() -> Result:

@@ -36,7 +36,7 @@ class DirectoryDownload:
     arrived: Arrived = field(default_factory=Arrived)
 
     def plan(self, large: Iterable[Entry]) -> None:
-        """Start counting anew, with these large files still to come."""
+        """Start counting again, with these large files still to come."""
         self.missing, self.arrived = Counter(), Arrived()
         for entry in large:
             self.missing[entry.real_path(self.root)] += entry.size_bytes

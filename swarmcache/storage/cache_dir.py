@@ -348,7 +348,7 @@ class CacheDir:
         if user is not None and user not in links:
             if links or user.name not in self.index.charged([version_id]).get(version_id, ()):
                 return Removal.ABSENT
-            # Nobody has a link, but the user is charged for the file and so counts as having one.
+            # There is no link, but the user is charged for the file and so counts as having one.
             links = [user]
         if self.index.find(version_id) is None:
             return Removal.ABSENT

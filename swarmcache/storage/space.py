@@ -329,7 +329,7 @@ class SpaceAccount:
     def shares(self, demand: Demand | None, missing: int, measure: Measure) -> Shares:
         """The users' fair shares when ``demand`` lacks the amount ``missing``.
 
-        Without a user's demand, nobody counts as above the share. Raises LocalError.
+        Without a user's demand, no user counts as above the share. Raises LocalError.
         """
         if demand is None or not demand.user:
             return Shares(0, {})

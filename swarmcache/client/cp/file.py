@@ -451,7 +451,7 @@ class FileCopy:
 def _allowed_after(error: OSError, former: os.stat_result) -> int:
     """The mode bits that a copy may have if the group or ACL of ``former`` could not be kept.
 
-    EINVAL comes from a user namespace, which cannot name other users or groups. So that nobody
+    EINVAL comes from a user namespace, which cannot name other users or groups. So that no user
     gains access, the group and the others then get at most what the others had.
     """
     others = former.st_mode & 0o007
