@@ -25,7 +25,6 @@ from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.linking import Linking
 from swarmcache.commands.run.fetcher.placing import has_neighbours
-from swarmcache.commands.run.fetcher.public_modes import first_exposed, public_mode_warning
 from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.requests import Query, Requests
 from swarmcache.commands.run.mounts.namespace import Namespace
@@ -218,9 +217,7 @@ class Round:
             with suppress(OSError):  # without the mark, a chmod counts as a change
                 mark_unpacked(link_directories[0], copy)
         elif given.kind is Kind.DATA and self._context.order.cache_users is CacheUsers.ALL_JOBS:
-            exposed = first_exposed(job_input.copies)
-            if exposed:
-                send_problem(public_mode_warning(given.option, f"the private file {exposed!r}"))
+            _warn_of_public_modes(job_input)
 
     def _note_answers(self, inputs: Sequence[JobInput], answers: Sequence[Answer]) -> None:
         """Announce the copies, and ask for a retry if that may bring more."""
@@ -230,6 +227,15 @@ class Round:
 
         if any(map(_is_transient_fallback, answers)):
             self._context.post(rounds.FellBack(inputs))
+
+
+def _warn_of_public_modes(job_input: JobInput) -> None:
+    # It imports the client for directories, which many jobs do not need.
+    from swarmcache.commands.run.fetcher.public_modes import first_exposed, public_mode_warning
+
+    exposed = first_exposed(job_input.copies)
+    if exposed:
+        send_problem(public_mode_warning(job_input.given.option, f"the private file {exposed!r}"))
 
 
 def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
