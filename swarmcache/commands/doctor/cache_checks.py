@@ -37,8 +37,6 @@ from swarmcache.errors import (
     LocalError,
 )
 from swarmcache.protocol.status import Document
-from swarmcache.storage.directories.records.charges import Charges
-from swarmcache.storage.directories.records.record_files import RecordFiles, read_records
 from swarmcache.storage.downloads.partial_files import PARTIAL_AGE_MAX_S
 from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, reserve, status_within
 from swarmcache.storage.fs.in_use import UseCheck
@@ -46,6 +44,8 @@ from swarmcache.storage.fs.own_directory import check_ours
 from swarmcache.storage.fs.user_tree import ACL_NAME, acl_for
 from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.layout.cache_root import open_cache_root
+from swarmcache.storage.records.charges import Charges
+from swarmcache.storage.records.record_files import RecordFiles, read_records
 
 _VERSION_ID = re.compile("[0-9a-f]{64}")
 

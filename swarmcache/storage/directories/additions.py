@@ -22,12 +22,12 @@ from weakref import WeakKeyDictionary
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import DiskFailed, LocalError
-from swarmcache.storage.directories.records.charges import entry_bytes
-from swarmcache.storage.directories.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import is_writable
 from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.storage.records.charges import entry_bytes
+from swarmcache.storage.records.record import CachedDirectory, Scope
 
 log = logging.getLogger(__name__)
 

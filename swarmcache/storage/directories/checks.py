@@ -17,8 +17,6 @@ from blake3 import blake3
 
 from swarmcache.base.paths import is_within, parent_of
 from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.storage.directories.records.owners import ScanView
-from swarmcache.storage.directories.records.record import LargeFile, Listing, Record
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import (
@@ -29,6 +27,8 @@ from swarmcache.storage.directories.user_files import (
     is_writable,
 )
 from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.records.owners import ScanView
+from swarmcache.storage.records.record import LargeFile, Listing, Record
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9

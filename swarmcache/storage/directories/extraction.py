@@ -29,12 +29,12 @@ from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.ghost_keys import extraction_key
-from swarmcache.storage.directories.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.records.record import CachedDirectory, Record, Scope
 
 EXTRACTIONS_ROOT = b"/.swarmcache-private"
 NAME_MAX_BYTES = 255

@@ -30,20 +30,20 @@ from swarmcache.storage.directories.lifetime.protection import Protection
 from swarmcache.storage.directories.lifetime.removal import Remover
 from swarmcache.storage.directories.lifetime.trash import Trash
 from swarmcache.storage.directories.packs import Packs
-from swarmcache.storage.directories.records.charges import Charges
-from swarmcache.storage.directories.records.owners import Owners
-from swarmcache.storage.directories.records.record import (
+from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.fs.disk_calls import disk_errors, sync_file_system
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.records.charges import Charges
+from swarmcache.storage.records.owners import Owners
+from swarmcache.storage.records.record import (
     CachedDirectory,
     Listing,
     Record,
     Scope,
     copies_for,
 )
-from swarmcache.storage.directories.records.record_files import RecordFiles
-from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.disk_calls import disk_errors, sync_file_system
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.records.record_files import RecordFiles
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
 

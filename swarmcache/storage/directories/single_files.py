@@ -19,13 +19,13 @@ from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.dependents import redirect_links
-from swarmcache.storage.directories.records.owners import outdated
-from swarmcache.storage.directories.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.records.owners import outdated
+from swarmcache.storage.records.record import CachedDirectory, Scope
 from swarmcache.storage.replicas.user_links import Seen
 
 

@@ -24,18 +24,18 @@ from swarmcache.storage.directories.building.build import Build, FinishedCopy, R
 from swarmcache.storage.directories.building.site_files import SiteFiles, is_site_copy
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.directories.records.owners import ScanView
-from swarmcache.storage.directories.records.record import (
-    CachedDirectory,
-    Record,
-    Scope,
-    directory_id,
-)
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
 from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.records.owners import ScanView
+from swarmcache.storage.records.record import (
+    CachedDirectory,
+    Record,
+    Scope,
+    directory_id,
+)
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 

@@ -30,11 +30,11 @@ from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.ghost_keys import ghost_keys
-from swarmcache.storage.directories.records.record import copies_for
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.victims import CountElsewhere, Kept, Search, in_slices
 from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.records.record import copies_for
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import Demand, Measure

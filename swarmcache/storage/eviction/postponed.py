@@ -11,9 +11,9 @@ import time
 from collections.abc import Iterable
 
 from swarmcache.storage.directories.mounted import MountedCopy
-from swarmcache.storage.directories.records.record import CachedDirectory, PostponedRemoval
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.records.record import CachedDirectory, PostponedRemoval
 
 
 def postpone_removal(

@@ -6,7 +6,7 @@ import threading
 
 from swarmcache.chunks import FileVersion
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.directories.records.record import Record, copies_for
+from swarmcache.storage.records.record import Record, copies_for
 from swarmcache.storage.space import OVERHEAD_BYTES, Demand
 
 

@@ -5,7 +5,7 @@ a changed file is replaced atomically. The steps are
 
 1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
 2. admit: reserve the room, or raise NoSpace;
-3. start: claim the names (``../records/owners.py``), and mark the copy incomplete;
+3. start: claim the names (``records/owners.py``), and mark the copy incomplete;
 4. unpack the packs, while the client gets the large files as replicas (``writer.py``). A file that
    a site copy has becomes a link to that (``site_files.py``);
 5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.
@@ -39,20 +39,20 @@ from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.directories.records.charges import Sharer
-from swarmcache.storage.directories.records.record import (
-    CachedDirectory,
-    LargeFile,
-    Listing,
-    Record,
-    Scope,
-)
 from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.disk_calls import clone
 from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.records.charges import Sharer
+from swarmcache.storage.records.record import (
+    CachedDirectory,
+    LargeFile,
+    Listing,
+    Record,
+    Scope,
+)
 from swarmcache.storage.space import INODES_PER_COPY, Demand
 
 

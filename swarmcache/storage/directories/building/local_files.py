@@ -32,9 +32,9 @@ from swarmcache.errors import LocalError
 from swarmcache.runtime.buffers import own_buffer
 from swarmcache.storage.directories.building.other_copies import OtherCopy
 from swarmcache.storage.directories.building.site_files import SiteFiles
-from swarmcache.storage.directories.records.record import Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.records.record import Record, Scope
 
 _DOING = "read cached files"
 

@@ -27,9 +27,13 @@ from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.mounted import CacheMounts
-from swarmcache.storage.directories.records.charges import entry_bytes
-from swarmcache.storage.directories.records.owners import ScanView, outdated
-from swarmcache.storage.directories.records.record import (
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.surplus import owner_of
+from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
+from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.records.charges import entry_bytes
+from swarmcache.storage.records.owners import ScanView, outdated
+from swarmcache.storage.records.record import (
     CachedDirectory,
     LargeFile,
     Listing,
@@ -37,10 +41,6 @@ from swarmcache.storage.directories.records.record import (
     Scope,
     is_lock_file,
 )
-from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.surplus import owner_of
-from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
-from swarmcache.storage.index.rows import Replica
 
 # The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
 MANIFEST_SHARE = 8192

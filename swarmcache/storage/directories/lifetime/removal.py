@@ -18,10 +18,10 @@ from swarmcache.base.copies import REPLACED_DIRECTORY, was_written
 from swarmcache.base.locations import ASIDE_PREFIX
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.storage.directories.records.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.records.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import UserLinks
 

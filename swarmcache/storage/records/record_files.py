@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from swarmcache.storage.directories.records.record import Listing, Record
 from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there, write_all
+from swarmcache.storage.records.record import Listing, Record
 
 log = logging.getLogger(__name__)
 
