@@ -41,7 +41,7 @@ from swarmcache.client.daemon_client import AnyPath, names_of
 from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.lanes import Lane
-from swarmcache.client.request import Request, originals
+from swarmcache.client.request import Request, SiblingCheck, originals
 from swarmcache.client.route import needs_lanes, tries_files_first
 
 if TYPE_CHECKING:
@@ -275,7 +275,7 @@ class Client:
     async def _get_files(self, request: Request) -> list[Answer]:
         """Request each path as a file. Threads do the steps, and the loop waits between them."""
         names, exchanges = request.paths, request.exchanges()
-        steps, first = _Steps(exchanges), names[0] if names else None
+        steps, first = _Steps(exchanges, SiblingCheck(request)), names[0] if names else None
 
         def advance(left_s: float | None) -> list[Answer] | None:
             current_names().links = exchanges.links  # a timeout names the server behind them
@@ -306,9 +306,10 @@ class Client:
 class _Steps:
     """Drives ``Exchanges`` from one thread after another, and closes it outside the event loop."""
 
-    def __init__(self, exchanges: Exchanges) -> None:
+    def __init__(self, exchanges: Exchanges, siblings: SiblingCheck) -> None:
         self.answers: list[Answer] = []
         self._exchanges = exchanges
+        self._siblings = siblings
         self._in_use = threading.Lock()  # it stays locked after the close
         self._closing = False
 
@@ -318,9 +319,9 @@ class _Steps:
             return True
         try:
             self._exchanges.receive()
-            self.answers += self._exchanges.take()
+            self.answers += self._siblings.run(self._exchanges.take())
             while self._exchanges.start():
-                self.answers += self._exchanges.take()
+                self.answers += self._siblings.run(self._exchanges.take())
             if self._exchanges.done:
                 self._closing = True
             return self._exchanges.done

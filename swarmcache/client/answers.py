@@ -132,6 +132,30 @@ class MountedAnswer(Answer):
     __slots__ = ()
 
 
+class NewCopy(Answer):
+    """The answer for a file whose copy was replaced, fetched or linked for the user in this call.
+
+    ``real_path``, ``changed_ns``: the path and ctime of its source. ``in_selection``: the daemon
+    does not tell whether it ``replaced`` a copy.
+    """
+
+    __slots__ = ("changed_ns", "in_selection", "real_path")
+
+    changed_ns: int
+    in_selection: bool
+    real_path: bytes
+
+    @classmethod
+    def of(
+        cls, answer: Answer, real_path: bytes, changed_ns: int, *, in_selection: bool = False
+    ) -> NewCopy:
+        new = str.__new__(cls, answer)
+        for name in Answer.__slots__:
+            setattr(new, name, getattr(answer, name))
+        new.real_path, new.changed_ns, new.in_selection = real_path, changed_ns, in_selection
+        return new
+
+
 class Progress:
     """The progress of one file.
 

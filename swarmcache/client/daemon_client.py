@@ -21,7 +21,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.request import Request, get_files
+from swarmcache.client.request import Request, SiblingCheck, get_files, in_time
 from swarmcache.client.route import get_answers
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -140,8 +140,11 @@ class Client:
         """
         names = list(paths)
 
+        def stage(request: Request) -> Iterator[Answer]:
+            return SiblingCheck(request).run(get_files(request, trees))
+
         def answers() -> Iterator[Answer]:  # the time runs from the first ``next``
-            yield from get_files(Request(self.connections, names, timeout_s, on_progress), trees)
+            yield from in_time(Request(self.connections, names, timeout_s, on_progress), stage)
 
         return answers()
 

@@ -5,10 +5,11 @@ Imported on every cache hit: see ``local_socket.py``.
 
 from __future__ import annotations
 
+import os
 import time
 
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.answers import Answer, NewCopy, Progress
 from swarmcache.client.calls.names import absolute
 from swarmcache.client.calls.threads import (
     CLEANUP_S,
@@ -23,7 +24,7 @@ from swarmcache.client.files.exchanges import Exchanges
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from swarmcache.client.answers import OnProgress
     from swarmcache.client.connection.local_socket import Connections
@@ -94,6 +95,38 @@ class Request:
         return Exchanges(
             self.connections, self.paths, self.left_s(), self.on_progress, trees, stream=stream
         )
+
+
+class SiblingCheck:
+    """The last stage of a request: checks the siblings of each new copy (``files/siblings.py``).
+
+    A directory is checked once for each kind of new copy. ``selected``: the answers from
+    selections, which have just been compared with their sources.
+    """
+
+    def __init__(self, request: Request, selected: Collection[Answer] = ()) -> None:
+        self._request = request
+        self._selected = selected
+        self._current: set[bytes] = set()
+        self._checked: set[tuple[str, bool, bool]] = set()
+
+    def run(self, answers: Iterable[Answer]) -> Iterator[Answer]:
+        """Yield each answer once its siblings are current."""
+        for answer in answers:
+            if isinstance(answer, NewCopy):
+                self._check(answer)
+            yield answer
+
+    def _check(self, new: NewCopy) -> None:
+        key = (os.path.dirname(new), new.replaced, new.in_selection)
+        if key in self._checked:
+            return
+        self._checked.add(key)
+        with IMPORTING:
+            from swarmcache.client.files.siblings import Siblings
+
+        self._current = self._current or {answer.copy_path for answer in self._selected}
+        Siblings(self._request, new, self._current).check()
 
 
 def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:

@@ -3,7 +3,10 @@
 1. *Resolve* ``hf://`` names to paths.
 2. *Divide* the paths by mount. The later stages can hang, so they run in a call's thread.
 3. *Expand* bundles. Their members may be on any mount, so they begin again at 2.
-4. *Route* each path. A file's size does not choose the route, only how it travels on it:
+4. *Route* each path, as in the table.
+5. *Check* the siblings of each new copy of a file, before its path is handed out.
+
+A file's size does not choose the route, only how it travels on it:
 
 =========  =========================  ======================================================
 route      for                        its files travel
@@ -34,7 +37,7 @@ from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.client.calls.names import is_hub_name, may_be_bundle
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import is_directory
-from swarmcache.client.request import Request, get_files, in_time, originals
+from swarmcache.client.request import Request, SiblingCheck, get_files, in_time, originals
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -111,22 +114,9 @@ def _route(request: Request) -> Iterator[Answer]:
 def _route_originals(request: Request) -> Iterator[Answer]:
     """Choose the route for paths that ``run --mount`` has not mounted."""
     if request.per_file:
-        return _get_mirrors(request)
-    if _may_select(request) or any(map(is_directory, request.paths)):
-        return _get_mixed(request)
-    return get_files(request)
-
-
-def _may_select(request: Request) -> bool:
-    """Whether the paths may be cached as a selection: the list is long and not from ``cf``.
-
-    The tracker does not know the files of a selection, but callers of ``cf`` locate them.
-    """
-    return len(request.paths) >= SELECTION_FILES_MIN and not request.real_paths
-
-
-def _get_mixed(request: Request) -> Iterator[Answer]:
-    """Send each path by the selection, directory or file route, and merge the answers in order."""
+        return SiblingCheck(request).run(_get_mirrors(request))
+    if not _may_select(request) and not any(map(is_directory, request.paths)):
+        return SiblingCheck(request).run(get_files(request))
     with IMPORTING:
         from swarmcache.client.directory_options import DirectoryOptions
 
@@ -137,7 +127,19 @@ def _get_mixed(request: Request) -> Iterator[Answer]:
             from swarmcache.client.directories.selections import get_selections
 
         selected = get_selections(request, SELECTION_FILES_MIN)
+    return SiblingCheck(request, selected.values()).run(_get_mixed(request, selected))
 
+
+def _may_select(request: Request) -> bool:
+    """Whether the paths may be cached as a selection: the list is long and not from ``cf``.
+
+    The tracker does not know the files of a selection, but callers of ``cf`` locate them.
+    """
+    return len(request.paths) >= SELECTION_FILES_MIN and not request.real_paths
+
+
+def _get_mixed(request: Request, selected: dict[int, Answer]) -> Iterator[Answer]:
+    """Send the paths that are not ``selected`` by their routes, and merge the answers in order."""
     rest = [index for index in range(len(request.paths)) if index not in selected]
     directories = {index for index in rest if is_directory(request.paths[index])}
     file_answers = get_files(request.part([index for index in rest if index not in directories]))
@@ -145,7 +147,7 @@ def _get_mixed(request: Request) -> Iterator[Answer]:
     try:
         for index in range(len(request.paths)):
             if index in selected:
-                yield selected.pop(index)
+                yield selected[index]
             else:
                 yield next(directory_answers if index in directories else file_answers)
     finally:
@@ -198,7 +200,7 @@ def _get_at_once(request: Request) -> Iterator[Answer]:
     def fill(relay: OnProgress) -> None:
         relayed = request.replace(on_progress=relay) if relay else request
         if tries_files_first(request):
-            for index, answer in enumerate(relayed.exchanges().run()):
+            for index, answer in enumerate(SiblingCheck(relayed).run(relayed.exchanges().run())):
                 if answer.usable or not is_directory(paths[index]):
                     ready[index] = answer
         if rest := [index for index in indexes if index not in ready]:

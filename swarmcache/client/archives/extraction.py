@@ -26,7 +26,7 @@ from swarmcache.client.connection.local_socket import (
     reason_of,
 )
 from swarmcache.client.files.source import Source, is_same
-from swarmcache.client.request import Request
+from swarmcache.client.request import Request, SiblingCheck
 from swarmcache.client.streaming import BUSY_MAX_S, BUSY_POLL_S, daemon_is_busy
 from swarmcache.errors import (
     ArchiveRefused,
@@ -124,7 +124,7 @@ class Extraction:
 
     def _fill(self, directory: str, name: bytes) -> tuple[Answer, Unpacker]:
         """Get the archive and unpack it. Raises SourceChanged if it has changed meanwhile."""
-        (archive,) = self._request.exchanges(stream=True).run()
+        (archive,) = SiblingCheck(self._request).run(self._request.exchanges(stream=True).run())
         self._why_original = "" if archive.cached else archive.reason
         try:
             with ExitStack() as stack:

@@ -7,6 +7,7 @@ and, like those of a directory, have no records of their own at the tracker.
 from __future__ import annotations
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
@@ -14,14 +15,16 @@ from itertools import islice
 
 from blake3 import blake3
 
-from swarmcache.client.answers import Answer
+from swarmcache.base.paths import parent_of
+from swarmcache.client.answers import Answer, NewCopy
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
 from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.files.exchanges import CLOCK_TICK_MAX_NS
 from swarmcache.client.request import Request
-from swarmcache.core.directories.snapshot import Kind, Snapshot, is_safe_name
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, is_safe_name
 from swarmcache.errors import BadMessage, DaemonUnavailable, SourceUnreadable
 from swarmcache.protocol.directories import Done
 
@@ -45,14 +48,23 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
         opening = options.request(request.left_s(), blake3(b"\0".join(names)).digest())
         first = next(iter(indexes_by_path.values()))[0]
         progress = None if request.on_progress is None else (first, top, request.on_progress)
+        began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
         try:
             root = Root(top)
             done, data = Session(request.connections, root, names).run(opening, progress)
             if not isinstance(done, Done) or not root.is_at(top) or not _is_usable(done):
                 continue
-            for name, size_bytes in _files(Snapshot(data)):
-                for index in indexes_by_path[os.path.join(top, name)]:
-                    answers[index] = _answer(paths[index], name, size_bytes, done)
+            snapshot = Snapshot(data)
+            changed_ns = _changed_directories(snapshot, done.path, began_ns)
+            for name, file in _files(snapshot):
+                real_path, directory = os.path.join(top, name), parent_of(name)
+                for index in indexes_by_path[real_path]:
+                    answer = _answer(paths[index], name, file.size_bytes, done)
+                    if directory in changed_ns:
+                        answer = NewCopy.of(
+                            answer, real_path, changed_ns[directory], in_selection=True
+                        )
+                    answers[index] = answer
         except (SourceUnreadable, DaemonUnavailable, BadMessage):
             continue  # the requests for single files report the cause
     return answers
@@ -62,14 +74,27 @@ def _is_usable(done: Done) -> bool:
     return os.access(done.path, os.X_OK)
 
 
-def _files(snapshot: Snapshot) -> Iterator[tuple[bytes, int]]:
-    """The name and size of each file, hard links included."""
-    targets = {link.target: 0 for link in snapshot.entries() if link.kind is Kind.HARD_LINK}
+def _changed_directories(snapshot: Snapshot, copy: bytes, since_ns: int) -> dict[bytes, int]:
+    """The directories of a copy that have got new entries, each with its sources' latest ctime."""
+    changed_ns: dict[bytes, int] = {}
+    for name in (b"", *(each.name for each in snapshot.entries() if each.kind is Kind.DIRECTORY)):
+        with suppress(OSError):
+            if os.stat(os.path.join(copy, name)).st_ctime_ns >= since_ns:
+                changed_ns[name] = 0
+    for name, file in _files(snapshot) if changed_ns else ():
+        if (directory := parent_of(name)) in changed_ns:
+            changed_ns[directory] = max(changed_ns[directory], file.ctime_ns)
+    return changed_ns
+
+
+def _files(snapshot: Snapshot) -> Iterator[tuple[bytes, Entry]]:
+    """The name and entry of each file. A hard link has the entry of its target."""
+    targets = {link.target: link for link in snapshot.entries() if link.kind is Kind.HARD_LINK}
     for entry in snapshot.entries():
         if entry.kind is Kind.FILE:
             if entry.name in targets:
-                targets[entry.name] = entry.size_bytes
-            yield entry.name, entry.size_bytes
+                targets[entry.name] = entry
+            yield entry.name, entry
         elif entry.kind is Kind.HARD_LINK:
             yield entry.name, targets[entry.target]
 

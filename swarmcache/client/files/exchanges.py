@@ -21,8 +21,7 @@ import os
 import select
 import time
 
-from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.answers import Answer, NewCopy, Progress
 from swarmcache.client.calls.threads import (
     GRACE_S,
     AwakeClock,
@@ -32,12 +31,7 @@ from swarmcache.client.calls.threads import (
     is_in_branch,
     time_left_s,
 )
-from swarmcache.client.connection.local_socket import (
-    SILENCE_MAX_S,
-    Connection,
-    Connections,
-    reason_of,
-)
+from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connection, Connections
 from swarmcache.client.files.messages import Exchange, Found, LookUp, get_line, look_up_line
 from swarmcache.client.files.source import (
     Source,
@@ -153,7 +147,6 @@ class Exchanges:
         self.links = self._names.links
         self._backlog = Backlog(paths)
         self._began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
-        self._checked: set[tuple[str, bool]] = set()  # see ``_check_neighbours``
         self._on_progress = on_progress
         self._deadline_s = deadline_s(timeout_s)
         self._awake = AwakeClock()  # the clock of each request's ``silent_at_s``
@@ -575,54 +568,14 @@ class Exchanges:
             self._report(exchange.progress)
 
         source = exchange.source
-        is_single_copy = answer.cached and exchange.asked not in self._trees
-        if is_single_copy:
+        if answer.cached and exchange.asked not in self._trees:
             answer = keep_requested_name(answer, source)
         self._close(source)
 
-        # Older copies beside a new one, such as its index file, may no longer match it.
-        if is_single_copy and self._is_new_copy(answer, source):
-            self._check_neighbours(answer, source.real_path)
+        is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
+        if answer.cached and is_new:
+            answer = NewCopy.of(answer, source.real_path, source.changed_ns)
         self._answers[exchange.index] = answer
-
-    def _is_new_copy(self, answer: Answer, source: Source) -> bool:
-        """Whether the copy was replaced, fetched or linked for the user during this call."""
-        return answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
-
-    def _check_neighbours(self, answer: Answer, real_path: bytes) -> None:
-        """Remove or update the outdated copies beside a new one.
-
-        A call checks each directory once for added copies, and once for replaced ones.
-        """
-        user_dir = answer.copy_path.removesuffix(real_path)
-        if user_dir in (b"", answer.copy_path):  # the copy is not at <user_dir>/<real_path>
-            return
-
-        key = (os.path.dirname(answer), answer.replaced)
-        if key in self._checked:
-            return
-        self._checked.add(key)
-
-        printed = os.fsencode(answer)  # an answer is also the path that ``get`` prints
-        requested = real_path
-        if printed != answer.copy_path:  # an alias, which keeps the requested name
-            requested = requested_path(os.fsencode(answer.asked))
-        end_s = float("inf") if self._deadline_s is None else self._deadline_s + GRACE_S
-        try:
-            with IMPORTING:
-                from swarmcache.client.files.siblings import Siblings
-            neighbours = Siblings(printed, requested, user_dir, end_s)
-            kept = neighbours.remove_outdated(self._connections, replaced=answer.replaced)
-        except OSError as error:
-            if answer.replaced:
-                answer.reason = f"cannot check the copies beside it: {reason_of(error)}"
-            return
-
-        # Outdated copies that could not be removed are updated instead.
-        trees = {path: os.path.dirname(path) for path in kept}
-        for update in Exchanges(self._connections, kept, self._wait_s(), None, trees).run():
-            if not update.cached:
-                answer.reason = f"the copy of {update.asked!r} is outdated: {update.reason}"
 
     def _forget(self, each: Exchange | LookUp) -> Connection:
         """Detach and return the connection of a finished request."""

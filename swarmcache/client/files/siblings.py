@@ -1,31 +1,33 @@
-"""Removes outdated copies from a directory into which ``get FILE`` has put a new copy.
+"""Leaves no outdated copy in a directory into which a request has put a new copy of a file.
 
 Multi-file formats (HDF5 virtual datasets, ONNX external data, index files) open their parts by
-relative path, and would read old parts beside a new main file. The client does the comparison,
-because only the caller has the rights to open the sources.
+relative path, and would read old parts beside a new main file.
 
-An outdated copy is replaced by a symbolic link to its source: that needs no transfer, and a job
-that opens the path later still finds a file. The next ``get`` of it restores a copy. A pinned or
-held replica cannot be removed, so the caller updates it instead.
-
-A copy is either a hard link to a replica or a small file of a cached directory. Only the daemon can
-always tell the latter from a file of the job, which it leaves alone.
+The client finds the entries that differ from their sources, because only the caller has the rights
+to open those. The daemon knows which entries are copies. It replaces each by a symbolic link to its
+source, which needs no transfer, and leaves a job's files alone. It also leaves a pinned or held
+replica, which the client then requests again.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import stat
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
-from swarmcache.base.copies import is_alike, was_written
+from swarmcache.base.copies import is_alike
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.base.locations import LINK_PREFIX
-from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connections
+from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX
+from swarmcache.client.answers import NewCopy
+from swarmcache.client.calls.threads import GRACE_S
+from swarmcache.client.connection.local_socket import SILENCE_MAX_S, reason_of
 from swarmcache.client.files.link_names import replace_link
-from swarmcache.client.files.source import open_source
+from swarmcache.client.files.source import open_source, requested_path
+from swarmcache.client.request import Request
 from swarmcache.errors import SourceUnreadable, SwarmcacheError
 
 # Entries checked beside a first copy of a file. Checking all would make it quadratic to fetch a
@@ -33,136 +35,144 @@ from swarmcache.errors import SourceUnreadable, SwarmcacheError
 SAMPLE_MAX = 32
 REMOVALS_MAX = 8  # per request: eight paths of 4 kB fit into one line
 
+# By the path of an entry that differs from its source: its inode, and the path of that source.
+Differing = dict[bytes, tuple[int, bytes]]
+
 
 class Siblings:
-    """The entries beside one printed path, and the source directory that they come from."""
+    """The entries beside one new copy, and the source directory that they come from."""
 
-    def __init__(self, printed: bytes, requested: bytes, user_dir: bytes, end_s: float) -> None:
-        """``printed``: the path that ``get`` returns for the source ``requested``.
+    def __init__(self, request: Request, new: NewCopy, current: set[bytes]) -> None:
+        """``current``: copies that the request has compared with their sources already."""
+        self._request = request
+        self._new = new
+        self._current = current
+        self._end_s = math.inf if request.end_s is None else request.end_s + GRACE_S
+        self._user_dir = new.copy_path.removesuffix(new.real_path)
 
-        ``end_s``: the caller's deadline by ``time.monotonic``.
-        """
+        printed = os.fsencode(new)
+        is_alias = printed != new.copy_path
+        requested = requested_path(os.fsencode(new.asked)) if is_alias else new.real_path
         self._directory, self._name = os.path.split(printed)
-        self._requested = requested
-        self._user_dir = user_dir
-        self._end_s = end_s
+        self._source_directory = os.path.dirname(requested)
 
-    def remove_outdated(self, connections: Connections, *, replaced: bool) -> list[bytes]:
-        """Remove outdated entries and return the sources of those that could not be removed.
+    def check(self) -> None:
+        """Replace or update the outdated copies. A failure becomes the new copy's ``reason``."""
+        if self._user_dir in (b"", self._new.copy_path):  # the copy is not below a user's directory
+            return
+        try:
+            if self._new.replaced or self._renew(self._suspects()):
+                self._renew(os.listdir(self._directory))
+        except OSError as error:
+            if self._new.replaced:
+                self._new.reason = f"cannot check the copies beside it: {reason_of(error)}"
 
-        ``replaced``: the printed file replaced an older version. Raises OSError.
-        """
-        if not (replaced or self._sample_is_outdated()):
-            return []
-
-        copies: dict[bytes, int] = {}  # the inode of each entry that the daemon must remove
-        plain: set[bytes] = set()  # not replicas
-        for name in os.listdir(self._directory):
-            if time.monotonic() >= self._end_s:
-                break
-            with suppress(FileNotFoundError):  # removed by the daemon or by another client
-                entry = os.lstat(self._entry(name))
-                if not self._is_outdated(name, entry):
-                    continue
-                # Only the daemon can replace its own links, which are in the copy of a directory.
-                if stat.S_ISREG(entry.st_mode) or entry.st_uid != os.geteuid():
-                    copies[name] = entry.st_ino
-                    if entry.st_nlink < 2:
-                        plain.add(name)
-                elif os.path.exists(self._source(name)):
-                    replace_link(self._entry(name), self._source(name))
-                else:
-                    os.unlink(self._entry(name))
-
-        # A plain file that the daemon has left in place is the job's own, and needs no update.
-        of_job: set[bytes] = set()
-        with suppress(SwarmcacheError):  # for example, an older daemon: the copies remain
-            self._remove(connections, copies)
-            of_job = plain  # if they are still there
-        kept = [name for name in copies if not self._link_source(name, copies[name])]
-        return [self._source(name) for name in kept if name not in of_job]
-
-    def _entry(self, name: bytes) -> bytes:
-        return os.path.join(self._directory, name)
-
-    def _source(self, name: bytes) -> bytes:
-        return os.path.join(os.path.dirname(self._requested), name)
-
-    def _sample_is_outdated(self) -> bool:
-        """Check some entries that were cached before the requested file last changed.
+    def _suspects(self) -> Iterator[bytes]:
+        """The names of entries that were cached before the new copy's source last changed.
 
         A dataset that never changes has none, and costs the file server nothing.
         """
         with os.scandir(self._directory) as entries:
-            names = [each.name for each in islice(entries, SAMPLE_MAX) if each.name != self._name]
-        changed_ns = os.stat(self._requested).st_ctime_ns if names else 0
+            for entry in entries if self._new.in_selection else islice(entries, SAMPLE_MAX):
+                with suppress(FileNotFoundError):
+                    if entry.stat(follow_symlinks=False).st_ctime_ns <= self._new.changed_ns:
+                        yield entry.name
+
+    def _renew(self, names: Iterable[bytes]) -> bool:
+        """Replace or update the outdated copies among these, and return whether there were any."""
+        differing: Differing = {}
         for name in names:
-            with suppress(FileNotFoundError):
-                entry = os.lstat(self._entry(name))
-                if entry.st_ctime_ns <= changed_ns and self._is_outdated(name, entry):
-                    return True
-        return False
+            if time.monotonic() >= self._end_s:
+                break
+            with suppress(FileNotFoundError):  # removed by the daemon or by another client
+                differing |= self._compare(name)
 
-    def _is_outdated(self, name: bytes, entry: os.stat_result) -> bool:
-        """Whether an entry is a copy or an alias that does not match its source."""
-        if name == self._name or name.startswith(LINK_PREFIX.encode()):
-            return False
-        path = self._entry(name)
+        replicas = self._have_replaced(differing)
+        kept = [path for path, found in differing.items() if not _finish_link(path, *found)]
+
+        # A job may have put its own file in place of a replica. The daemon refuses to ``get`` that.
+        copies = self._request.replace(paths=[path for path in kept if path in replicas])
+        copies.on_progress = None
+        answers = zip(copies.paths, copies.exchanges().run(), strict=True)
+        protected = [differing[path][1] for path, answer in answers if answer.cached]
+
+        trees = {path: os.path.dirname(path) for path in protected}
+        for update in copies.replace(paths=protected).exchanges(trees).run():
+            if not update.cached:
+                self._new.reason = f"the copy of {update.asked!r} is outdated: {update.reason}"
+        return len(kept) - len(protected) < len(differing)
+
+    def _compare(self, name: bytes) -> Differing:
+        """What must be replaced for an entry to show its source. Raises OSError."""
+        path = os.path.join(self._directory, name)
+        if name == self._name or path in self._current or name.startswith(LINK_PREFIX.encode()):
+            return {}
+        source_path = os.path.join(self._source_directory, name)
+        entry = os.lstat(path)
         is_link = stat.S_ISLNK(entry.st_mode)
-        if is_link and os.readlink(path) == self._source(name):
-            return False
-        try:
-            copy = os.stat(path) if is_link else entry
-        except OSError:
-            return False
+        if (is_link and os.readlink(path) == source_path) or not os.path.isfile(path):
+            return {}
 
-        plain = copy.st_nlink < 2
-        written = copy.st_mode & 0o222 and (is_link or was_written(copy))
-        if not stat.S_ISREG(copy.st_mode) or (plain and written):
-            return False  # a file of the job
-        if is_link and not os.path.realpath(path).startswith(os.path.realpath(self._user_dir)):
-            return False
+        this_entry = {path: (entry.st_ino, source_path)}
         try:
-            source = open_source(self._source(name))  # unlike stat, open revalidates on NFS
+            source = open_source(source_path)  # unlike stat, open revalidates on NFS
         except SourceUnreadable as error:
-            # A link to a plain file may be the job's, and the daemon is not asked about links.
-            return isinstance(error.__cause__, FileNotFoundError) and not (is_link and plain)
+            return this_entry if isinstance(error.__cause__, FileNotFoundError) else {}
         try:
-            source_status = os.fstat(source.fd)
+            original = os.fstat(source.fd)
         finally:
             source.close()
-        if is_link and not os.path.realpath(path).endswith(source.real_path):
+        if not is_link:
+            return {} if _matches(entry, original) else this_entry
+        if not os.path.realpath(path).endswith(source.real_path):  # it leads to another file
+            return this_entry
+
+        target = self._user_dir + source.real_path
+        copy = os.lstat(target)
+        is_current = stat.S_ISLNK(copy.st_mode) or _matches(copy, original)
+        return {} if is_current else {target: (copy.st_ino, source.real_path)}
+
+    def _have_replaced(self, differing: Differing) -> set[bytes]:
+        """Ask the daemon to replace these inodes. Returns the paths that may have a replica."""
+        replicas, paths = set(differing), iter(differing)
+        while batch := list(islice(paths, REMOVALS_MAX)):
+            with IMPORTING:
+                from swarmcache.client.connection.cache_client import ask
+                from swarmcache.protocol.local import Rm
+
+            request = Rm(batch, inodes=[differing[path][0] for path in batch])
+            timeout_s = max(0.0, min(self._end_s - time.monotonic(), SILENCE_MAX_S))
+            try:  # only a path without a replica gets a reply
+                replicas -= {
+                    each.path for each in ask(self._request.connections, request, timeout_s)
+                }
+            except SwarmcacheError:  # for example, from version 0.2.0: the copies remain
+                break
+        return replicas
+
+
+def _matches(copy: os.stat_result, original: os.stat_result) -> bool:
+    return is_alike(copy, original) and original.st_ctime_ns <= copy.st_ctime_ns
+
+
+def _finish_link(path: bytes, inode: int, source: bytes) -> bool:
+    """Do what the daemon has left undone at a path. Returns False if the inode stays there.
+
+    The daemon does not know the client's aliases, and an older one only removes a copy. Its link
+    dangles if the source is gone, or has another path in a container.
+    """
+    try:
+        status = os.lstat(path)
+    except OSError:
+        if os.path.exists(source):
+            with suppress(FileExistsError):  # the new version has just arrived
+                os.symlink(source, path)
+        return True
+
+    is_replaced = status.st_ino != inode
+    is_our_link = stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
+    if is_our_link and not (is_replaced and os.path.exists(path)):
+        with suppress(OSError):
+            replace_link(path, source) if os.path.exists(source) else os.unlink(path)
             return True
-        return not is_alike(copy, source_status) or source_status.st_ctime_ns > copy.st_ctime_ns
-
-    def _remove(self, connections: Connections, copies: dict[bytes, int]) -> None:
-        """Have the daemon replace these inodes, but not a version that has replaced one since."""
-        if not copies:
-            return
-        with IMPORTING:
-            from swarmcache.client.connection.cache_client import ask
-            from swarmcache.protocol.local import Rm
-
-        names = iter(copies)
-        while batch := list(islice(names, REMOVALS_MAX)):
-            paths, inodes = [self._entry(name) for name in batch], [copies[name] for name in batch]
-            timeout_s = min(self._end_s - time.monotonic(), SILENCE_MAX_S)
-            list(ask(connections, Rm(paths, inodes=inodes), max(timeout_s, 0.0)))
-
-    def _link_source(self, name: bytes, inode: int) -> bool:
-        """Finish the link that the daemon has put in place of a copy; False if the copy is there.
-
-        An older daemon only removes the copy. In a container the source may have another path.
-        """
-        entry, source = self._entry(name), self._source(name)
-        try:
-            status = os.lstat(entry)
-        except OSError:
-            if os.path.exists(source):
-                with suppress(FileExistsError):  # the new version has just arrived
-                    os.symlink(source, entry)
-            return True
-        if stat.S_ISLNK(status.st_mode) and not os.path.exists(entry):
-            with suppress(OSError):
-                replace_link(entry, source) if os.path.exists(source) else os.unlink(entry)
-        return status.st_ino != inode
+    return is_replaced

@@ -25,9 +25,10 @@ HUB_NAME_REFUSED = "expected a path; hf:// names are for get, prefetch and run"
 class Source:
     """A source file that is open for reading, and its version."""
 
-    __slots__ = ("fd", "is_link", "linked_ns", "real_path", "size_bytes", "version")
+    __slots__ = ("changed_ns", "fd", "is_link", "linked_ns", "real_path", "size_bytes", "version")
 
     def __init__(self, fd: int, real_path: bytes, found: os.stat_result, is_link: bool) -> None:
+        self.changed_ns = found.st_ctime_ns
         self.fd = fd
         self.is_link = is_link  # whether the requested name is a symbolic link
         self.linked_ns = 0  # ctime of its copy, which changes when the daemon links it for a user

@@ -10,8 +10,10 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.files import link_names
+from swarmcache.client.files import link_names, siblings
 from swarmcache.client.files.siblings import SAMPLE_MAX
+from swarmcache.client.request import Request
+from swarmcache.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.protocol.local import Pin, Rm
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, LocalDaemons
 
@@ -224,3 +226,133 @@ def test_removal_by_inode_spares_a_version_that_arrived_meanwhile(client, tmp_pa
     list(ask(client.connections, Rm([bytes(copy)], inodes=[outdated])))
 
     assert copy.read_text() == "newer"
+
+
+def get_list(client, paths):
+    answers = client.get_many(paths, strict=True)
+    assert [line for answer in answers for line in answer.complaints()] == []
+    return Path(answers[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cached_by", ["file", "list", "directory"])
+@pytest.mark.parametrize("renewed_by", ["list", "directory"])
+def test_a_long_list_or_a_directory_leaves_no_outdated_index(
+    client, tmp_path, cached_by, renewed_by
+):
+    files = [write(tmp_path / f"set/{n}", "old") for n in range(SELECTION_FILES_MIN)]
+    others = [write(tmp_path / f"set/other{n}", "old") for n in range(4 * SAMPLE_MAX)]
+    data, index = files[0], write(tmp_path / "set/0.index", "old")
+    ways = {"file": [data, index], "list": [*files, index], "directory": [data.parent]}
+    get_list(client, [*ways[cached_by], *others])
+    write(data, "newer")
+    write(index, "newer")
+
+    copy = get_list(client, files if renewed_by == "list" else [data.parent])
+
+    directory = copy.parent if renewed_by == "list" else copy
+    assert [(directory / each.name).read_text() for each in (data, index)] == ["newer"] * 2
+
+
+@pytest.fixture
+def compared(monkeypatch):
+    """The names of the sources that the check of siblings has opened."""
+    names, open_source = [], siblings.open_source
+
+    def note(path):
+        names.append(os.fsdecode(os.path.basename(path)))
+        return open_source(path)
+
+    monkeypatch.setattr(siblings, "open_source", note)
+    return names
+
+
+@pytest.mark.slow
+def test_the_members_of_a_long_list_are_not_compared_again(client, tmp_path, compared):
+    large = write(tmp_path / "large", "o" * LARGE_BYTES)
+    files = [large, *(write(tmp_path / str(n), "old") for n in range(SELECTION_FILES_MIN))]
+    get_list(client, files)
+    write(large, "n" * LARGE_BYTES)
+    write(files[1], "newer")
+
+    get_list(client, files)
+
+    assert set(compared) <= {"large"}
+
+
+@pytest.mark.parametrize("way", ["get_all", "aio", "directory beside it"])
+async def test_each_way_of_getting_a_file_checks_its_siblings(node, client, tmp_path, way):
+    data, index = write(tmp_path / "set/data", "old"), write(tmp_path / "set/index", "old")
+    copy = get_list(client, [index, data])
+    write(data, "newer")
+    write(index, "newer")
+
+    if way == "get_all":
+        next(client.get_all([bytes(data)]))
+    elif way == "aio":
+        async with aio.Client(bytes(node.socket)) as async_client:
+            await async_client.get(data)
+    else:
+        (answer, _) = get_answers(
+            Request(client.connections, [bytes(data), bytes(write(tmp_path / "d/f", "").parent)])
+        )
+        assert answer.cached
+
+    assert copy.read_text() == "newer"
+
+
+def test_the_links_of_a_job_stay_beside_a_new_version(client, tmp_path):
+    data, part = write(tmp_path / "data", "old"), write(tmp_path / "part", "old")
+    write(tmp_path / "at_the_source_too", "other")
+    copy = get_list(client, [data, write(tmp_path / "unchanged", "old"), part]).parent
+    links = {"own": "unchanged", "at_the_source_too": "unchanged", "to_outdated": "part"}
+    for name, text in links.items():
+        link_to(text, copy / name)
+    write(data, "newer")
+    write(part, "newer")
+
+    get(client, data)
+
+    assert {name: os.readlink(copy / name) for name in links} == links
+
+
+def test_an_alias_of_an_outdated_copy_shows_its_source(client, link):
+    data = write(link.with_name("data"), "old")
+    alias = get_list(client, [link, data])
+    write(link, "newer weights")
+    get(client, write(data, "newer"))
+    assert alias.read_text() == "newer weights"
+
+    link_to(write(link.parent / "../blobs/other", "other weights"), link)
+    get(client, write(data, "the newest"))
+    assert alias.read_text() == "other weights"
+
+
+@pytest.mark.parametrize("pinned", [False, True])
+def test_a_file_of_a_job_causes_no_warning_and_no_download(node, client, tmp_path, pinned):
+    data, index = write(tmp_path / "data", "old"), write(tmp_path / "index", "old")
+    copy = get_list(client, [index, data])
+    if pinned:
+        list(ask(client.connections, Pin([bytes(index)])))
+    own = write(copy.with_name("own"), "by the job")
+    own.chmod(0o444)
+    copy.unlink()
+    os.link(own, copy)
+    write(data, "newer")
+    write(index, "newer")
+
+    get(client, data)
+
+    assert own.read_text() == copy.read_text() == "by the job"
+    assert len("newer") not in [each["size_bytes"] for each in node.listed(index)]
+
+
+def test_an_older_file_of_a_job_does_not_make_each_first_copy_check_all(client, tmp_path, compared):
+    copy = get(client, write(tmp_path / "first", "old"))
+    write(copy.with_name("own"), "by the job")
+    files = [write(tmp_path / str(n), "new") for n in range(5)]
+
+    for file in files:
+        get(client, file)
+
+    assert set(compared) == {"first", "own"}
