@@ -286,7 +286,7 @@ class Cache:
         """
         for directory in self._placement.ranked(lambda disk: (disk.account.room_bytes(),)):
             with directory.gate.visit():
-                directory.links.make_directories(path, user)
+                directory.editor.make_directories(path, user)
             return directory.user_path(FileVersion(path, 0, 0), user)
         raise self._disks.nothing_left()
 

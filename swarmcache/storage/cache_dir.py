@@ -12,11 +12,13 @@ The parts, each of which calls only those listed after it:
     PartialStore, FileBatch      reserve space and ``commit`` new replicas
     CacheListing, Retention      listings; expiry after ``cache.max_age``
     Evictor, victims.Search      free space
+    Registry, single_files       cached directories, and single files in them
+    TreeEditor                   replaces and removes the entries of the users' directories
     ReplicaChecks, IndexRebuild  fsync, scrub and crash recovery
-    UserLinks                    the users' hard links
+    UserLinks                    keeps the index in step with the users' hard links
     ReplicaStore                 the lock, validation, removal and quarantine
     PartialFiles, SpaceAccount   ``partial/``; reservations and limits
-    ObjectFiles, UserTree, CacheIndex, CacheRoot
+    ObjectFiles, UserTree, CopyTable, CacheIndex, CacheRoot
 
 All are thread-safe. Callers enter ``gate`` first; see ``disk_gate``.
 
@@ -44,7 +46,7 @@ from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
 from swarmcache.storage.cache_listing import CacheListing
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.single_files import is_listed, make_way
+from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.directories.spare_replicas import SPARE_IDLE_S
 from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.partial import Partial
@@ -61,10 +63,10 @@ from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.partial_store import PartialStore
+from swarmcache.storage.records.table import CopyTable
 from swarmcache.storage.replicas.index_rebuild import IndexRebuild
 from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
-from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.replicas.uses import PathUses
 from swarmcache.storage.space import Demand, SpaceAccount, SpaceLimits, UserLimits
 from swarmcache.storage.views import Views
@@ -110,8 +112,9 @@ class CacheDir:
         with ExitStack() as stack:
             self.root = CacheRoot(stack, os.fspath(root), make=make)
             self.path = os.fsdecode(self.root.path)
+            copies = CopyTable(os.geteuid())
             with disk_errors(f"open {self.path}"):
-                self._tree = UserTree(self.root.path, self.root.fd)
+                self._tree = UserTree(self.root.path, self.root.fd, copies)
             self.index = CacheIndex(f"{self.root.own}/{INDEX_NAME}")
             stack.callback(self.index.close)
             if not self.index.complete:
@@ -120,22 +123,20 @@ class CacheDir:
             limits = SpaceLimits(min_free, max_usage, min_age_s, users or UserLimits())
             self.account = SpaceAccount(self.root.partial_fd, limits, self.index)
             self.partials = PartialFiles(self.root.partial_fd, self.account, self._tree, self.gate)
-            self.store = ReplicaStore(self.root, self.index, self._tree, self.partials)
+            self.store = ReplicaStore(self.root, self.index, self._tree, self.partials, copies)
             self._objects, self._uses = self.store.objects, self.store.uses
-            self.links = UserLinks(self.store)
             self.checks = ReplicaChecks(self.store)
 
-            self.registry = Registry(self.store, self.links)
+            self.registry = Registry(self.store)
+            self.editor = self.registry.editor
             self.account.directory_usage = self.registry.usage
-            self.links.displace = lambda *args: make_way(self.registry, *args)
-            self._tree.is_listed = lambda *args: is_listed(self.registry, *args)
 
-            self.evictor = Evictor(self.store, self.links, self.registry, min_age_s)
+            self.evictor = Evictor(self.store, self.registry)
             self.listing = CacheListing(self.store, self.evictor, min_age_s)
-            self.downloads = PartialStore(self.store, self.links, self.evictor)
+            self.downloads = PartialStore(self.store, self.registry, self.evictor)
             kept_s = math.inf if max_age_s is None else max(max_age_s, min_age_s)
             self.retention = Retention(self.index, self._uses, self.evictor, boot_id(), kept_s)
-            self.views = Views(self.registry, self.links)
+            self.views = Views(self.registry)
             self._resources = stack.pop_all()
 
     def dedicate_to_job(
@@ -147,7 +148,7 @@ class CacheDir:
         ``modes``: the permissions that copies get.
         """
         self._objects.modes = modes
-        self._objects.keeps_replaced = modes.editable or start_s is not None  # or jobs share it
+        self.editor.is_for_run = True
         start_s = time.time() if start_s is None else start_s
         self.evictor.hooks.job_start_s = start_s if keeps_used else None
         self._objects.editable_since_ns = int(start_s * 1e9) if modes.editable else None
@@ -231,7 +232,7 @@ class CacheDir:
                 if checked is None:
                     return None
                 with self._path_uses.changing(path, version_id, seen_s):
-                    _, failed = self.links.link(checked, [user], (version, seen_s))
+                    _, failed = link_replica(self.registry, checked, [user], (version, seen_s))
             if failed:
                 raise failed[user.uid]
         return os.fsdecode(path)
@@ -374,7 +375,7 @@ class CacheDir:
             if user is None or removal is Removal.GONE:
                 self.store.drop(replica)
             else:
-                self.links.unlink(replica, user)
+                self.editor.unlink(replica, user)
             return removal
 
     def unlink_outdated(self, version_id: bytes, user: User) -> None:
@@ -385,7 +386,7 @@ class CacheDir:
         with self.store.lock:
             replica = self.index.find(version_id)
             if replica is not None and self.removal(version_id, user, False) is not Removal.PINNED:
-                self.links.unlink(replica, user, outdated=True)
+                self.editor.unlink(replica, user, outdated=True)
 
     def pin(self, version_id: bytes, uid: int) -> bool:
         """Pin a file version until the same user unpins it; returns whether it is cached."""
@@ -409,7 +410,7 @@ class CacheDir:
             try:
                 self.store.retry_drops()
             finally:
-                self.links.clear_scratch()
+                self.editor.clear_scratch()
                 self.partials.tidy()
         finally:
             self._uses.flush(self.index.touch)

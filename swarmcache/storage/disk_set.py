@@ -27,7 +27,7 @@ from swarmcache.errors import DiskFailed, DiskHangs, LocalError
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.eviction.evictor import EvictionHooks
+from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.fs.in_use import OpenFiles
 
 log = logging.getLogger("swarmcache.disk")  # the public name, by which admins may filter
@@ -294,7 +294,7 @@ class DiskSet:
         """Set the open directories, whether in use or not."""
         self.all = tuple(directories)
         for directory in self.all:
-            directory.evictor.hooks = self.hooks
+            directory.store.hooks = self.hooks
             if self._several:
                 directory.account.where = f"on the disk of {directory.path}"
         self.trees.holds.set_disks([disk.registry for disk in self.all])

@@ -22,6 +22,8 @@ from swarmcache.base.units import rounded_size
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import LocalError, NoSpace, ReasonCode
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.downloads.commit import commit
 from swarmcache.storage.downloads.partial import (
     JOURNAL_MAGIC,
@@ -48,7 +50,6 @@ from swarmcache.storage.layout.manifest_files import (
     encode_manifest,
 )
 from swarmcache.storage.replicas.replica_store import ReplicaStore
-from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import (
     OVERHEAD_BYTES,
     Demand,
@@ -74,9 +75,9 @@ HOLE_MIN_BYTES = 4096
 class PartialStore:
     """Opens partial files and owns them until they end. Thread-safe."""
 
-    def __init__(self, store: ReplicaStore, links: UserLinks, evictor: Evictor) -> None:
+    def __init__(self, store: ReplicaStore, registry: Registry, evictor: Evictor) -> None:
         self._store = store
-        self._links = links
+        self._registry = registry
         self._evictor = evictor
         self._files = store.partials
         self._fd = store.partials.fd
@@ -268,7 +269,8 @@ class PartialStore:
             with commit(
                 [replica], self._files, store.index, store.objects, store.drop, requester=requester
             ):
-                paths, failed = self._links.link(
+                paths, failed = link_replica(
+                    self._registry,
                     replica,
                     self._with_others(partial, users),
                     seen=None if partial.seen_s is None else (partial.version, partial.seen_s),

@@ -22,7 +22,6 @@ from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.fs.process_scan import scan_processes
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.replicas.user_links import UserLinks
 
 _LOCK_FILE_MAX_BYTES = 4096
 
@@ -33,9 +32,8 @@ class Views:
     Thread-safe. Methods raise LocalError.
     """
 
-    def __init__(self, disk: Registry, links: UserLinks) -> None:
+    def __init__(self, disk: Registry) -> None:
         self._disk = disk
-        self._links = links
         self._users: set[User] = set()  # who may have views
         self._knows_earlier_users = False
 
@@ -117,9 +115,9 @@ class Views:
     def _changing_links(self, files: UserFiles, path: bytes) -> Iterator[None]:
         """Let the block add or remove a link to the file at a path, which may be a replica."""
         with self._disk.replicas.lock:
-            version_id = self._disk.remover.replica_at(behind_view(path), files.status(path))
+            version_id = self._disk.editor.replica_at(behind_view(path), files.status(path))
             if version_id is None:
                 yield
             else:
-                with self._links.restamping(version_id):
+                with self._disk.editor.links.restamping(version_id):
                     yield

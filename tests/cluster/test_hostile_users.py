@@ -600,7 +600,7 @@ mount_hanging(place)
 with pytest.raises(CacheDirUnusable, match="unmount it"):
     cache.lookup(version, ME)
 with pytest.raises(CacheDirUnusable, match="unmount it"):
-    cache.links.make_directories(version.path + b"/below/it", ME)
+    cache.editor.make_directories(version.path + b"/below/it", ME)
 assert cache.lookup(version, other) == copy
 assert cache.remove(version.version_id) is Removal.GONE
 """

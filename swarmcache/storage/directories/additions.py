@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import DiskFailed, LocalError
+from swarmcache.storage.directories.editor import rescued_path
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import is_writable
@@ -154,6 +155,7 @@ class _Walk:
         if census is not None and not listing.lost:
             for top in census.unlisted():
                 yield from self._add_tree(top)
+        yield from self._add_tree(rescued_path(record.root))
 
         if record.scope is Scope.EXTRACTION:  # it lists nothing, and has counted its top too
             self.added -= Size(record.stored_bytes, record.inodes - 1)
@@ -211,7 +213,7 @@ class _Walk:
         is_directory = stat.S_ISDIR(status.st_mode)
         others = self._disk.covering(self.record.user, path)
         listed = any(other is not self.cached and other.owns(path) for other in others)
-        if not (listed or self._disk.remover.replica_at(path, status)):
+        if not (listed or self._disk.editor.replica_at(path, status)):
             link_count = 1 if is_directory else status.st_nlink or 1
             self.added += Size(512 * status.st_blocks // link_count, 1)
         return is_directory

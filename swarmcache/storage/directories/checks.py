@@ -17,13 +17,12 @@ from blake3 import blake3
 
 from swarmcache.base.paths import is_within, parent_of
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.core.provenance import has_mtime, is_stored_time
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import (
     UserFiles,
-    has_mtime,
     is_directory,
-    is_stored_time,
     is_writable,
 )
 from swarmcache.storage.fs.user_tree import User
@@ -87,7 +86,7 @@ class CopyCheck:
             if files.link_text(path) != text:
                 return False
             needs_mtime = entry.kind in TIMED_LINKS and entry.mtime_ns
-            return not needs_mtime or has_mtime(status, entry)
+            return not needs_mtime or has_mtime(status.st_mtime_ns, entry.mtime_ns)
 
         if entry.kind is Kind.HARD_LINK:
             target = files.status(record.path_of(entry.target))
@@ -96,7 +95,7 @@ class CopyCheck:
             return True
         if record.is_writable(entry.name):
             return is_writable(status)
-        if not files.is_copy(status, entry) or self._disk.remover.replica_at(path, status):
+        if not files.is_copy(status, entry) or self._disk.editor.replica_at(path, status):
             return False
 
         files.correct_mode(path, status, entry)

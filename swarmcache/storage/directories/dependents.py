@@ -50,7 +50,7 @@ def _dependents(
     for path in going:
         for cached in disk.covering(user, path):
             yield from _links_of(cached).get(path, ())
-        replicas.add(disk.remover.replica_at(path, files.status(path)))
+        replicas.add(disk.editor.replica_at(path, files.status(path)))
 
     # A large file may be a link to a replica at another path.
     if not replicas & disk.holds.counts.keys():

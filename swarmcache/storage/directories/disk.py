@@ -12,7 +12,6 @@ from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.fs.disk_gate import DiskGate
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
-from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import Demand, Reservation, SpaceAccount
 
 
@@ -41,7 +40,6 @@ class Disk(Protocol):
     index: CacheIndex
     account: SpaceAccount
     partials: PartialFiles
-    links: UserLinks
     registry: Registry
 
     @property

@@ -238,9 +238,9 @@ class DirectoryEviction:
             registry.holds.keep_only(cached, cached.kept - released)
 
         with registry.visiting(user, f"remove {os.fsdecode(paths[0])}") as files:
-            is_link = partial(registry.remover.is_link, files)
+            is_link = partial(registry.editor.is_link, files)
             for path in paths:
-                registry.remover.erase(files, user, path, is_link)
+                registry.editor.erase(files, path, is_link)
         return packs
 
     def _replicas_within(self, record: Record, tops: set[bytes]) -> set[bytes]:

@@ -23,11 +23,12 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 
-from swarmcache.base.paths import is_within, with_ancestors
+from swarmcache.base.paths import is_within
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.lifetime.protection import Protection
-from swarmcache.storage.directories.lifetime.removal import Remover
+from swarmcache.storage.directories.lifetime.removal import remove_copy, remove_plain_files
 from swarmcache.storage.directories.lifetime.trash import Trash
 from swarmcache.storage.directories.packs import Packs
 from swarmcache.storage.directories.user_files import UserFiles
@@ -45,7 +46,6 @@ from swarmcache.storage.records.record import (
 )
 from swarmcache.storage.records.record_files import RecordFiles
 from swarmcache.storage.replicas.replica_store import ReplicaStore
-from swarmcache.storage.replicas.user_links import UserLinks
 
 # A time of last use is written to the disk when it differs by this much.
 USE_SAVED_S = 60.0
@@ -110,10 +110,11 @@ class Registry:
     Thread-safe. Methods that touch the disk raise LocalError.
     """
 
-    def __init__(self, replicas: ReplicaStore, links: UserLinks) -> None:
+    def __init__(self, replicas: ReplicaStore) -> None:
         self.replicas = replicas
         self.gate = replicas.partials.gate
-        self.remover = Remover(replicas, links)
+        self.editor = TreeEditor(replicas)
+        self.files = self.editor.files
         self.owners = Owners()
         self.records = RecordFiles(replicas.root.fd)
         with disk_errors("query the block size"):
@@ -122,8 +123,8 @@ class Registry:
         # Guards the copies, and is never held during I/O. Notified when one is no longer busy.
         self.lock = threading.Condition()
         self._saving = threading.Lock()  # taken before ``lock``
-        self._by_id: dict[bytes, CachedDirectory] = {}
-        self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
+        self._table = replicas.copies
+        self._by_id, self.covering = self._table.by_id, self._table.covering
         self.protection = Protection(replicas, self.lock, self._by_id)
         self.in_use, self.is_held = self.protection.in_use, self.protection.is_held
         self.packs = Packs(replicas)
@@ -135,11 +136,11 @@ class Registry:
                 continue
             cached = CachedDirectory(record, self.records.listing(record))
             cached.overwritten_ns = self.owners.started_ns  # what happened before is not known
-            self._add(cached)
+            self._table.add(cached)
             self.packs.update(cached)
             self.charges.expect(record, cached.listing)
             self.owners.mark(record.user, record.root)
-            self.remover.expect_aside(record)
+            self.editor.asides.expect(record)
             if record.digest and not record.is_finished:  # it may have been answered before a crash
                 record.used_s = time.time()
 
@@ -150,16 +151,6 @@ class Registry:
 
     def get(self, directory_id: bytes) -> CachedDirectory | None:
         return self._by_id.get(directory_id)
-
-    def covering(self, user: User, path: bytes) -> list[CachedDirectory]:
-        """The user's copies whose root is the path or lies above it."""
-        if not self._by_root:
-            return []
-        return [
-            cached
-            for root in with_ancestors(path)
-            for cached in self._by_root.get((user, root), ())
-        ]
 
     def directories_around(self, user: User, path: bytes) -> list[CachedDirectory]:
         """Those among ``covering`` that are whole directories, innermost first."""
@@ -176,30 +167,16 @@ class Registry:
             and (is_within(other.record.root, root) or is_within(root, other.record.root))
         ]
 
-    def files(self, user: User, *, chmod: bool = True) -> UserFiles:
-        root, tree, objects = self.replicas.root, self.replicas.tree, self.replicas.objects
-        return UserFiles(root, tree, user, chmod=chmod, modes=objects.modes)
-
     def copy_path(self, record: Record) -> bytes:
         return self.replicas.tree.path(record.user, record.root)
 
     # --- changing copies -----------------------------------------------------------------------
 
-    def _add(self, cached: CachedDirectory) -> None:
-        record = cached.record
-        self._by_id[record.directory_id] = cached
-        place = (record.user, record.root)
-        self._by_root[place] = [*self._by_root.get(place, ()), cached]
-
     def _forget(self, cached: CachedDirectory) -> None:
         record = cached.record
         with self.lock:
             self.charges.leave(record.directory_id)
-            del self._by_id[record.directory_id]
-            place = (record.user, record.root)
-            self._by_root[place] = [other for other in self._by_root[place] if other is not cached]
-            if not self._by_root[place]:
-                del self._by_root[place]
+            self._table.remove(cached)
         self.owners.remove(record)
         self.holds.keep_only(cached, ())
 
@@ -209,7 +186,7 @@ class Registry:
             while (cached := self._by_id.get(blank.directory_id)) is not None and cached.busy:
                 self.lock.wait()
             if cached is None:
-                self._add(cached := CachedDirectory(blank, Listing([], lambda _: b"")))
+                self._table.add(cached := CachedDirectory(blank, Listing([], lambda _: b"")))
             cached.busy = True
             return cached
 
@@ -310,12 +287,12 @@ class Registry:
         self.holds.keep_only(cached, ())
 
     def remove_withdrawn(
-        self, cached: CachedDirectory, discard: Callable[[UserFiles, bytes], bool] | None = None
+        self, cached: CachedDirectory, take: Callable[[UserFiles, bytes], bool] | None = None
     ) -> None:
-        """Delete the files and record of a withdrawn copy. ``discard``: see ``Remover.erase``."""
+        """Delete the files and record of a withdrawn copy. ``take``: see ``TreeEditor.erase``."""
         record, others = cached.record, self.overlapping(cached)
         with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
-            self.remover.remove_copy(files, cached, others, discard and partial(discard, files))
+            remove_copy(self.editor, files, cached, others, take and partial(take, files))
         with self.lock:
             # Overlapping copies inherit what jobs added, which is recognised by its ctime.
             for heir in others:
@@ -343,9 +320,11 @@ class Registry:
 
     def remove_replaced(self) -> None:
         """Remove the directories that updates have replaced a while ago, or before a restart."""
-        for user, top in self.remover.asides():
+        for user, top in self.editor.asides.tops():
             with self.visiting(user, "remove a replaced directory") as files:
-                self.remover.clear_aside(files, user, top)
+                for path in self.editor.asides.due(files, top):
+                    self.editor.erase(files, path)
+                self.editor.asides.remove_if_unused(files, top)
 
     def remove_orphans(self) -> None:
         """Remove the copies whose record a cleaner has deleted; later they would not be counted."""
@@ -354,7 +333,7 @@ class Registry:
             self._forget(cached)
         for cached in orphans:
             with self.visiting(cached.record.user, "remove a copy") as files:
-                self.remover.remove_plain_files(files, cached.record)
+                remove_plain_files(self.editor, files, cached.record)
         self.trash.empty()
 
     @contextmanager

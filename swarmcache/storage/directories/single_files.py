@@ -9,19 +9,18 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import is_below, is_within, with_ancestors
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import Entry
-from swarmcache.errors import CacheDirUnusable
+from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
-from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.records.owners import outdated
@@ -79,9 +78,9 @@ def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
         return False
     with disk.visiting(user, f"look at the copy of {os.fsdecode(version.path)}") as files:
         status = files.status(version.path)
-        if status is None or not stat.S_ISREG(status.st_mode) or files.is_of_job(status):
+        if status is None or not disk.editor.is_replaceable(files, version.path, status):
             return False
-        return not disk.remover.replica_at(version.path, status)
+        return not disk.editor.replica_at(version.path, status)
 
 
 def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user: User) -> None:
@@ -96,15 +95,22 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
         status = files.status(path)
         if status is None or status.st_ino not in inodes:
             return
-        if version_id := disk.remover.replica_at(path, status):
-            if disk.is_held_singly(version_id) or user.uid in replicas.index.pinned_by(version_id):
+        if stat.S_ISLNK(status.st_mode):
+            if disk.editor.is_of_job(files, path, status):
                 return
-        elif files.is_of_job(status) or is_directory(status) or not is_listed(disk, user, path):
+        elif not disk.editor.is_replaceable(files, path, status):
             return
+
+        version_id = disk.editor.replica_at(path, status)
+        if version_id and disk.is_held_singly(version_id):
+            return
+        if version_id and user.uid in replicas.index.pinned_by(version_id):
+            return
+
         redirect_links(disk, files, user, [path])
         disk.owners.mark(user, path)
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
-            disk.remover.replace(files, user, path, scratch)
+            disk.editor.replace(files, path, scratch)
 
 
 def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry | None:
@@ -120,25 +126,41 @@ def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry 
         return entry if intact and cached.record is record else None
 
 
-def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -> list[int]:
-    """Prepare the copies of directories for a link to a replica. Needs the lock of the replicas.
+def link_replica(
+    disk: Registry, replica: Replica, users: Sequence[User], seen: Seen | None = None
+) -> tuple[dict[int, str], dict[int, LocalError]]:
+    """Link a replica for these users; returns the paths and the errors, each by uid.
 
     ``seen``: the version that the request saw at the source, and when; None for a file from ``cp``.
+    Needs the lock of the replicas. Raises LocalError if the index fails.
+    """
+    refused: dict[int, LocalError] = {}
+    for user in users:
+        try:
+            _make_way(disk, user, replica, seen)
+        except LocalError as error:
+            refused[user.uid] = error
 
-    Returns the inodes that the link may replace. The copies that show the path hold the replica
-    from now on, since their jobs see the name. Raises SourceChanged if one has a later state of
-    the path, and CacheDirUnusable if the link would take other names from a job.
+    paths, failed = disk.editor.link(replica, [u for u in users if u.uid not in refused], seen)
+    return paths, refused | failed
+
+
+def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -> None:
+    """Prepare the copies of directories for a link to a replica.
+
+    The copies that show the path hold the replica from now on, since their jobs see the name.
+    Raises SourceChanged if one has a later state of the path, and CacheDirUnusable if the link
+    would take other names from a job.
     """
     path = replica.path
     copies = disk.covering(user, path)
     owners = [cached for cached in copies if cached.owns(path)]
-    replaceable: list[int] = []
     if copies:
         if seen is not None:
             for claim in disk.owners.claims_after(user, seen[1]):
                 if claim.covers(path) and not is_version(claim.state(path), seen[0]):
                     raise outdated(path)
-        replaceable = _clear(disk, user, path, owners[0] if owners else None)
+        _clear(disk, user, path, owners[0] if owners else None)
 
     if not all(seen and is_version(owner.entry_at(path), seen[0]) for owner in owners):
         disk.owners.mark(user, path)
@@ -149,7 +171,6 @@ def make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) ->
     holders = dict.fromkeys(hosts, disk) | _holders_of(disk, user, former)
     for cached, its_disk in holders.items():
         _hold_guest(its_disk, cached, replica, former & cached.kept)
-    return replaceable
 
 
 def hold_prefetched(disk: Registry, version: FileVersion, replica: Replica) -> None:
@@ -179,26 +200,21 @@ def _holders_of(disk: Registry, user: User, ids: set[bytes]) -> dict[CachedDirec
     }
 
 
-def _clear(disk: Registry, user: User, path: bytes, owner: CachedDirectory | None) -> list[int]:
-    """Prepare a path for a link, and return the inode there if the link may replace it.
+def _clear(disk: Registry, user: User, path: bytes, owner: CachedDirectory | None) -> None:
+    """Clear the directories and links that are in the way of a link at a path.
 
-    ``owner``: a copy that lists the path. A file that a job has written is not replaceable.
+    ``owner``: a copy that lists the path.
     """
     with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
         make_parents(disk, files, user, path)
         status = files.status(path)
-        if owner is None or status is None:
-            return []
-        if is_writable(status) and owner.record.is_writable(owner.record.name_of(path) or b""):
-            if not disk.remover.replica_at(path, status):
-                root = os.fsdecode(owner.record.root)
-                raise CacheDirUnusable(f"it is a writable file in the copy of {root!r}: get that")
-        elif files.is_of_job(status):
-            return []
-        if is_directory(status):
-            disk.remover.link_to_original(files, owner.record, path, path)
-            return []
-        return [Stamp.of(status).inode]
+        if owner is not None and is_directory(status):
+            disk.editor.link_to_original(files, owner.record, path, path)
+
+        record = disk.replicas.copies.declaring_writable(user, path)
+        if record is not None and disk.editor.is_work_file(files, path, status):
+            root = os.fsdecode(record.root)
+            raise CacheDirUnusable(f"it is a writable file in the copy of {root!r}: get that")
 
 
 def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> None:
@@ -220,7 +236,7 @@ def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> N
             )
         if owners:
             disk.owners.mark(user, parent)
-            disk.remover.make_skeleton(files, owners[0].record, parent, ())
+            disk.editor.make_skeleton(files, owners[0].record, parent, ())
         return
 
 
@@ -228,11 +244,6 @@ def sees(cached: CachedDirectory, path: bytes) -> bool:
     """Whether a job that was given a copy was given this path with it."""
     whole = cached.record.scope is Scope.DIRECTORY
     return is_within(path, cached.record.root) if whole else cached.owns(path)
-
-
-def is_listed(disk: Registry, user: User, path: bytes) -> bool:
-    """Whether a path belongs to one of the user's cached directories, as opposed to a job."""
-    return any(cached.owns(path) for cached in disk.covering(user, path))
 
 
 def is_in_use(disk: Registry, cached: CachedDirectory) -> bool:

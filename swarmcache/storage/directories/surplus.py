@@ -41,7 +41,7 @@ def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result
 
 def _single_request_s(disk: Registry, path: bytes, status: os.stat_result | None) -> float:
     """When a request for a single file has put this at the path; 0 if none has."""
-    version_id = disk.remover.replica_at(path, status)
+    version_id = disk.editor.replica_at(path, status)
     if version_id:
         replica = disk.replicas.index.find(version_id)
         return replica.created_s if replica else 0.0
@@ -54,7 +54,7 @@ def _single_request_s(disk: Registry, path: bytes, status: os.stat_result | None
 def is_of_single_request(disk: Registry, path: bytes, status: os.stat_result | None) -> bool:
     """Whether a request for a single file has put this at the path."""
     return status is not None and (
-        _is_clients_link(status) or bool(disk.remover.replica_at(path, status))
+        _is_clients_link(status) or bool(disk.editor.replica_at(path, status))
     )
 
 
@@ -128,14 +128,10 @@ class Surveyor:
         self._files = files
         self._copies = [cached, *disk.overlapping(cached)]
 
-    def survey(
-        self, census: Census | None = None, *, first: bool = False, lost: bool = False
-    ) -> Survey:
+    def survey(self, census: Census | None = None, *, lost: bool = False) -> Survey:
         """Compare the copy with its snapshot.
 
         ``census``: a complete one, if the caller has taken it.
-        ``first``: no build of the copy has finished, so its symbolic links and empty directories
-        are from a copy that was made file by file.
         ``lost``: an earlier snapshot was lost, so every unlisted name is surplus.
         """
         if self._record.scope is Scope.SELECTION:
@@ -148,7 +144,7 @@ class Surveyor:
         unlisted = census.unlisted()
         survey = Survey(listed=census.listed, only_listed=not unlisted)
         for path in unlisted:
-            survey.surplus += self._surplus_at(path, first, lost)
+            survey.surplus += self._surplus_at(path, lost)
         return survey
 
     def _survey_selection(self) -> Survey:
@@ -157,7 +153,7 @@ class Surveyor:
         survey = Survey()
         for path in map(record.path_of, record.leftovers):
             is_shared = any(other.owns(path) for other in self._copies[1:])
-            if not (is_shared or self._disk.remover.is_link(self._files, path)):
+            if not (is_shared or self._disk.editor.is_link(self._files, path)):
                 survey.surplus.append(path)
 
         for index in range(len(record.firsts)):
@@ -165,7 +161,7 @@ class Surveyor:
             survey.listed += len(statuses) - statuses.count(None)
         return survey
 
-    def _surplus_at(self, top: bytes, first: bool, lost: bool) -> list[bytes]:
+    def _surplus_at(self, top: bytes, lost: bool) -> list[bytes]:
         """What must go at or below an unlisted path."""
         candidates: list[bytes] = []
         goes_whole: dict[bytes, bool] = {}  # for each directory that was entered
@@ -178,7 +174,7 @@ class Surveyor:
                 return False
 
             parent = parent_of(path)
-            is_ours = lost or goes_whole.get(parent, False) or self._is_ours(path, status, first)
+            is_ours = lost or goes_whole.get(parent, False) or self._is_ours(path, status)
             goes = is_ours and self._is_owned_by_scan(path, status)
 
             enter = stat.S_ISDIR(status.st_mode) and (goes or _may_be_our_directory(status))
@@ -197,7 +193,7 @@ class Surveyor:
                     visit(path)
 
         # Any other directory goes only if that empties it. An empty one may await a job's file.
-        going = [path for path in candidates if first or goes_whole.get(path, True)]
+        going = [path for path in candidates if goes_whole.get(path, True)]
         emptied = {ancestor for path in going for ancestor in with_ancestors(path)}
         return [path for path in candidates if path in emptied and path not in staying]
 
@@ -208,22 +204,19 @@ class Surveyor:
             raise outdated(path)
         return owner is Owner.THIS
 
-    def _is_ours(self, path: bytes, status: os.stat_result, first: bool) -> bool:
-        """Whether swarmcache, rather than a job, has put this at the path."""
+    def _is_ours(self, path: bytes, status: os.stat_result) -> bool:
+        """Whether a path that the snapshot lacks goes: swarmcache has made it, or had listed it."""
         owners = [copy.record for copy in self._copies if copy.owns(path)]
         if stat.S_ISDIR(status.st_mode):
             return bool(owners and status.st_mode & stat.S_ISVTX)
 
-        if stat.S_ISLNK(status.st_mode):
-            leads_to_source = self._files.link_text(path) == path
-            return first or bool(owners) or leads_to_source or _is_clients_link(status)
-
-        if self._files.is_of_job(status):  # a job may have created it after the source lost it
-            if self._cached.owns(path):
-                return True
+        editor = self._disk.editor
+        if not editor.is_of_job(self._files, path, status) or self._cached.owns(path):
+            return True
+        # A job may have created it after the source lost it.
+        if editor.is_work_file(self._files, path, status):
             return any(record.is_writable(record.name_of(path) or b"") for record in owners)
-
-        return bool(owners or self._disk.remover.replica_at(path, status))
+        return bool(owners)
 
 
 def _may_be_our_directory(status: os.stat_result) -> bool:

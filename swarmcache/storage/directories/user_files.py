@@ -20,10 +20,10 @@ from functools import cache, cached_property
 from typing import Self
 
 from swarmcache.base import procfs
-from swarmcache.base.copies import was_written
 from swarmcache.base.paths import with_ancestors
 from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import Entry
+from swarmcache.core.provenance import has_mtime
 from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
@@ -56,8 +56,6 @@ _NOT_REMOVED = (
     errno.ENOTEMPTY,
     errno.EPERM,
 )
-# Some file systems clamp timestamps outside this range.
-_PORTABLE_TIMES_NS = range(2**31 * 10**9)
 _SHARED_MODES = CopyModes()
 
 
@@ -82,7 +80,7 @@ class UserFiles:
         self._root = root
         self._chmod = chmod
         self._tree = tree
-        self._user = user
+        self.user = user
         self._name = os.fsencode(user.name)
         self._daemon_uid = os.geteuid()
         self._open: tuple[bytes, int, bool] | None = None  # path, descriptor, prepared for writing
@@ -105,7 +103,7 @@ class UserFiles:
         if self._open is None or self._open[0] != path or (make and not self._open[2]):
             self._close()
             if make:
-                fd = self._tree.open_directory(self._user, path)
+                fd = self._tree.open_directory(self.user, path)
             else:
                 fd = open_within(self._name + path, OPEN_DIRECTORY, self._root.fd)
             self._open = (path, fd, make)
@@ -151,9 +149,9 @@ class UserFiles:
 
         Other users are not trusted: one could mount something after this look, to hang the daemon.
         """
-        if self._user.uid not in (0, self._daemon_uid):
+        if self.user.uid not in (0, self._daemon_uid):
             return False
-        below = self._tree.directory(self._user) + b"/"
+        below = self._tree.directory(self.user) + b"/"
         with suppress(OSError):
             points = (procfs.unescaped(mount.point) for mount in procfs.read_mountinfo())
             return not any(point.startswith(below) for point in points)
@@ -200,20 +198,14 @@ class UserFiles:
         if status is None or status.st_mode ^ stat.S_IFREG not in modes:
             return False
         same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
-        return same and has_mtime(status, entry)
-
-    def is_of_job(self, status: os.stat_result | None) -> bool:
-        """Whether this file may have content that a job has written."""
-        if status is None or not is_writable(status):
-            return False
-        return not self.modes.editable or was_written(status)
+        return same and has_mtime(status.st_mtime_ns, entry.mtime_ns)
 
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
         self.make_removable(directory)
         with _Ignoring(*_UNREACHABLE):
             fd = self.directory(directory)
-            if self._tree.is_for(self._user, fd) and (names := os.listdir(fd)):
+            if self._tree.is_for(self.user, fd) and (names := os.listdir(fd)):
                 # Encode all names in one call.
                 return set(os.fsencode("/".join(names)).split(b"/"))
         return set()
@@ -227,7 +219,7 @@ class UserFiles:
             self.make_removable(directory)
             with _Ignoring(*_UNREACHABLE):
                 fd = self.directory(directory)
-                if self._tree.is_for(self._user, fd):
+                if self._tree.is_for(self.user, fd):
                     with os.scandir(fd) as entries:
                         found = [
                             (os.fsencode(entry.name), entry.is_dir(follow_symlinks=False))
@@ -316,13 +308,13 @@ class UserFiles:
     def _finish(self, fd: int, entry: Entry, writable: bool) -> None:
         """Set a new file's times and mode, and give a writable one to the user if possible."""
         mode = self.modes.of(entry.executable, entry.mode)
-        can_give = self._daemon_uid in (0, self._user.uid)
+        can_give = self._daemon_uid in (0, self.user.uid)
         if writable:
             mode |= 0o200 if can_give else 0o222  # the directory's ACL keeps other users out
         os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
         os.fchmod(fd, mode)
         if writable and can_give:
-            os.fchown(fd, self._user.uid, -1)
+            os.fchown(fd, self.user.uid, -1)
 
     @contextmanager
     def new_symlink(self, text: bytes, mtime_ns: int = 0, *, give: bool = False) -> Iterator[str]:
@@ -336,7 +328,7 @@ class UserFiles:
             if mtime_ns:
                 os.utime(scratch, ns=(mtime_ns, mtime_ns), dir_fd=fd, follow_symlinks=False)
             if give and self._daemon_uid == 0:
-                os.chown(scratch, self._user.uid, -1, dir_fd=fd, follow_symlinks=False)
+                os.chown(scratch, self.user.uid, -1, dir_fd=fd, follow_symlinks=False)
             yield scratch
 
     @contextmanager
@@ -381,7 +373,7 @@ class UserFiles:
             self._close()
 
     def move(self, path: bytes, to: bytes) -> bool:
-        """Rename a directory; False if that is not possible, or needs room on a full disk."""
+        """Rename an entry; False if that is not possible, or needs room on a full disk."""
         self.make_removable(path)  # its ".." changes
         with _Ignoring(errno.ENOSPC, errno.EDQUOT, errno.EMLINK, *_NOT_REMOVED):
             name, parent_fd = self._locate(path)
@@ -430,18 +422,8 @@ def _link_descriptor(fd: int, name: bytes | str, directory_fd: int) -> None:
     os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=directory_fd, follow_symlinks=True)
 
 
-def is_stored_time(stored_ns: int, mtime_ns: int) -> bool:
-    """Whether a stored time equals an mtime, allowing for disks that store whole seconds."""
-    return stored_ns in (mtime_ns, mtime_ns - mtime_ns % 10**9)
-
-
-def has_mtime(status: os.stat_result, entry: Entry) -> bool:
-    mtime_ns = entry.mtime_ns
-    return is_stored_time(status.st_mtime_ns, mtime_ns) or mtime_ns not in _PORTABLE_TIMES_NS
-
-
 def is_writable(status: os.stat_result | None) -> bool:
-    """Whether this is a writable regular file. Cached files are read-only."""
+    """Whether this is a regular file that its owner may write."""
     return status is not None and stat.S_ISREG(status.st_mode) and bool(status.st_mode & 0o200)
 
 

@@ -19,9 +19,9 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from concurrent.futures import Future, wait
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from concurrent.futures import wait
+from dataclasses import dataclass
 from itertools import islice
 
 from swarmcache.chunks import FileVersion
@@ -31,12 +31,12 @@ from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.ghost_keys import ghost_keys
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.eviction.victims import CountElsewhere, Kept, Search, in_slices
-from swarmcache.storage.eviction_log import EvictionLog
+from swarmcache.storage.directories.single_files import link_replica
+from swarmcache.storage.eviction.victims import Kept, Search, in_slices
+from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.records.record import copies_for
 from swarmcache.storage.replicas.replica_store import ReplicaStore
-from swarmcache.storage.replicas.user_links import UserLinks
 from swarmcache.storage.space import Demand, Measure
 
 log = logging.getLogger(__name__)
@@ -45,25 +45,6 @@ log = logging.getLogger(__name__)
 # matters more than an up-to-date tracker.
 NOTIFY_MAX_S = 1.0
 STREAM_REQUEST_MAX_S = 60.0  # from a streaming request to its hold, with a wide margin
-
-
-@dataclass(slots=True)
-class EvictionHooks:
-    """The daemon's callbacks and the state that the evictors of all disks share.
-
-    ``notify`` is told of replicas that are about to be evicted. ``count_elsewhere`` returns how
-    many other nodes have each candidate.
-    """
-
-    notify: Callable[[Sequence[bytes]], Future[None]] | None = None
-    count_elsewhere: CountElsewhere | None = None
-    # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
-    # time of the last one. See ``Cache.stream``.
-    streamed: dict[bytes, float] = field(default_factory=dict)
-    # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
-    # until it ends, and what earlier jobs have left may go at once.
-    job_start_s: float | None = None
-    evictions: EvictionLog = field(default_factory=EvictionLog)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,31 +65,20 @@ class _Goal:
 class Evictor:
     """Evicts the replicas of one cache directory. Thread-safe; passes are serialised."""
 
-    def __init__(
-        self, store: ReplicaStore, links: UserLinks, registry: Registry, min_age_s: float
-    ) -> None:
-        """``min_age_s``: a replica used within this time is evicted only for fair shares."""
+    def __init__(self, store: ReplicaStore, registry: Registry) -> None:
         self._store = store
-        self._links = links
         self._account = store.partials.account
         self._registry = registry
         self.directories = DirectoryEviction(registry)
         self._additions = Additions(registry)
         self._index = store.index
         self._uses = store.uses
-        self._min_age_s = min_age_s
-        self.hooks = EvictionHooks()
+        self.newest_s = store.newest_evictable_s
         self._pass_lock = threading.Lock()
-        links.newest_evictable_s = self.newest_s
-        links.on_outdated = self._note_outdated
 
-    def _note_outdated(self, version_id: bytes) -> None:
-        self.hooks.evictions.outdated(version_id)
-
-    def newest_s(self) -> float:
-        """The cutoff for eviction: copies used after this time are *young*, and normally stay."""
-        job_start_s = self.hooks.job_start_s
-        return time.time() - self._min_age_s if job_start_s is None else job_start_s
+    @property
+    def hooks(self) -> EvictionHooks:
+        return self._store.hooks
 
     def recount(self, *, even_quiet: bool = True) -> None:
         """Update the charges of the directories, before they decide on an eviction.
@@ -122,7 +92,7 @@ class Evictor:
         """What protects the young copies, for messages."""
         if self.hooks.job_start_s is not None:
             return "were given to this job"
-        return f"were used within cache.min_age ({self._min_age_s:g} s)"
+        return f"were used within cache.min_age ({self._account.limits.min_age_s:g} s)"
 
     def admit_unrequested(self, version: FileVersion) -> None:
         """Check that a file which a job has written may be cached. Raises NoSpace, LocalError.
@@ -252,7 +222,7 @@ class Evictor:
         """
         goal = _Goal(measure, demand, for_space=True)
         for version_id in outdated:
-            self._note_outdated(version_id)
+            self.hooks.evictions.outdated(version_id)
         with self._pass_lock:
             packs = self._spare_packs(wanted, measure)
             try:
@@ -560,9 +530,9 @@ class Evictor:
             if used_s > newest_s or self._registry.is_held_for(name, version_id):
                 return None
             for user in users:
-                self._links.unlink(replica, user)
+                self._registry.editor.unlink(replica, user)
             if self._uses.used_s(version_id) > used_s:  # a hit takes no lock
-                self._links.link(replica, users)
+                link_replica(self._registry, replica, users)
                 return None
         return replica
 

@@ -26,6 +26,7 @@ from swarmcache.core.shares import Shares, choose_fairly
 from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.lifetime.protection import Look
+from swarmcache.storage.eviction_hooks import CountElsewhere
 from swarmcache.storage.fs.in_use import FILES_MAX
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import Measure
@@ -38,7 +39,6 @@ CHOICE_PER_USER_MIN = 32
 
 Item = TypeVar("Item")
 Page = list[tuple[float, bytes, int]]  # time of last use, version id, bytes on the disk
-CountElsewhere = Callable[[Sequence[bytes]], Mapping[bytes, int]]
 
 
 class _Reason(IntEnum):

@@ -18,7 +18,7 @@ import os
 import stat
 import struct
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Container, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 
@@ -89,16 +89,20 @@ def _uid_in(acl: bytes) -> int | None:
 class UserTree:
     """The directories of all users below one cache directory. Thread-safe."""
 
-    def __init__(self, root: bytes, root_fd: int) -> None:
-        """``root``, ``root_fd``: the cache directory. The caller keeps ownership of the latter."""
+    def __init__(
+        self, root: bytes, root_fd: int, listed: Container[tuple[User, bytes]] = ()
+    ) -> None:
+        """``root``, ``root_fd``: the cache directory. The caller keeps ownership of the latter.
+
+        ``listed``: the real paths that cached directories list, which stay even if they are empty.
+        """
         self._root = root
         self._root_fd = root_fd
         self._device = os.fstat(root_fd).st_dev
         self._daemon_uid = os.geteuid()
         # Keeps the directories on a new link's path from being removed as empty.
         self._lock = threading.Lock()
-        # Whether a cached directory lists a real path, which then stays even if it is empty.
-        self.is_listed: Callable[[User, bytes], bool] = lambda user, path: False
+        self._listed = listed
 
     def path(self, user: User, real_path: bytes) -> bytes:
         """Where the user's copy of a source is or would be.
@@ -166,8 +170,8 @@ class UserTree:
         """Create the user's hard link to an object, and its parent directories.
 
         ``object_at`` and ``scratch_at`` are (name, directory descriptor) of the object and of an
-        unused private name on the same file system. A link to an inode in ``replaceable`` (other
-        versions of the source) is replaced atomically. A symbolic link or a directory without
+        unused private name on the same file system. A link to an inode in ``replaceable``
+        is replaced atomically. A symbolic link or a directory without
         files, which ``get`` of a directory creates, is replaced too. Raises CacheDirUnusable if
         anything else is in the way, LocalError if the disk fails.
         """
@@ -245,7 +249,7 @@ class UserTree:
 
             for above_fd, directory in reversed(steps[1:-1]):  # the user's top directory stays
                 real_path = os.path.dirname(real_path)
-                if self.is_listed(user, real_path):
+                if (user, real_path) in self._listed:
                     return
                 try:
                     os.rmdir(directory, dir_fd=above_fd)

@@ -46,8 +46,6 @@ class ObjectFiles:
         self.fd = fd
         # Set for the cache of one job, whose copies are writable: when that job began.
         self.editable_since_ns: int | None = None
-        # Whether a job's file is set aside before it is replaced, so that ``run`` can save it.
-        self.keeps_replaced = False
         self.modes = CopyModes()
 
     # --- metadata ---------------------------------------------------------------------------------

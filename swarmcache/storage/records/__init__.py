@@ -1,1 +1,1 @@
-"""What is known about each copy: its snapshot, its claims and its charge."""
+"""What is known about each cached directory: its snapshot, its claims and its charge."""

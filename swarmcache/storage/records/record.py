@@ -218,6 +218,16 @@ class Listing:
         self.read = read
         self.lost = False
 
+    @classmethod
+    def in_memory(cls, record: Record, snapshot: bytes) -> Listing:
+        """The listing of a record whose encoded snapshot is at hand."""
+
+        def read(index: int) -> bytes:
+            offset, size_bytes = record.extents[index]
+            return snapshot[offset : offset + size_bytes]
+
+        return cls(record.firsts, read)
+
     def segment(self, index: int) -> dict[bytes, Entry]:
         """The entries by name, in order. The result is shared and must not be changed."""
         return _decoded(self, index)
@@ -267,6 +277,8 @@ class CachedDirectory:
     generation: int = 0  # counts the changes to its files
     aborted_s: float = 0.0
     overwritten_ns: int = 0  # when the build of an overlapping copy may last have replaced a file
+    # Earlier snapshots, whose files the copy may still have because no build has finished since.
+    superseded: list[tuple[Record, Listing]] = field(default_factory=list)
     kept: set[bytes] = field(default_factory=set)  # the replicas that it holds
     # The large files that a prefetch has yet to bring to a site copy, by real path.
     awaited: dict[bytes, Entry] = field(default_factory=dict)

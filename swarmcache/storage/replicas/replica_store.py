@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.downloads.partial_files import PartialFiles
+from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.fs.disk_calls import LastUsesLock, Stamp, disk_errors
 from swarmcache.storage.fs.in_use import UseCheck, may_be_written
 from swarmcache.storage.fs.user_tree import User, UserTree
@@ -31,6 +32,7 @@ from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.layout.chunk_sources import OpenReplicas
 from swarmcache.storage.layout.object_files import ObjectFiles, object_name
+from swarmcache.storage.records.table import CopyTable
 from swarmcache.storage.replicas.own_reads import OwnReads
 from swarmcache.storage.replicas.uses import Uses
 
@@ -53,12 +55,19 @@ class ReplicaStore:
     """Objects, links and index rows, kept consistent under ``lock``. Thread-safe."""
 
     def __init__(
-        self, root: CacheRoot, index: CacheIndex, tree: UserTree, partials: PartialFiles
+        self,
+        root: CacheRoot,
+        index: CacheIndex,
+        tree: UserTree,
+        partials: PartialFiles,
+        copies: CopyTable,
     ) -> None:
         self.root = root
         self.index = index
         self.tree = tree
         self.partials = partials
+        self.copies = copies
+        self.hooks = EvictionHooks()  # replaced by those of the node
         self.objects = ObjectFiles(root.objects_fd)
         self.sources = OpenReplicas(self.objects)
         self.uses = Uses()
@@ -99,10 +108,8 @@ class ReplicaStore:
     def _leave_to_job(self, version_id: bytes) -> None:
         """Forget a replica that the cache's job has changed. Its link stays, as the job's file."""
         self.sources.withhold(version_id)
-        self.lock.close_later(fd := self.objects.keep(version_id))
+        self.lock.close_later(self.objects.keep(version_id))
         self.objects.remove(version_id)
-        with suppress(OSError):
-            os.utime(f"/proc/self/fd/{fd}")  # see ``copies.was_written``
         self.sources.uncache(version_id)
         self.index.delete(version_id)
         with self._damaged_lock:
@@ -246,6 +253,12 @@ class ReplicaStore:
             self._damaged.pop(version_id, None)
 
     # --- for the evictor --------------------------------------------------------------------------
+
+    def newest_evictable_s(self) -> float:
+        """The cutoff for eviction: copies used after this time are *young*, and normally stay."""
+        if self.hooks.job_start_s is not None:
+            return self.hooks.job_start_s
+        return time.time() - self.partials.account.limits.min_age_s
 
     def last_used_s(self, version_id: bytes) -> float:
         """The last use according to the daemon's memory and the atime; 0 if neither has one."""

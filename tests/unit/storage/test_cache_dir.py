@@ -207,9 +207,9 @@ def test_a_users_own_file_can_replace_a_copy_unless_it_is_held(
     publish(cache, *old)
     cache.hold(old[0].version_id)
     with pytest.raises(CacheDirUnusable, match="model is not a directory"):
-        cache.links.make_directories(b"/nfs/model/part", ME)
+        cache.editor.make_directories(b"/nfs/model/part", ME)
     cache.release(old[0].version_id)
-    cache.links.make_directories(b"/nfs/model/part", ME)
+    cache.editor.make_directories(b"/nfs/model/part", ME)
     assert Path(cache.user_path(old[0], ME)).is_dir()
 
 

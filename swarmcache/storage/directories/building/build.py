@@ -39,6 +39,7 @@ from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.disk import Disk
+from swarmcache.storage.directories.editor import rescued_path
 from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
@@ -54,6 +55,9 @@ from swarmcache.storage.records.record import (
     Scope,
 )
 from swarmcache.storage.space import INODES_PER_COPY, Demand
+
+# The earlier snapshots that an unfinished copy remembers: one for each attempt of a request.
+SUPERSEDED_MAX = 5
 
 
 @dataclass(frozen=True)
@@ -130,7 +134,8 @@ class Build:
             self._plan = Plan(
                 disk, disks(), cached, record, snapshot, self._listing, self._view, files, site
             )
-            self._old_is_lost = bool(self._old.digest) and disk.records.snapshot(self._old) is None
+            # None if it is lost.
+            self._old_snapshot = disk.records.snapshot(self._old) if self._old.digest else b""
             replicas = {*record.large_files, *self._plan.fetched}
             self._sharer = Sharer(record, self._listing, replicas, reserved=True)
             disk.charges.settle()
@@ -282,6 +287,9 @@ class Build:
             record.pinned_by, record.used_s = old.pinned_by, old.used_s
             if not self._reuses_room:
                 record.guests = list(cached.kept - {old.snapshot_id, *held_replicas(record)})
+            if self._old_snapshot and old.digest != record.digest:
+                former = (old, Listing.in_memory(old, self._old_snapshot))
+                cached.superseded = [former, *cached.superseded][:SUPERSEDED_MAX]
             cached.record, cached.listing = record, self._sharer.listing
             self._view.publish(cached.listing)
 
@@ -303,7 +311,7 @@ class Build:
         with self._writing() as (_, writer):
             writer.make_root()
             # This creates the parents of a path, hence the dummy name.
-            self.directory.links.make_directories(record.root + b"/x", record.user)
+            disk.editor.make_directories(record.root + b"/x", record.user)
             for entry, clearing in plan.cleared:
                 writer.clear(entry, clearing)
 
@@ -407,6 +415,7 @@ class Build:
                         if replacing or files.status(record.path_of(name)) is None:
                             writer.put_link(index, self._listing.segment(index)[name])
             whole = self._remove_surplus(files, writer)
+            self._erase_rescued(files)
             self.directory.root.check_mounted()
             guests = [guest for guest in set(record.guests) if self._is_in_place(files, guest)]
 
@@ -423,6 +432,7 @@ class Build:
                 raise SourceChanged("a part of the copy was changed while it was written")
             record.stored_bytes, record.inodes = self._total
             record.large_bytes, record.complete = large_bytes, True
+            self._cached.superseded = []
             disk.set_used(self._cached)
         self._end()
         return FinishedCopy.of(disk, record)
@@ -436,9 +446,8 @@ class Build:
         disk, record, cached = self._disk, self._record, self._cached
         check = CopyCheck(disk, record, self._listing, files)
         surveyor = Surveyor(disk, cached, self._view, files)
-        first = not (self._old.created_s or disk.overlapping(cached))
         stamps = check.stamps(self._view)
-        survey = surveyor.survey(first=first, lost=self._old_is_lost)
+        survey = surveyor.survey(lost=self._old_snapshot is None)
         if survey.surplus:
             if record.scope is Scope.DIRECTORY:
                 redirect_links(disk, files, record.user, survey.surplus, record.root)
@@ -451,6 +460,14 @@ class Build:
         record.disposable |= survey.only_listed
         return whole
 
+    def _erase_rescued(self, files: UserFiles) -> None:
+        """Remove the jobs' files that updates have replaced, unless a job may still save them."""
+        disk, root = self._disk, self._record.root
+        if files.status(rescued_path(root)) is not None:
+            copies = [self._cached, *disk.overlapping(self._cached)]
+            used_roots = [copy.record.root for copy in copies if is_in_use(disk, copy)]
+            disk.editor.erase_rescued(files, root, used_roots)
+
     def _is_in_place(self, files: UserFiles, version_id: bytes) -> bool:
         """Whether a replica that is not a large file of the copy is linked in it."""
         replica = self._disk.replicas.index.find(version_id)
@@ -458,7 +475,7 @@ class Build:
             return False
         if self._record.name_of(replica.path) in self._record.large_files:
             return False
-        return self._disk.remover.replica_at(replica.path, files.status(replica.path)) == version_id
+        return self._disk.editor.replica_at(replica.path, files.status(replica.path)) == version_id
 
     def _add_large_file(self, writer: Writer, entry: Entry) -> None:
         """Record the replica that the client got for an entry, or copy it if it is writable.

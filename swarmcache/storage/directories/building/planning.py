@@ -23,13 +23,14 @@ from swarmcache.core.directories.snapshot import (
     packed_among,
     state_of,
 )
+from swarmcache.core.provenance import is_stored_time
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.mounted import CacheMounts
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import owner_of
-from swarmcache.storage.directories.user_files import UserFiles, is_stored_time, is_writable
+from swarmcache.storage.directories.user_files import UserFiles, is_writable
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.records.charges import entry_bytes
 from swarmcache.storage.records.owners import ScanView, outdated
@@ -267,12 +268,14 @@ class Plan:
             return Found.NOTHING
         if stat.S_ISDIR(status.st_mode):
             return Found.DIRECTORY
-        if status.st_nlink > 1 and self._disk.remover.replica_at(
-            self._record.path_of(entry.name), status
-        ):
+
+        editor, path = self._disk.editor, self._record.path_of(entry.name)
+        if editor.is_work_file(self._files, path, status):
+            return Found.WRITABLE
+        if editor.replica_at(path, status):
             return Found.REPLICA
         declared = is_writable(status) and self._record.is_writable(entry.name)
-        return Found.WRITABLE if declared or self._files.is_of_job(status) else Found.OTHER
+        return Found.WRITABLE if declared else Found.OTHER
 
     def _require(self, entry: Entry, status: os.stat_result | None) -> None:
         """Raise SourceChanged unless this scan owns an entry's name.

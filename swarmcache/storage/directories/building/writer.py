@@ -81,7 +81,7 @@ class Writer:
         if self._may_stay_a_directory(entry) and self._is_entered(path):
             return
         source = entry.real_path(self._record.root)
-        self._disk.remover.link_to_original(self._files, self._record, path, source)
+        self._disk.editor.link_to_original(self._files, self._record, path, source)
 
     def _may_stay_a_directory(self, entry: Entry) -> bool:
         """Whether ``_link_from_within`` can stand in for the link of an entry."""
@@ -111,8 +111,8 @@ class Writer:
         else:
             links = self._links_into(target, top, present)
             for path in reversed(present):
-                if path not in links and not self._files.is_of_job(self._files.status(path)):
-                    self._disk.remover.remove_one(self._files, self._record.user, path)
+                if path not in links and not self._is_work_file(path):
+                    self._disk.editor.remove(self._files, path)
 
         for path, text in links.items():
             self._replace_with_link(path, text)
@@ -140,13 +140,15 @@ class Writer:
     def _replace_with_link(self, path: bytes, text: bytes) -> None:
         """Put a symbolic link at a path, unless a directory or a job's file is there."""
         files = self._files
-        status = files.status(path)
-        if is_directory(status) or files.is_of_job(status):
+        if is_directory(files.status(path)) or self._is_work_file(path):
             return
 
         if text and files.link_text(path) != text:
             with files.new_symlink(text, LINK_MTIME_NS) as scratch:
-                self._disk.remover.replace(files, self._record.user, path, scratch)
+                self._disk.editor.replace(files, path, scratch)
+
+    def _is_work_file(self, path: bytes) -> bool:
+        return self._disk.editor.is_work_file(self._files, path, self._files.status(path))
 
     def _is_entered(self, path: bytes) -> bool:
         """Whether a process uses a directory of the copy."""
@@ -171,7 +173,7 @@ class Writer:
         if record.scope is Scope.SELECTION:  # like a single file, it knows only some of the names
             make_parents(self._disk, self._files, record.user, path + b"/.")
         if not is_directory(self._files.status(path)):
-            self._disk.remover.make_skeleton(self._files, record, path, self._entries_below(name))
+            self._disk.editor.make_skeleton(self._files, record, path, self._entries_below(name))
 
     def link_site_files(
         self, offered: list[SiteFile], contents: list[tuple[Entry, memoryview]], *, fresh: bool
@@ -208,7 +210,7 @@ class Writer:
                 return False
             if not has_content or not files.is_copy(status, file.ours):
                 return False
-            if self._disk.remover.replica_at(file.path, status):  # a link would change its ctime
+            if self._disk.editor.replica_at(file.path, status):  # a link would change its ctime
                 return False
 
             if fresh and self._view.owner(path) is Owner.THIS and files.link_open_file(fd, path):
@@ -217,7 +219,7 @@ class Writer:
             present = files.status(path)
             if present is not None and os.path.samestat(present, status):
                 return True
-            if self._disk.remover.replica_at(path, present):
+            if self._disk.editor.replica_at(path, present):
                 return False
             with files.new_link_to(fd) as scratch:
                 self._put(file.ours, scratch)
@@ -271,7 +273,7 @@ class Writer:
 
         is_alike = not writable and files.is_copy(status, entry)
         if status is not None and is_alike and files.read(path, len(data)) == bytes(data):
-            if self._disk.remover.replica_at(path, status) is not None:
+            if self._disk.editor.replica_at(path, status) is not None:
                 return True
             files.correct_mode(path, status, entry)
             return False
@@ -312,7 +314,8 @@ class Writer:
             self._link_from_within(entry)
             return
 
-        mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
+        timed = self._listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
+        mtime_ns = timed.mtime_ns if timed is not None and timed.kind in TIMED_LINKS else 0
         with self._files.new_symlink(text, mtime_ns) as scratch:
             self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
 
@@ -334,7 +337,7 @@ class Writer:
             if is_directory(self._files.status(path)):  # it has appeared since the plan
                 raise outdated(path)
             self._remove_journals(entry)
-            self._disk.remover.replace(self._files, self._record.user, path, scratch)
+            self._disk.editor.replace(self._files, path, scratch)
 
     def _remove_journals(self, entry: Entry) -> None:
         """Remove the SQLite journals that a job has left beside a file that is to be replaced.
@@ -348,13 +351,13 @@ class Writer:
             name = entry.name + suffix
             path = self._record.path_of(name)
             if self._listing.get(name) is None and is_writable(self._files.status(path)):
-                self._files.unlink(path)
+                self._disk.editor.remove(self._files, path)
 
     def remove(self, path: bytes) -> None:
         """Remove a surplus file or empty directory, unless a later request has claimed it."""
         with self._disk.replicas.lock:
             if owner_of(self._disk, self._view, path, self._files.status(path)) is Owner.THIS:
-                self._disk.remover.remove_one(self._files, self._record.user, path)
+                self._disk.editor.remove(self._files, path)
 
     def _require_owned(self, path: bytes) -> None:
         """Raise SourceChanged unless this scan owns the path."""

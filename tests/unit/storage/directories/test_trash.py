@@ -109,7 +109,7 @@ def test_what_has_to_stay_is_not_moved(open_cache, tmp_path, staying):
 
 def test_older_files_of_the_user_stay(open_cache, tmp_path, monkeypatch):
     cache = open_cache(room_mib=5)
-    cache.all_directories[0].links.make_directories(b"/d/d0/mine", ME)
+    cache.all_directories[0].editor.make_directories(b"/d/d0/mine", ME)
     (tmp_path / "cache/me/d/d0/mine").write_bytes(b"1")
     now = time.time
     monkeypatch.setattr(time, "time", lambda: now() + 60)

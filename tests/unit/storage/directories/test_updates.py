@@ -20,8 +20,8 @@ from swarmcache.client.files.link_names import replace_link
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.daemon.upkeep import scrub
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
+from swarmcache.storage.directories import asides
 from swarmcache.storage.directories.building.writer import Writer
-from swarmcache.storage.directories.lifetime import removal
 from swarmcache.storage.directories.scrub import scrub_stalest
 from swarmcache.storage.fs import disk_calls
 from testbed.box import wait_until
@@ -240,7 +240,7 @@ def test_a_name_is_whole_after_every_system_call_of_an_update(open_cache, tmp_pa
 
         assert content(Tree(str(source), files).get(cache)) == files
         assert seen == []
-    monkeypatch.setattr(removal, "REPLACED_KEPT_S", 0.0)
+    monkeypatch.setattr(asides, "REPLACED_KEPT_S", 0.0)
     cache.look_after()
     assert [each.name for each in (tmp_path / "cache/me").iterdir()] == [source.parts[1]]
 
@@ -250,7 +250,7 @@ def test_a_lookup_within_a_directory_that_becomes_a_link_still_ends_well(
     open_cache, tmp_path, monkeypatch, killed
 ):
     """A descriptor stands for the kernel's place in a path, which no process shows as a use."""
-    monkeypatch.setattr(removal, "REPLACED_KEPT_S", math.inf)
+    monkeypatch.setattr(asides, "REPLACED_KEPT_S", math.inf)
     monkeypatch.setattr(Writer, "_is_entered", lambda *_: False)
     cache, source, data = (
         open_cache(),
@@ -273,7 +273,7 @@ def test_a_lookup_within_a_directory_that_becomes_a_link_still_ends_well(
     if killed:
         cache = open_cache(killed=True)
     else:
-        monkeypatch.setattr(removal, "REPLACED_KEPT_S", 0.0)
+        monkeypatch.setattr(asides, "REPLACED_KEPT_S", 0.0)
     cache.look_after()
     assert list(tmp_path.glob(f"cache/*/{ASIDE_PREFIX}*")) == []
 

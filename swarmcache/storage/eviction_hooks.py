@@ -1,0 +1,30 @@
+"""What the disks of a node share about eviction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+
+from swarmcache.storage.eviction_log import EvictionLog
+
+CountElsewhere = Callable[[Sequence[bytes]], Mapping[bytes, int]]
+
+
+@dataclass(slots=True)
+class EvictionHooks:
+    """The daemon's callbacks and the state that the evictors of all disks share.
+
+    ``notify`` is told of replicas that are about to be evicted. ``count_elsewhere`` returns how
+    many other nodes have each candidate.
+    """
+
+    notify: Callable[[Sequence[bytes]], Future[None]] | None = None
+    count_elsewhere: CountElsewhere | None = None
+    # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
+    # time of the last one. See ``Cache.stream``.
+    streamed: dict[bytes, float] = field(default_factory=dict)
+    # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
+    # until it ends, and what earlier jobs have left may go at once.
+    job_start_s: float | None = None
+    evictions: EvictionLog = field(default_factory=EvictionLog)

@@ -1,0 +1,105 @@
+"""The cached directories of one disk, by id and by path, and what they have recorded of a path."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any
+
+from swarmcache.base.paths import with_ancestors
+from swarmcache.core.directories.snapshot import Kind
+from swarmcache.core.provenance import Provenance, State, provenance_of
+from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.fs.user_tree import User
+from swarmcache.storage.records.record import CachedDirectory, Listing, Record
+
+
+class CopyTable:
+    """Finds copies. Any thread may read it; the caller serialises ``add`` and ``remove``.
+
+    Paths are those of the sources.
+    """
+
+    def __init__(self, daemon_uid: int) -> None:
+        self._daemon_uid = daemon_uid
+        self.by_id: dict[bytes, CachedDirectory] = {}
+        self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
+
+    def add(self, cached: CachedDirectory) -> None:
+        record = cached.record
+        self.by_id[record.directory_id] = cached
+        place = (record.user, record.root)
+        self._by_root[place] = [*self._by_root.get(place, ()), cached]
+
+    def remove(self, cached: CachedDirectory) -> None:
+        record = cached.record
+        del self.by_id[record.directory_id]
+        place = (record.user, record.root)
+        self._by_root[place] = [other for other in self._by_root[place] if other is not cached]
+        if not self._by_root[place]:
+            del self._by_root[place]
+
+    def covering(self, user: User, path: bytes) -> list[CachedDirectory]:
+        """The user's copies whose root is the path or lies above it, innermost first."""
+        if not self._by_root:
+            return []
+        return [
+            cached
+            for root in with_ancestors(path)
+            for cached in self._by_root.get((user, root), ())
+        ]
+
+    def __contains__(self, place: Any) -> bool:
+        """For a pair of user and path: whether a copy has, or is about to get, an entry there."""
+        user, path = place
+        return any(cached.owns(path) for cached in self.covering(user, path))
+
+    def declaring_writable(self, user: User, path: bytes) -> Record | None:
+        """The record of a copy that lists a path as a lock file or a match of ``--writable``."""
+        for cached in self.covering(user, path):
+            record = cached.record
+            if cached.owns(path) and record.is_writable(record.name_of(path) or b""):
+                return record
+        return None
+
+    def provenance(
+        self,
+        user: User,
+        path: bytes,
+        status: os.stat_result,
+        link_text: bytes,
+        replicas: Iterable[Stamp],
+    ) -> Provenance:
+        """Who has made the file or link at a path. ``replicas``: the index rows of that path."""
+        is_daemons = status.st_uid == self._daemon_uid != user.uid
+        is_protected = is_daemons and bool(link_text or not status.st_mode & stat.S_IWOTH)
+
+        found = State(status.st_size, status.st_mtime_ns, Stamp.of(status).inode, link_text)
+        rows = (State(row.size_bytes, row.mtime_ns, row.inode) for row in replicas)
+        to_original = State(link_text=path)
+        recorded = chain([to_original], self._listed_states(user, path), rows)
+        return provenance_of(found, recorded, is_protected=is_protected)
+
+    def _listed_states(self, user: User, path: bytes) -> Iterator[State]:
+        """Yield all that the user's copies may have put at a path."""
+        for cached in self.covering(user, path):
+            for record, listing in [(cached.record, cached.listing), *cached.superseded]:
+                yield from _states_in(record, listing, path)
+
+
+def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[State]:
+    """Yield the forms that a snapshot's entry can have in the copy."""
+    entry = listing.get(record.name_of(path) or b"")
+    if entry is None:
+        return
+
+    if entry.kind is Kind.FILE:
+        yield State(entry.size_bytes, entry.mtime_ns)
+    elif entry.kind is Kind.SYMLINK:
+        yield State(link_text=entry.target)
+    elif entry.kind is Kind.HARD_LINK and (target := listing.get(entry.target)):
+        yield State(target.size_bytes, target.mtime_ns)
+
+    yield State(link_text=entry.real_path(record.root))  # it stands in during an update
