@@ -1,0 +1,133 @@
+"""The long run: ``python -m tests.generated_jobs``, or ``make test-jobs``."""
+
+import argparse
+import multiprocessing
+import multiprocessing.util
+import os
+import sys
+import time
+from collections import Counter, defaultdict
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+from tests.generated_jobs import releases
+from tests.generated_jobs.campaign import Campaign
+from tests.generated_jobs.differences import ROWS
+from tests.generated_jobs.generator import generate
+from tests.generated_jobs.node import OWN_PROGRAMS
+
+PROGRESS_JOBS = 100
+SEEDS_SHOWN = 12
+
+_worker = {}
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="python -m tests.generated_jobs", description=__doc__)
+    add = parser.add_argument
+    add("--count", type=int, default=2000, help="how many jobs to run (default: 2000)")
+    add("--first", type=int, help="the first seed (default: a fresh one)")
+    add("--seed", type=int, nargs="+", help="run only these seeds")
+    add("--workers", type=int, default=len(os.sched_getaffinity(0)) + 1)
+    add("--against", metavar="RELEASE|BIN", help="test this release or bin directory instead")
+    add(
+        "--releases",
+        nargs="*",
+        choices=releases.COMMITS,
+        help="the releases to compare with (default: all, or none with --against)",
+    )
+    add("--no-shrink", action="store_true", help="do not shrink the first job of each failure")
+    add("--show", action="store_true", help="print the jobs instead of running them")
+    return parser.parse_args()
+
+
+def start_worker(programs, earlier):
+    _worker["campaign"] = Campaign(programs, earlier)
+    multiprocessing.util.Finalize(None, _worker["campaign"].close, exitpriority=0)
+
+
+def run_seed(seed):
+    return _worker["campaign"].run(seed)
+
+
+def shrink_report(report):
+    return _worker["campaign"].shrink(report)
+
+
+def run_all(pool, seeds):
+    reports = []
+    for report in pool.map(run_seed, seeds):
+        reports.append(report)
+        if report.fault:
+            print(f"seed {report.seed}: {report.fault.kind}: {report.fault.text}", flush=True)
+        if len(reports) % PROGRESS_JOBS == 0:
+            print(f"{len(reports)} of {len(seeds)} jobs", flush=True)
+    return reports
+
+
+def print_failure(report, arguments):
+    words = [f"--seed {report.seed}"]
+    if arguments.against:
+        words.append(f"--against {arguments.against}")
+    if arguments.releases is not None:
+        words.append(" ".join(["--releases", *arguments.releases]))
+
+    print(f"\n{report.fault.kind}\n{report.job}\n  {report.fault.text}")
+    print(f'  repeat: make test-jobs ARGS="{" ".join(words)}"', flush=True)
+
+
+def print_summary(reports, failures):
+    rows = Counter(row for report in reports for row in report.rows)
+    print("\njobs that have used each row of docs/reference/differences.md:")
+    for row in ROWS:
+        print(f"{rows[row]:7}  {row}")
+
+    print("\nwrites that have stayed only in the cache, by the way of their copy:")
+    for kind, count in sum((report.unsaved for report in reports), Counter()).most_common():
+        print(f"{count:7}  {kind}")
+
+    print("\nfailures:" if failures else "\nno failures")
+    for kind, failed in failures.items():
+        seeds = " ".join(str(report.seed) for report in failed[:SEEDS_SHOWN])
+        print(f"{len(failed):7}  {kind}; seeds {seeds}")
+
+    skipped = sum(report.skipped for report in reports)
+    print(f"\n{len(reports) - skipped} jobs have run, and {skipped} were skipped")
+
+
+def main():
+    arguments = parse_arguments()
+    first = int(time.time()) if arguments.first is None else arguments.first
+    seeds = arguments.seed or range(first, first + arguments.count)
+    if arguments.show:
+        for seed in seeds:
+            print(f"seed {seed}\n{generate(seed)}")
+        return 0
+
+    against, names = arguments.against, arguments.releases
+    programs = Path(against).absolute() if against else OWN_PROGRAMS
+    if against in releases.COMMITS:
+        programs = releases.build(against)
+    if names is None:
+        names = () if against else releases.COMMITS
+    earlier = {name: releases.build(name) for name in sorted(names)}
+
+    print(f"{len(seeds)} jobs from seed {seeds[0]}, with {programs}", flush=True)
+    context = multiprocessing.get_context("fork")
+    workers = min(arguments.workers, len(seeds))
+    with ProcessPoolExecutor(workers, context, start_worker, (programs, earlier)) as pool:
+        reports = run_all(pool, seeds)
+        failures = defaultdict(list)
+        for report in filter(lambda report: report.fault, reports):
+            failures[report.fault.kind].append(report)
+
+        firsts = [failed[0] for failed in failures.values()]
+        for report in () if arguments.no_shrink else pool.map(shrink_report, firsts):
+            print_failure(report, arguments)
+
+    print_summary(reports, failures)
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,287 @@
+"""Runs a job in both worlds, step by step, and compares the outcomes."""
+
+import os
+from collections import Counter
+from dataclasses import dataclass, field
+
+from tests.generated_jobs import ways
+from tests.generated_jobs.differences import Difference, row_for
+from tests.generated_jobs.ending import Ending
+from tests.generated_jobs.history import Change, History
+from tests.generated_jobs.interpreter import content_of
+from tests.generated_jobs.jobs import DAEMONS_OF_ROOT, SERVER, UNPACKED, Way, is_within, parent_of
+from tests.generated_jobs.node import Ended
+from tests.generated_jobs.worlds import Place, Worlds
+
+LOOKS = ("read", "stat", "resolve", "walk", "python", "copy", "cp")
+CHANGES = ("write", "append", "replace", "mkdir", "symlink", "move", "remove")
+# A venv works if its Python takes it for its prefix, and finds the package there.
+PYTHON_CODE = "import sys, package; print(sys.prefix != sys.base_prefix)"
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A broken invariant. Faults of one ``kind`` are probably the same fault."""
+
+    kind: str
+    text: str
+    step: int
+
+
+@dataclass
+class Result:
+    """A job ends at its first ``fault``.
+
+    ``allowed`` has each difference with its row. ``done``: the steps that ran in both worlds.
+    ``originals``: the places that are the original path. ``unsaved``: see ``Ending``.
+    """
+
+    fault: Fault | None = None
+    allowed: list = field(default_factory=list)
+    done: set = field(default_factory=set)
+    originals: set = field(default_factory=set)
+    unsaved: Counter = field(default_factory=Counter)
+
+
+class Faulty(Exception):
+    """Ends a job. The arguments are the kind and the text of a ``Fault``."""
+
+
+def compare(node, job):
+    with Worlds(node, job) as worlds:
+        worlds.set_up()
+        return Comparison(job, worlds).run()
+
+
+class Comparison:
+    """One run of a job. It skips a step whose place is gone, so any part of a job is a job."""
+
+    def __init__(self, job, worlds):
+        self._job, self._worlds = job, worlds
+        self._history = History(job, worlds)
+        self._ending = Ending(self._history, worlds)
+        self._server = Place(Way(SERVER, SERVER, ()), SERVER, f"{worlds.cached}/{SERVER}", False, 0)
+        self._places = {}
+        self._number = 0
+        self._result = Result()
+
+    def run(self):
+        try:
+            for self._number, step in enumerate(self._job.steps):  # noqa: B020
+                if self._carry_out(step):
+                    self._result.done.add(self._number)
+            self._number += 1
+            self._end_command()
+        except Faulty as faulty:
+            self._result.fault = Fault(*faulty.args, self._number)
+        except Ended as ended:
+            self._result.fault = Fault("a command fails", str(ended), self._number)
+
+        self._result.unsaved = self._ending.unsaved
+        return self._result
+
+    def _carry_out(self, step):
+        """Return whether the step has run in both worlds."""
+        if step.action == "start":
+            self._start(step.ways)
+        elif step.action.startswith("source-"):
+            return self._change(step, step.action.removeprefix("source-"), None)
+        elif self._worlds.command is None:
+            return False
+        elif step.action in ("request", "other-job"):
+            self._request(step.ways, step.action == "request")
+        elif step.action in ("evict", "restart"):
+            self._disturb_daemon(step.action)
+        elif step.place not in self._places:
+            return False
+        elif step.action in LOOKS:
+            self._look(step, self._places[step.place])
+        else:
+            return self._change(step, step.action, self._places[step.place])
+        return True
+
+    # --- ways in ----------------------------------------------------------------------------------
+
+    def _start(self, inputs):
+        self._end_command()
+        self._history.started = self._number
+        self._worlds.start_command(inputs)
+        self._worlds.command.call("variable", "HOME")  # The copies are ready when it answers.
+
+        self._places = {SERVER: self._server}
+        for way in inputs:
+            self._history.add_request(self._number, way, by_this_job=True)
+            self._add(self._worlds.place_of_input(way, self._number))
+
+    def _end_command(self):
+        if self._worlds.command is not None:
+            self._worlds.end_command()
+        for kind, text in self._ending.faults():
+            raise Faulty(kind, text)
+
+    def _request(self, requested, by_this_job):
+        for way in requested:
+            # Under --mount, a client trusts root's daemon only at the machine's default socket.
+            if by_this_job and self._job.daemon in DAEMONS_OF_ROOT and self._history.mounts():
+                continue
+
+            self._history.add_request(self._number, way, by_this_job)
+            if not by_this_job:
+                self._worlds.run_other_job(way)
+                continue
+
+            given = [each for each in self._places.values() if each.name == way.names[0]]
+            copy = given[-1] if given and way.kind == "get-copy" else None
+            since = copy.since if copy else self._number
+            self._add(self._worlds.request(way, since, self._worlds.command, copy and copy.path))
+
+    def _add(self, place):
+        self._places[place.way.place] = place
+        if place.way.kind not in ways.MOUNTS and self._is_original(place.path):
+            self._result.originals.add(place.way.place)
+
+    def _is_original(self, path):
+        return is_within(self._worlds.command.call("real_path", path), self._server.path)
+
+    def _disturb_daemon(self, action):
+        if self._worlds.daemon is None:
+            return
+        if action == "restart":
+            self._worlds.daemon.restart()
+            return
+
+        # The interpreter keeps no file open, so only the inputs of `run` count as in use.
+        self._worlds.administer("forget", "--unused-for=0", self._server.path)
+        for name, place in list(self._places.items()):
+            if place.way.kind in (*ways.COMMANDS, "prefetch"):
+                del self._places[name]
+
+    # --- looking ----------------------------------------------------------------------------------
+
+    def _look(self, step, place):
+        plain = f"{self._worlds.plain}/{step.name}", f"{self._worlds.plain}/{place.directory}"
+        cached = place.path_of(step.name), place.path_of(place.directory)
+        expected = self._outcome(step, self._worlds.model, self._worlds.plain, *plain)
+        seen = self._outcome(step, self._worlds.command, self._worlds.cached, *cached)
+        self._judge(step, place, expected, seen)
+
+    def _outcome(self, step, process, root, path, directory):
+        """The aspects of each entry, by its path below the step's name."""
+        match step.action:
+            case "read":
+                return {"": process.call("read", path)}
+            case "stat":
+                return {"": process.call("status", path)}
+            case "resolve":
+                return {"": process.call("resolve", path, directory)}
+            case "walk":
+                return process.call("walk", path)
+            case "python":
+                words = ["env", f"{path}/bin/python", "-IBc", PYTHON_CODE]
+                return {"": {"python": process.call("command", words)[:2]}}
+
+        # Only a file that exists is copied out, so the content tells which one it was.
+        found = process.call("read", path)
+        if " bytes: " not in found["content"]:
+            return {"": found}
+        result = f"{root}/result-{self._number}"
+        uses_swarmcache = step.action == "cp" and root == self._worlds.cached
+        program = ["swarmcache", "cp"] if uses_swarmcache else ["cp", "--preserve=timestamps"]
+        code, _, _ = process.call("command", [*program, path, result])
+        return {"": process.call("status", result) | {"exit code": code}}
+
+    def _judge(self, step, place, expected, seen):
+        """Look up each difference in the table. Below an entry that differs, nothing counts."""
+        missing = {"content": "missing"}
+        differing = []
+        for entry in sorted(expected.keys() | seen.keys()):
+            plain, cached = expected.get(entry, missing), seen.get(entry, missing)
+            if plain == cached or any(is_within(entry, each) for each in differing):
+                continue
+
+            differing.append(entry)
+            same = plain.get("content") == cached.get("content")
+            for aspect in plain if same else ["content"]:
+                if plain[aspect] != cached.get(aspect):
+                    where = (self._number, step.action, place, step.name + entry, aspect)
+                    self._allow(Difference(*where, plain[aspect], cached.get(aspect)))
+
+    def _allow(self, difference):
+        row = row_for(difference, self._history)
+        if row is None:
+            what = difference.seen if difference.aspect == "error" else difference.aspect
+            if difference.seen in ("missing", "dangling"):
+                what = "a missing entry"
+            raise Faulty(f"{what} through {difference.place.way.kind}", str(difference))
+        self._result.allowed.append((row, difference))
+
+    # --- changing ---------------------------------------------------------------------------------
+
+    def _change(self, step, action, place):
+        """``place`` is None for a change that someone else makes."""
+        process = self._worlds.command if place else self._worlds.outsider
+        path = (place or self._server).path_of(step.name)
+        if not self._can_change(step, action, place, process):
+            return False
+
+        word = f"new-{self._number}"
+        error, real = process.call("change", action, path, word, step.how)
+        where = (self._number, action, place or self._server, step.name, "error")
+        if error and row_for(refusal := Difference(*where, None, error), self._history):
+            self._allow(refusal)
+            return False
+
+        in_copy = not is_within(real, self._server.path)
+        changes = [
+            Change(self._number, kind, name, step.name, self._plain_content(name), place, in_copy)
+            for kind, name in self._changed_names(step, action)
+        ]
+        plain_path = f"{self._worlds.plain}/{step.name}"
+        plain_error, _ = self._worlds.model.call("change", action, plain_path, word, step.how)
+        if error != plain_error:
+            self._allow(Difference(*where, plain_error, error))
+
+        for change in changes if error is None else ():
+            self._history.changes.append(change)
+            self._ending.note(change, word)
+        return True
+
+    def _can_change(self, step, action, place, process):
+        """Whether a change starts from the same state in both worlds, as far as it matters."""
+        plain_path = f"{self._worlds.plain}/{step.name}"
+        is_read_only = os.path.isfile(plain_path) and not os.stat(plain_path).st_mode & 0o200
+        if is_read_only and action in ("write", "append"):
+            return False
+
+        root, route = self._history.plain, self._history.route
+        is_unpacked = is_within(step.name, UNPACKED)
+        if not is_unpacked and route(step.name, root) != route(step.name, self._history.cached):
+            return False
+
+        for name in (parent_of(step.name), step.name):
+            expected = {"content": self._plain_content(name)}
+            seen = process.call("read", (place or self._server).path_of(name))
+            if place:
+                probe = type(step)("read", step.place, name)
+                self._judge(probe, place, {"": expected}, {"": seen})
+
+            are_files = all(" bytes: " in each["content"] for each in (expected, seen))
+            is_direct = len(route(name, root)) == 1 and "same-size" not in step.how
+            if expected != seen and not (
+                are_files and is_direct and action in ("write", "replace")
+            ):
+                return False
+        return True
+
+    def _plain_content(self, name):
+        return content_of(f"{self._worlds.plain}/{name}")
+
+    def _changed_names(self, step, action):
+        """The entries of the plain tree that a step changes, each with the kind of change."""
+        if action in ("write", "append"):
+            real = self._history.route(step.name, self._history.plain)[-1]
+            return [(action, real), *(("twin", twin) for twin in self._history.twins(real))]
+
+        directory = self._history.route(parent_of(step.name), self._history.plain)[-1]
+        names = [os.path.basename(step.name), *(step.how if action == "move" else ())]
+        return [(action, f"{directory}/{name}") for name in names]

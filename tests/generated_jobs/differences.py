@@ -1,0 +1,369 @@
+"""The allowed differences: one function for each row of docs/reference/differences.md.
+
+A function says whether its row explains a difference. It must not allow more than the row does.
+"""
+
+import os
+from dataclasses import dataclass
+
+from tests.generated_jobs import ways
+from tests.generated_jobs.jobs import (
+    DAEMONS_OF_ROOT,
+    PERMANENT_DAEMONS,
+    SERVER,
+    UNPACKED,
+    is_within,
+    parent_of,
+)
+from tests.generated_jobs.worlds import Place
+
+MIB = 1 << 20
+MOUNTS_MAX = 3000
+PRIVATE_COPY_MAX_BYTES = 64 * MIB
+PRIVATE_COPY_MAX_ENTRIES = 2000
+ABSENT = ("missing", "dangling")
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One aspect of a step's outcome. The aspect of a change that has failed is ``error``."""
+
+    step: int
+    action: str
+    place: Place
+    name: str
+    aspect: str
+    plain: object
+    seen: object
+
+    def __str__(self):
+        subject = f"{self.action} of {self.name} through {self.place.way.place}"
+        return f"step {self.step}, {subject}: {self.aspect} is {self.seen!r}, not {self.plain!r}"
+
+
+def link_counts(difference, history):
+    has_twins = bool(history.twins(history.route(difference.name, history.plain)[-1]))
+    return difference.aspect == "links" and (_may_be_copy(difference, history) or has_twins)
+
+
+def modes(difference, history):
+    if difference.aspect != "mode" or not _may_be_copy(difference, history):
+        return False
+
+    plain, seen = int(difference.plain, 8), int(difference.seen, 8)
+    unpacked = is_within(difference.name, UNPACKED)
+    if difference.action == "cp" and not unpacked:
+        return seen == plain & 0o700 and _is_mounted_whole(difference.name, history)
+
+    public = 0o555 if plain & 0o111 else 0o444
+    if history.job.daemon in PERMANENT_DAEMONS or unpacked:
+        return seen in (public, public | 0o200, plain | 0o600)
+    return seen in (plain | 0o600, plain & ~0o222, public)
+
+
+def mounted_files(difference, history):
+    # The files of a permanent daemon have no write permission, which Linux checks first.
+    errors = ["EROFS", "EBUSY", *["EACCES"] * (history.job.daemon in PERMANENT_DAEMONS)]
+    return (
+        difference.aspect == "error"
+        and difference.seen in errors
+        and history.is_mounted(difference.name)
+        and history.original(difference.name) not in ABSENT
+    )
+
+
+def directories_mounted_whole(difference, history):
+    return (
+        difference.aspect == "error"
+        and difference.seen == "EROFS"
+        and _is_mounted_whole(difference.name, history)
+    )
+
+
+def read_only_copies(difference, history):
+    if difference.aspect != "error" or not _is_in_cache(difference.place, history):
+        return False
+    if history.original(difference.name) == "missing" and not is_within(difference.name, UNPACKED):
+        return False
+
+    if difference.seen == "EPERM":  # Only its owner may replace a file in a sticky directory.
+        return history.job.daemon in DAEMONS_OF_ROOT
+    return difference.seen == "EACCES" and not _is_writable(difference.place, history)
+
+
+def surroundings(difference, history):
+    place, name = difference.place, difference.name
+    if difference.aspect != "content" or difference.seen not in ABSENT:
+        return False
+    if not _is_in_cache(place, history) or is_within(name, place.name):
+        return False
+
+    if place.way.kind == "data-file" and is_within(name, place.directory):
+        # The neighbours are those that the file had when the job started.
+        return any(change.step > place.since for change in history.changes_of(name))
+    return not _is_other_copy(name, place, history)
+
+
+def neighbours(difference, history):
+    place, name = difference.place, difference.name
+    if not _is_in_cache(place, history) or is_within(name, place.name):
+        return False
+
+    if difference.aspect == "link" and not difference.seen:
+        return False
+    is_input = any(is_within(name, each) for each in _input_directories(history))
+    return difference.aspect in ("link", "resolved") and not (is_input and place.is_file)
+
+
+def links(difference, history):
+    place, name = difference.place, difference.name
+    if not _may_be_copy(difference, history):
+        return False
+    if os.path.basename(name) == ".swarmcache-env":
+        return any(request.way.kind in ways.ENVIRONMENTS for request in history.requests)
+
+    *passed, real = history.route(name, history.plain)
+    requested = [each for request in history.requests for each in ways.requested_names(request.way)]
+    is_copy_of_target = any(
+        is_within(link, directory) and not is_within(real, directory)
+        for link in passed
+        for directory in requested
+    )
+    if difference.aspect == "error":
+        return difference.seen == "EISDIR" and is_copy_of_target
+
+    # A file that is stored by itself has one name in the cache, and its other names are links.
+    twins = history.twins(real)
+    is_single = _is_large(real, history) or any(each in requested for each in (real, *twins))
+    if difference.aspect == "content":
+        edits = [each for twin in twins for each in history.changes_of(twin) if each.in_copy]
+        return is_single and any(_shows(difference, edit) for edit in edits)
+
+    return difference.aspect in ("link", "resolved") and (
+        place.way.kind in ways.ENVIRONMENTS
+        or is_copy_of_target
+        or (is_single and bool(passed or twins))
+    )
+
+
+def outdated_siblings(difference, history):
+    if difference.aspect not in ("link", "resolved") or not _is_in_cache(difference.place, history):
+        return False
+
+    return any(
+        request.step > change.step and parent_of(change.name) in map(parent_of, request.reach)
+        for change in history.changes_of(difference.name)
+        for request in history.requests
+        if not change.in_copy
+    )
+
+
+def later_changes(difference, history):
+    if difference.aspect != "content" or not _may_be_copy(difference, history):
+        return False
+
+    since = _current_since(difference, history)
+    changes = [
+        change
+        for change in history.changes_of(difference.name)
+        if not change.in_copy and change.step > since and not _is_own(change, difference)
+    ]
+    return _is_former(difference, changes)
+
+
+def writes_into_copies(difference, history):
+    changes = [
+        change
+        for change in history.changes_of(difference.name)
+        if change.in_copy and not _is_own(change, difference)
+    ]
+    return difference.aspect == "content" and _is_unchanged(difference, changes, history)
+
+
+def reset_edits(difference, history):
+    if difference.aspect != "content" or history.original(difference.name) == "missing":
+        return False
+
+    changes = [
+        change
+        for change in history.changes_of(difference.name)
+        if change.in_copy
+        and any(each.step > change.step and each.covers(change.name) for each in history.requests)
+    ]
+    return _is_unchanged(difference, changes, history)
+
+
+# By the first cell of each row.
+ROWS = {
+    "Order and link counts": link_counts,
+    "Modes": modes,
+    "Mounted files are read-only": mounted_files,
+    "Some mounted directories take no new files": directories_mounted_whole,
+    "Shared copies are read-only": read_only_copies,
+    "Uncached surroundings are missing": surroundings,
+    "Neighbours are links": neighbours,
+    "Some links differ": links,
+    "Outdated files become links": outdated_siblings,
+    "A copy misses later changes": later_changes,
+    "Writes stay in the copy": writes_into_copies,
+    "A later request resets an edit": reset_edits,
+}
+
+
+def row_for(difference, history):
+    """The first row that allows a difference, or None."""
+    return next((row for row, allows in ROWS.items() if allows(difference, history)), None)
+
+
+def _is_in_cache(place, history):
+    return not is_within(place.path, f"{history.cached}/{SERVER}")
+
+
+def _may_be_copy(difference, history):
+    return _is_in_cache(difference.place, history) or history.is_mounted(difference.name)
+
+
+def _is_large(name, history):
+    path = f"{history.cached}/{name}"
+    return os.path.isfile(path) and os.path.getsize(path) > MIB
+
+
+def _is_mounted_whole(name, history):
+    real = history.route(name, history.cached)[-1]
+    if not history.is_mounted(real):
+        return False
+
+    # Its other files count against the limit too, but the tree has fewer than 100 of them.
+    full = [
+        entry.name
+        for entry in history.job.tree
+        if entry.kind == "many" and entry.size > MOUNTS_MAX - 100
+    ]
+    return ".dist-info/" in real or any(is_within(real, each) for each in full)
+
+
+def _is_writable(place, history):
+    """Whether the manual promises that the job can edit the files of a place."""
+    if history.job.daemon == "kept":
+        return True
+    if history.job.daemon == "own":
+        return any(request.way.kind in ways.SAVED for request in history.inputs())
+    return history.job.daemon == "shared" and _is_private(place.way, history)
+
+
+def _is_private(way, history):
+    """Whether a job with --share gets a copy of its own."""
+    inputs = [request.way.names[0] for request in history.inputs()]
+    around = [each for each in inputs if is_within(way.names[0], each)]
+    entries = [each for each in history.job.tree if any(is_within(each.name, x) for x in around)]
+    return (
+        way.kind in ways.SAVED
+        and sum(entry.size for entry in entries) <= PRIVATE_COPY_MAX_BYTES
+        and all(each.size < PRIVATE_COPY_MAX_ENTRIES for each in entries if each.kind == "many")
+    )
+
+
+def _input_directories(history):
+    return [
+        request.way.names[0]
+        for request in history.inputs()
+        if request.way.kind in ("data-directory", "prefetch")
+    ]
+
+
+def _is_other_copy(name, place, history):
+    """Whether a name beside a place is in a copy that `..` must reach."""
+    if place.way.kind in ways.ENVIRONMENTS or place.way.kind == "no-wait":
+        return False
+    if history.job.daemon != "own" and place.way.kind in ways.SAVED:
+        return False
+    if len(history.routes(name)) > 1:
+        return False
+
+    return any(
+        request.step >= history.started
+        and request.way.kind in ("data-directory", "prefetch", "get-directory")
+        and is_within(name, request.way.names[0])
+        and not history.is_mounted(request.way.names[0])
+        and not any(change.step > request.step for change in history.changes_of(name))
+        and not any(step.action == "evict" for step in history.job.steps[request.step :])
+        and not history.mounts()
+        for request in history.requests
+    )
+
+
+def _current_since(difference, history):
+    """The step up to which a place must show the changes of the originals at a name."""
+    place, name = difference.place, difference.name
+    since = [place.since if is_within(name, place.name) else -1]
+    if place.way.kind == "env-command" and any(each.covers(name) for each in history.inputs()):
+        return min(since[0], history.started)  # Just after `run`, `env` makes only a quick check.
+
+    is_private = history.job.daemon != "own" and place.way.kind in ways.SAVED
+    if is_within(name, place.name) and not is_private and len(history.routes(name)) == 1:
+        since += [
+            request.step
+            for request in history.requests
+            if request.by_this_job
+            and request.way.kind in ("get-file", "get-list", "get-directory")
+            and any(is_within(name, each) for each in ways.requested_names(request.way))
+            and place.way.kind not in (*ways.ENVIRONMENTS, "no-wait")
+            and not history.mounts()
+        ]
+
+    is_sibling = place.is_file and parent_of(name) == place.directory
+    if is_sibling and len(history.routes(name)) == 1 and _has_renewed(place, history):
+        since.append(place.since)
+    if history.is_mounted(name):
+        return min(max(since), history.started) if _is_in_cache(place, history) else history.started
+    return max(since)
+
+
+def _has_renewed(place, history):
+    """Whether the request of a place has replaced an outdated copy, and so checked its siblings."""
+    earlier = [
+        request
+        for request in history.requests
+        if request.step < place.since
+        and (request.covers(place.name) or place.directory in map(parent_of, request.reach))
+    ]
+    return (
+        bool(earlier)
+        and earlier[-1].covers(place.name)
+        and any(
+            not change.in_copy and earlier[-1].step < change.step < place.since
+            for change in history.changes_of(place.name)
+        )
+    )
+
+
+def _is_own(change, difference):
+    """Whether the job looks at a change in the way in which it has made it."""
+    if change.place != difference.place:
+        return False
+    names = (change.name, change.spelled, difference.name)
+    return change.action != "twin" and (
+        change.spelled == difference.name
+        or all(is_within(name, difference.place.name) for name in names)
+    )
+
+
+def _shows(difference, change):
+    """Whether the job sees the effect of a change."""
+    if change.action in ("move", "remove"):
+        return difference.seen in ABSENT
+    return f"new-{change.step}" in difference.seen.split()
+
+
+def _is_former(difference, changes):
+    """Whether the job sees the state before one of these changes."""
+    former = [change.before for change in changes]
+    if difference.seen in ABSENT:
+        return any(each in ABSENT for each in former)
+    return difference.seen in former
+
+
+def _is_unchanged(difference, changes, history):
+    """Whether the job sees what it would if one of these changes had not been made."""
+    is_original = difference.seen == history.original(difference.name)
+    return bool(changes) and (is_original or _is_former(difference, changes))

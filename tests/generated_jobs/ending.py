@@ -1,0 +1,86 @@
+"""What must hold when a job's command has ended: no write is lost, and no original is harmed."""
+
+import os
+from collections import Counter
+
+from tests.generated_jobs import ways
+from tests.generated_jobs.interpreter import describe, walk
+from tests.generated_jobs.jobs import SERVER
+
+MISSING = {"content": "missing", "link": False}
+
+
+class Ending:
+    """Follows the changes of a job, and checks the file server and the saved files against them.
+
+    `run` promises to save only what a job writes through --data and --extract. ``unsaved`` counts
+    the other writes that are found nowhere but in the cache, by the way and the kind of change.
+    """
+
+    def __init__(self, history, worlds):
+        self._history, self._home = history, worlds.home
+        self._originals = self._entries_on_server()
+        self._writes = []
+        self.unsaved = Counter()
+
+    def note(self, change, word):
+        """Record a change that has just been made in both worlds. It has written ``word``."""
+        if not change.in_copy:
+            root = self._history.cached if change.action == "twin" else self._history.plain
+            self._originals[change.name] = _entry(f"{root}/{change.name}")
+        if change.place and change.action in ("write", "append", "replace", "symlink"):
+            self._writes.append((change, word))
+
+    def faults(self):
+        """Yield the kind and the text of each fault since the last call."""
+        found = self._entries_on_server()
+        for name in sorted(found.keys() | self._originals.keys()):
+            expected, seen = self._originals.get(name, MISSING), found.get(name, MISSING)
+            if expected != seen:
+                yield "an original is changed", f"{name} is {seen}, not {expected}"
+
+        writes, self._writes = self._writes, []
+        saved = {
+            f"{directory}{name}": entry
+            for directory in self._home.glob("swarmcache-saved-*")
+            for name, entry in walk(str(directory)).items()
+        }
+        lasting = _words(found | saved)
+        kept = self._kept_words()
+        for change, word in writes:
+            mark = os.path.basename(change.name) if change.action == "symlink" else word
+            if mark not in kept or mark in lasting:
+                continue
+
+            kind = change.place.way.kind
+            if kind in ways.SAVED or not change.in_copy:
+                text = f"step {change.step}, {change.action} of {change.spelled}: it is not saved"
+                yield f"a lost {change.action} through {kind}", text
+            else:
+                self.unsaved[kind] += 1
+
+    def _kept_words(self):
+        """What the plain tree still has of the job's writes."""
+        changes = [change for change in self._history.changes if change.action != "twin"]
+        return _words({each.name: _entry(f"{self._history.plain}/{each.name}") for each in changes})
+
+    def _entries_on_server(self):
+        entries = walk(f"{self._history.cached}/{SERVER}")
+        return {SERVER + name: _without_target(entry) for name, entry in entries.items() if name}
+
+
+def _entry(path):
+    return _without_target(describe(path))
+
+
+def _without_target(entry):
+    return entry | {"content": "link"} if entry.get("link") else entry
+
+
+def _words(entries):
+    """The words in the files, and the names of the symbolic links."""
+    return {
+        word
+        for name, entry in entries.items()
+        for word in ([os.path.basename(name)] if entry.get("link") else entry["content"].split())
+    }

@@ -1,0 +1,112 @@
+"""What has happened so far in a job: its requests, and the changes to its tree.
+
+``differences`` consults this record to tell an allowed difference from a fault.
+"""
+
+import os
+from dataclasses import dataclass
+
+from tests.generated_jobs import ways
+from tests.generated_jobs.interpreter import content_of
+from tests.generated_jobs.jobs import Way, is_within, parent_of
+from tests.generated_jobs.worlds import Place
+
+LINKS_MAX = 40  # as in Linux
+
+
+@dataclass(frozen=True)
+class Change:
+    """A change of the plain tree's entry ``name``, whose content was ``before``.
+
+    The step has named ``spelled``, which differs if a link leads to ``name``. ``place`` is None if
+    someone else than the job has made the change. ``in_copy``: it has not reached the original.
+    """
+
+    step: int
+    action: str
+    name: str
+    spelled: str
+    before: str
+    place: Place | None
+    in_copy: bool
+
+
+@dataclass(frozen=True)
+class Request:
+    """The use of a way. ``reach``: the requested names, and what their links lead to."""
+
+    step: int
+    way: Way
+    reach: tuple[str, ...]
+    by_this_job: bool
+
+    def covers(self, name):
+        return any(is_within(name, each) for each in self.reach)
+
+
+class History:
+    def __init__(self, job, worlds):
+        self.job = job
+        self.plain, self.cached = str(worlds.plain), str(worlds.cached)
+        self.changes = []
+        self.requests = []
+        self.started = 0  # the step that has started the current command
+
+    def add_request(self, step, way, by_this_job):
+        reach = ways.requested_names(way)
+        links = [entry.name for entry in self.job.tree if entry.kind == "link"]
+        links += [change.name for change in self.changes if change.action in ("symlink", "move")]
+        for name in reach:  # The list grows meanwhile.
+            for link in (link for link in links if is_within(link, name)):
+                target = os.path.relpath(os.path.realpath(f"{self.cached}/{link}"), self.cached)
+                if target not in reach:
+                    reach.append(target)
+        self.requests.append(Request(step, way, tuple(reach), by_this_job))
+
+    def inputs(self):
+        """The requests that the options of the current `run` have made."""
+        return [request for request in self.requests if request.step == self.started]
+
+    def mounts(self):
+        return [request for request in self.inputs() if request.way.kind in ways.MOUNTS]
+
+    def is_mounted(self, name):
+        """Whether a --mount of the current command covers the entry that a name leads to."""
+        real = self.route(name, self.cached)[-1]
+        return any(
+            mount.covers(real) and not any(is_within(real, out) for out in mount.way.names[1:])
+            for mount in self.mounts()
+        )
+
+    def original(self, name):
+        """The content on the file server."""
+        return content_of(f"{self.cached}/{name}")
+
+    def route(self, name, root):
+        """The symbolic links that a name passes in one tree, and last the entry that it means."""
+        passed, done, rest = [], "", name.split("/")
+        while rest and len(passed) < LINKS_MAX:
+            done = os.path.normpath(os.path.join(done, rest.pop(0)))
+            if os.path.islink(f"{root}/{done}"):
+                passed.append(done)
+                target = os.path.join(root, parent_of(done), os.readlink(f"{root}/{done}"))
+                done, rest = "", [*os.path.relpath(target, root).split("/"), *rest]
+        return [*passed, done]
+
+    def routes(self, name):
+        """All entries on the routes of a name, in both trees."""
+        return {*self.route(name, self.plain), *self.route(name, self.cached)}
+
+    def changes_of(self, name):
+        """The changes that bear on what a name leads to."""
+        routes = self.routes(name)
+        return [
+            change
+            for change in self.changes
+            if any(is_within(each, change.name) for each in routes)
+        ]
+
+    def twins(self, name):
+        """The other hard links that a file had before the job."""
+        pairs = [{each.name, each.target} for each in self.job.tree if each.kind == "hard-link"]
+        return [twin for pair in pairs if name in pair for twin in pair - {name}]

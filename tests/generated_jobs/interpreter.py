@@ -1,0 +1,158 @@
+"""The command of a generated job: a program that carries out one step per line of its input.
+
+A line is a JSON list of a function's name and its arguments, and the reply is the function's
+result. The same program runs with and without swarmcache, and needs only the standard library.
+"""
+
+import errno
+import json
+import os
+import stat
+import sys
+import time
+
+# The mtime of the tree before the job. Only mtimes of about this age are equal in both trees.
+OLD_S = 1_500_000_000
+# How much of each end of a file stands for its content. Other tests check whole transfers.
+END_BYTES = 512
+# Long enough that the rename has a later timestamp than the write, even with a coarse clock.
+PAUSE_S = 0.02
+COMMAND_MAX_S = 100
+
+
+def content_of(path):
+    """What a reader finds at a path: the size and words of a file, or else one word."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            size = os.fstat(file.fileno()).st_size
+            data = file.read(END_BYTES)
+            if size > END_BYTES:
+                file.seek(max(END_BYTES, size - END_BYTES))
+                data += file.read()
+    except IsADirectoryError:
+        return "directory"
+    except (FileNotFoundError, NotADirectoryError):
+        return "dangling" if os.path.islink(path) else "missing"
+    except OSError as error:
+        return errno.errorcode[error.errno]
+
+    words = data.replace(b"\0", b" ").replace(b"#", b" ").decode("ascii", "replace").split()
+    return f"{size} bytes: {' '.join(words)}"
+
+
+def read(path):
+    return {"content": content_of(path)}
+
+
+def describe(path):
+    """The content, and whether the entry itself is a symbolic link."""
+    return {"content": content_of(path), "link": os.path.islink(path)}
+
+
+def status(path):
+    outcome = read(path)
+    if os.path.isfile(path):
+        found = os.stat(path)
+        outcome["mode"] = f"{stat.S_IMODE(found.st_mode):o}"
+        outcome["mtime"] = found.st_mtime if found.st_mtime < OLD_S + 1e6 else "recent"
+        outcome["links"] = found.st_nlink
+    return outcome
+
+
+def resolve(path, directory):
+    """Also where the path leads, relative to where ``directory`` leads."""
+    relative = os.path.relpath(os.path.realpath(path), os.path.realpath(directory))
+    leaves = relative.startswith("../../") or not os.path.exists(path)
+    return read(path) | {"resolved": "elsewhere" if leaves else relative}
+
+
+def walk(directory):
+    """Describe all entries below a directory, by relative path. Like find, it follows no links."""
+    found = {"": read(directory)}
+    for parent, directories, files in os.walk(directory):
+        for name in (*directories, *files):
+            path = f"{parent}/{name}"
+            found[path[len(directory) :]] = describe(path)
+    return found
+
+
+def command(words):
+    import subprocess
+
+    done = subprocess.run(
+        words, stdin=subprocess.DEVNULL, capture_output=True, timeout=COMMAND_MAX_S, check=False
+    )
+    return done.returncode, os.fsdecode(done.stdout), os.fsdecode(done.stderr)
+
+
+def variable(name):
+    return os.environ.get(name)
+
+
+def real_path(path):
+    return os.path.realpath(path)
+
+
+def change(action, path, word, how):
+    """Return the name of the error, if any, and the real path of what was changed."""
+    directory, name = os.path.split(path)
+    follows = action in ("write", "append")
+    real = os.path.realpath(path) if follows else f"{os.path.realpath(directory)}/{name}"
+    try:
+        _change(action, path, f"# {word}\n".encode(), how)
+    except OSError as error:
+        return errno.errorcode[error.errno], real
+    return None, real
+
+
+def _change(action, path, line, how):
+    match action:
+        case "write" | "append":
+            with open(path, "wb" if action == "write" else "ab") as file:
+                file.write(line)
+        case "replace":
+            _replace(path, line, how)
+        case "mkdir":
+            os.mkdir(path)
+        case "symlink":
+            os.symlink(how[0], path)
+        case "move":
+            os.rename(path, f"{os.path.dirname(path)}/{how[0]}")
+        case "remove":
+            os.unlink(path)
+
+
+def _replace(path, line, how):
+    """Write a temporary file and rename it, as editors, rsync and checkpoint writers do."""
+    former = os.stat(path) if os.path.isfile(path) else None
+    temporary = f"{path}.part"
+    with open(temporary, "xb") as file:
+        file.write(line)
+        if "same-size" in how and former and former.st_size > len(line):
+            file.truncate(former.st_size)
+
+    if "old-mtime" in how:
+        os.utime(temporary, (OLD_S - 1000, OLD_S - 1000))
+    if "same-mtime" in how and former:
+        os.utime(temporary, ns=(former.st_atime_ns, former.st_mtime_ns))
+    if "read-only" in how:
+        os.chmod(temporary, 0o444)
+    if "pause" in how:
+        time.sleep(PAUSE_S)
+
+    try:
+        os.rename(temporary, path)
+    except OSError:
+        os.unlink(temporary)
+        raise
+
+
+def main():
+    os.umask(0o022)
+    for line in sys.stdin:
+        function, *arguments = json.loads(line)
+        print(json.dumps(globals()[function](*arguments)), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,105 @@
+"""A job as plain data: a tree, a kind of daemon, and steps.
+
+A *name* is a path relative to the directory that holds one of the two trees, such as
+``nfs/set/labels.csv``. A *way* is a request for a copy, and gives the job a *place*: the path
+through which later steps reach the names in and beside that copy.
+"""
+
+from dataclasses import dataclass
+
+# The directory of the originals, and also the place through which a step reaches them.
+SERVER = "nfs"
+# Stands for the directory into which the archive is unpacked.
+UNPACKED = "unpacked"
+
+# Daemons that `run` starts: without an option, with --keep-cache and with --share.
+DAEMONS_OF_RUN = ("own", "kept", "shared")
+# Root's daemon, without and with a site copy.
+DAEMONS_OF_ROOT = ("root", "site")
+PERMANENT_DAEMONS = ("permanent", *DAEMONS_OF_ROOT)
+
+
+def is_within(name, directory):
+    return name == directory or name.startswith(directory + "/")
+
+
+def parent_of(name):
+    return name.rpartition("/")[0]
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An entry of the tree before the job.
+
+    ``kind``: file, directory, link, hard-link, many (a directory of ``size`` files), venv or
+    archive. An absolute ``target`` starts at the directory that holds the tree.
+    """
+
+    name: str
+    kind: str = "file"
+    size: int = 0
+    mode: int = 0o644
+    target: str = ""
+
+    def __str__(self):
+        details = [self.size or "", f"mode {self.mode:o}" * (self.mode != 0o644), self.target]
+        return " ".join(map(str, filter(None, [self.kind, self.name, *details])))
+
+
+@dataclass(frozen=True)
+class Way:
+    """A request for copies of ``names``. The place leads to the first of them.
+
+    ``kind`` is from ``ways``. ``DIRECTORY/*`` stands for all files of a directory.
+    """
+
+    kind: str
+    place: str
+    names: tuple[str, ...]
+
+    def __str__(self):
+        return f"{self.place}={self.kind}({', '.join(self.names)})"
+
+
+@dataclass(frozen=True)
+class Step:
+    """One action of the job, or an event that happens meanwhile.
+
+    | action                                    | meaning                                        |
+    | ----------------------------------------- | ---------------------------------------------- |
+    | start                                     | End the command; start another with ``ways``   |
+    | request, other-job                        | This job, or another, uses ``ways``            |
+    | read, stat, resolve, walk, python         | Look at ``name`` through ``place``             |
+    | copy, cp                                  | Copy it out, with cp or with ``swarmcache cp`` |
+    | write, append, replace, mkdir, symlink,   | Change it. ``how`` has the variants of         |
+    | move, remove                              | replace, or the target of symlink and move     |
+    | source-write, source-replace, ...         | Someone else changes the original              |
+    | evict, restart                            | Happen to a permanent daemon                   |
+    """
+
+    action: str
+    place: str = ""
+    name: str = ""
+    how: tuple[str, ...] = ()
+    ways: tuple[Way, ...] = ()
+
+    def __str__(self):
+        through = f"through {self.place}" * bool(self.place)
+        how = f"({', '.join(self.how)})" * bool(self.how)
+        return " ".join(filter(None, [self.action, self.name, how, through, *map(str, self.ways)]))
+
+
+@dataclass(frozen=True)
+class Job:
+    daemon: str
+    tree: tuple[Entry, ...]
+    steps: tuple[Step, ...]
+
+    @property
+    def ways(self):
+        return [way for step in self.steps for way in step.ways]
+
+    def __str__(self):
+        tree = [f"  tree: {entry}" for entry in self.tree]
+        steps = [f"  {number:4}. {step}" for number, step in enumerate(self.steps)]
+        return "\n".join([f"  daemon: {self.daemon}", *tree, *steps])

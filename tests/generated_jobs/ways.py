@@ -1,0 +1,50 @@
+"""The ways in which a job gets a copy, and the words that each adds to a command line."""
+
+from tests.generated_jobs.jobs import parent_of
+
+# The options of `run`. NAME is the place, PATH the first path and SECOND the second.
+OPTIONS_OF_RUN = {
+    "mount-file": ["--mount={PATH}"],
+    "mount-directory": ["--mount={PATH}"],
+    "mount-whole": ["--mount={PATH}"],  # has a directory that one mount covers
+    "mount-part": ["--mount={PATH}", "--exclude={SECOND}"],
+    "data-file": ["--data={NAME}={PATH}"],
+    "data-directory": ["--data={NAME}={PATH}"],
+    "extract": ["--extract={NAME}={PATH}"],
+    "env": ["--env={PATH}"],
+    "no-wait": ["--no-wait", "--data={NAME}={PATH}"],
+    "prefetch": ["--prefetch={PATH}"],
+}
+# The commands that print the path of a copy. The paths follow, or a bundle that lists them.
+COMMANDS = {
+    "get-file": ["get"],
+    "get-list": ["get"],
+    "get-long-list": ["get"],
+    "get-bundle": ["get"],
+    "get-directory": ["get"],
+    "get-copy": ["get"],  # of a path in the cache
+    "all-or-nothing": ["get", "--all-or-nothing"],
+    "get-extract": ["get", "--extract"],
+    "env-command": ["env"],
+}
+KINDS = (*OPTIONS_OF_RUN, *COMMANDS)
+
+MOUNTS = ("mount-file", "mount-directory", "mount-whole", "mount-part")
+BUNDLES = ("get-bundle", "all-or-nothing")
+ARCHIVES = ("extract", "get-extract")
+ENVIRONMENTS = ("env", "env-command")
+# `run` saves what a job writes through the places of these ways.
+SAVED = ("data-file", "data-directory", "extract", "no-wait")
+
+
+def options_of(way, root):
+    """The options of `run` for a way, with the tree below ``root``."""
+    paths = [f"{root}/{name}" for name in way.names]
+    values = {"NAME": way.place, "PATH": paths[0], "SECOND": paths[-1]}
+    return [word.format(**values) for word in OPTIONS_OF_RUN[way.kind]]
+
+
+def requested_names(way):
+    """The files and directories of which a way asks for copies."""
+    names = way.names[:1] if way.kind == "mount-part" else way.names
+    return [parent_of(name) if name.endswith("/*") else name for name in names]

@@ -1,0 +1,171 @@
+"""The two worlds of a job: equal trees, of which the job reaches one through swarmcache."""
+
+import os
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.generated_jobs import trees, ways
+from tests.generated_jobs.jobs import PERMANENT_DAEMONS, SERVER, UNPACKED, Way, parent_of
+from tests.generated_jobs.node import Ended, Process, remove_tree
+
+
+@dataclass(frozen=True)
+class Place:
+    """What a way has given to the job: ``path`` stands for ``name`` since step ``since``."""
+
+    way: Way
+    name: str
+    path: str
+    is_file: bool
+    since: int
+
+    @property
+    def directory(self):
+        return parent_of(self.name) if self.is_file else self.name
+
+    def path_of(self, name):
+        """The path of a name in or beside the place, as a job would spell it."""
+        if name == self.name:
+            return self.path
+        start = parent_of(self.path) if self.is_file else self.path
+        return f"{start}/{os.path.relpath(name, self.directory)}"
+
+
+class Worlds:
+    """The trees and processes of one job.
+
+    There are three interpreters. ``model`` works on the tree below ``plain``. ``command`` is the
+    job, and works on that below ``cached``. ``outsider`` stands for the user's other processes.
+    """
+
+    def __init__(self, node, job):
+        self._node, self._job = node, job
+        self._directory = node.make_directory(node.uid)
+        self._processes = []
+        self.plain, self.cached = self._directory / "plain", self._directory / "cached"
+        self.home = self._directory / "home"
+        self.daemon = self.command = None
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for process in self._processes:
+            process.end()
+        remove_tree(self._directory)
+
+    def set_up(self):
+        for root in (self.plain, self.cached):
+            trees.build(self._job.tree, root, self._node.uid)
+        trees.build((), self.home, self._node.uid)
+
+        socket = self._directory / "no-daemon"
+        if self._job.daemon in PERMANENT_DAEMONS:
+            self.daemon = self._node.permanent_daemon(self._job.daemon)
+            socket = self.daemon.socket
+        self._variables = self._node.variables(self.home, socket)
+
+        self.model = self._start(self._node.interpreter)
+        self.outsider = self._start(self._node.interpreter)
+        if self._job.daemon == "site":
+            self.administer("prefetch", f"{self.cached}/{SERVER}")
+
+    def administer(self, *words):
+        """Run a command of swarmcache as the user who runs the test."""
+        variables = self._variables | {"HOME": "/nonexistent"}
+        command = [self._node.swarmcache, *words]
+        subprocess.run(command, env=variables, cwd="/", capture_output=True, check=False)
+
+    def start_command(self, inputs):
+        """Start the job's command. It needs no `run` if it has a daemon and no inputs."""
+        run = self._run(inputs) if inputs or self.daemon is None else []
+        self.command = self._start([*run, *self._node.interpreter])
+
+    def end_command(self):
+        command, self.command = self.command, None
+        if code := command.end():
+            raise Ended(f"exit code {code}: {command.said()}")
+
+    def run_other_job(self, way):
+        if way.kind in ways.COMMANDS:
+            # A daemon of `run` can be found only from inside a job.
+            self.request(way, 0, self.outsider if self.daemon else self.command)
+        else:
+            self._checked(self.outsider, [*self._run([way]), "true"])
+
+    def place_of_input(self, way, step):
+        """The place that an option of `run` gives to the command."""
+        if way.kind in ways.SAVED:
+            path = self.command.call("variable", way.place)
+        elif way.kind == "env":
+            path = self.command.call("variable", "VIRTUAL_ENV")
+        elif way.kind == "prefetch":
+            path = self._checked(self.command, ["swarmcache", "get", *self._paths(way)])[0]
+        else:
+            path = self._paths(way)[0]
+        return self._place(way, path, step)
+
+    def request(self, way, step, process, copy=None):
+        """Run the command of a way. ``copy``: the path in the cache for get-copy, if one exists."""
+        words, paths = ["swarmcache", *ways.COMMANDS[way.kind]], self._paths(way)
+        if way.kind == "get-copy":
+            paths = [copy] if copy else self._checked(process, [*words, *paths])
+        if way.kind not in ways.BUNDLES:
+            return self._place(way, self._checked(process, [*words, *paths])[0], step)
+
+        bundle = self._directory / f"{way.place}.bundle"
+        bundle.write_text("".join(f"{path}\n" for path in paths))
+        bundle.chmod(0o644)
+        [printed] = self._checked(process, [*words, str(bundle)])
+        return self._place(way, Path(printed).read_text().splitlines()[0], step)
+
+    def _place(self, way, path, step):
+        name = way.names[0]
+        if way.kind in ways.ARCHIVES:
+            self._unpack(name)
+            name = UNPACKED
+        return Place(way, name, path, not (self.plain / name).is_dir(), step)
+
+    def _unpack(self, archive):
+        directory = f"{self.plain}/{UNPACKED}"
+        if not os.path.exists(directory):
+            self.model.call("change", "mkdir", directory, "", [])
+            self._checked(self.model, ["tar", "-xf", f"{self.plain}/{archive}", "-C", directory])
+
+    def _paths(self, way):
+        paths = []
+        for name in way.names:
+            path = self.cached / name
+            paths += sorted(path.parent.glob("*.txt")) if path.name == "*" else [path]
+        return list(map(str, paths))
+
+    def _run(self, inputs):
+        options = [word for way in inputs for word in ways.options_of(way, self.cached)]
+        if self.daemon is None:
+            options += ["--interface=lo", f"--cache-dir={self._directory}/cache"]
+        if self._job.daemon == "kept":
+            options.append("--keep-cache")
+        if self._job.daemon == "shared":
+            options.append(f"--share=job-{self._directory.name}")
+        return [self._node.swarmcache, "run", "--start-timeout=100", *options, "--"]
+
+    def _start(self, words):
+        process = Process(
+            words,
+            self._directory / f"{len(self._processes)}.log",
+            uid=self._node.uid,
+            variables=self._variables,
+            cwd=self.home,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
+        self._processes.append(process)
+        return process
+
+    @staticmethod
+    def _checked(process, words):
+        code, printed, said = process.call("command", words)
+        if code:
+            raise Ended(f"{' '.join(words[:4])}: exit code {code}: {said}")
+        return printed.splitlines()
