@@ -4,29 +4,26 @@ The list has one line per line of the bundle, in the same order: the member's co
 path if it could not be cached. Comments and blank lines are kept. If no member was cached, the
 result is the bundle itself.
 
-In all-or-nothing mode, either every member is cached or the cache is left as it was. Free space is
-checked before the first download, and new copies are removed again if a member fails.
+For ``--all-or-nothing``, see ``all_or_nothing.py``.
 """
 
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, suppress
-from itertools import islice
 
+from swarmcache.base.copies import user_directory_of
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
 from swarmcache.client.calls.threads import GRACE_S
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.files.exchanges import reported
-from swarmcache.client.files.source import lexists, open_source, real_path_of, requested_path
-from swarmcache.client.mirror import DirectoryAnswer
-from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
+from swarmcache.client.files.source import lexists, real_path_of, requested_path
+from swarmcache.errors import ReasonCode, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from swarmcache.client.request import Request, Stage
 
@@ -74,28 +71,33 @@ class Bundle:
         return [] if self.error_text else list(dict.fromkeys(filter(is_member, self.lines)))
 
 
+_Item = bytes | Bundle | Answer  # a path, a bundle, or the answer for a bundle that is unreadable
+_Result = tuple[_Item, list[Answer]]
+
+
 def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
     """Expand the bundles, run ``stage`` on all paths, and give each bundle a ``BundleAnswer``."""
-    connections, all_or_nothing = request.connections, request.all_or_nothing
-    items = [_read(connections, path, request.bundle) for path in request.paths]
+    items = [_read(request.connections, path, request.bundle) for path in request.paths]
     for item in items:
         if request.real_paths and isinstance(item, Bundle):
             item.lines = [_resolved(line) for line in item.lines]
-        if all_or_nothing and isinstance(item, Bundle):
-            item.error_text, item.reason_code = _precheck(connections, item)
 
+    if request.all_or_nothing:
+        results = _get_all_or_nothing(request, items, stage)
+    else:
+        results = _get_members(request, items, stage)
+    for item, found in results:
+        yield _answer(request.connections, item, found) if isinstance(item, Bundle) else found[0]
+
+
+def _get_members(request: Request, items: list[_Item], stage: Stage) -> Iterator[_Result]:
+    """Yield each item with its answer, or a bundle with those of its members."""
     paths = [path for item in items for path in _paths_of(item)]
-    members = request.replace(paths=paths, bundle=False, spare_s=_WRITING_S)
-    members.per_file = all_or_nothing  # a rollback must know which files were there before
-    answers = stage(members)
-
-    returned: set[bytes] = set()  # copies in earlier results, which a rollback must keep
+    answers = stage(request.replace(paths=paths, bundle=False, spare_s=_WRITING_S))
     for item in items:
         found = [next(answers) for _ in _paths_of(item)]
-        new = _new_copies(found) if all_or_nothing else []
         if not isinstance(item, Bundle):
-            returned.update(new)
-            yield item if isinstance(item, Answer) else found[0]
+            yield item, [item] if isinstance(item, Answer) else found
             continue
 
         usable = [_unless_multiline(_unless_evicted(answer)) for answer in found]
@@ -105,17 +107,33 @@ def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
             for before, after in zip(found, usable, strict=True)
             if before.cached > after.cached
         ]
-        connections.report_fallbacks([answer.reason_code for answer in lost])
+        request.connections.report_fallbacks([answer.reason_code for answer in lost])
+        yield item, usable
 
-        if all_or_nothing and not all(answer.cached for answer in usable):
+
+def _get_all_or_nothing(request: Request, items: list[_Item], stage: Stage) -> Iterator[_Result]:
+    """Like ``_get_members``, but give up a bundle unless each of its members is cached."""
+    with IMPORTING:
+        from swarmcache.client.all_or_nothing import Rollback, find_obstacle
+
+    bundles = [item for item in items if isinstance(item, Bundle)]
+    for bundle in bundles:
+        bundle.error_text, bundle.reason_code = find_obstacle(request.connections, bundle.members)
+    rollback = Rollback(request.connections, (path for each in bundles for path in each.members))
+
+    results = list(_get_members(request, items, stage))
+    given_up: list[Answer] = []
+    returned: list[Answer] = []
+    for item, found in results:
+        if isinstance(item, Bundle) and not all(answer.cached for answer in found):
             item.error_text = "not all of its files can be cached"
-            if not any(answer.reason_code for answer in usable):  # a member is missing
+            if not any(answer.reason_code for answer in found):  # a member is missing
                 item.reason_code = ReasonCode.UNCACHEABLE
-            _remove_links(found)
-            _remove_copies(connections, [copy for copy in new if copy not in returned])
+            given_up += found
         else:
-            returned.update(new)
-        yield _answer(connections, item, usable)
+            returned += found
+    rollback.run(given_up, returned)
+    return iter(results)
 
 
 def _resolved(line: bytes) -> bytes:
@@ -125,13 +143,13 @@ def _resolved(line: bytes) -> bytes:
     return line if b"\n" in real_path else real_path
 
 
-def _paths_of(item: bytes | Bundle | Answer) -> list[bytes]:
+def _paths_of(item: _Item) -> list[bytes]:
     if isinstance(item, Bundle):
         return item.members
     return [item] if isinstance(item, bytes) else []
 
 
-def _read(connections: Connections, path: bytes, bundle: bool | None) -> bytes | Bundle | Answer:
+def _read(connections: Connections, path: bytes, bundle: bool | None) -> _Item:
     """Return a parsed bundle, the path of a file or directory, or the result for a read error."""
     try:
         lines = read_lines_if_bundle(path, bundle)
@@ -207,95 +225,6 @@ def _directory_of(cached: Sequence[Answer]) -> bytes:
     for answer in cached:
         copy, real_path = answer.copy_path, real_path_of(os.fsencode(answer.asked))
         if copy.endswith(real_path):
-            return copy.removesuffix(real_path)
+            # The bundle may list a copy, which is its own real path.
+            return copy.removesuffix(real_path) or user_directory_of(copy)
     raise OSError(0, "no copy is at its expected path")
-
-
-# --- all or nothing ------------------------------------------------------------------------------
-
-
-def _precheck(connections: Connections, bundle: Bundle) -> tuple[str, str]:
-    """Check before downloading that all members can be cached.
-
-    Return the obstacle and its reason code, or empty strings.
-    """
-    with IMPORTING:
-        from swarmcache.client.locate import files_of, room_for
-        from swarmcache.protocol.local import LOCATIONS_FILES_MAX
-
-    errors: list[str] = []
-
-    def note(path: bytes, reason: str) -> None:
-        errors.append(f"{os.fsdecode(path)!r} in it: {reason}")
-
-    files = [file for member in bundle.members for file in files_of(member, False, note)]
-    if errors:
-        return errors[0], ReasonCode.UNCACHEABLE
-
-    rest = iter(dict.fromkeys(files))
-    needed_bytes = room_bytes = 0
-    while batch := list(islice(rest, LOCATIONS_FILES_MAX)):
-        with ExitStack() as stack:
-            sources = []
-            for path in batch:
-                try:
-                    sources.append(open_source(path))
-                except SourceUnreadable as error:
-                    return f"{os.fsdecode(path)!r} in it: {error}", error.reason_code
-                stack.callback(sources[-1].close)
-            try:
-                room = room_for(connections, [source.fd for source in sources])
-            except SwarmcacheError as error:
-                return str(error), error.reason_code
-        needed_bytes += room.needed_bytes
-        room_bytes = room.room_bytes
-
-    if needed_bytes > room_bytes:
-        with IMPORTING:
-            from swarmcache.base.units import rounded_size
-
-        obstacle = (
-            f"its files need {rounded_size(needed_bytes)}, but at most {rounded_size(room_bytes)}"
-            " can be freed: omit --all-or-nothing, or raise cache.max_usage"
-        )
-        return obstacle, ReasonCode.NO_SPACE
-    return "", ""
-
-
-def _new_copies(answers: Iterable[Answer]) -> list[bytes]:
-    """Return the newly created copies. Directories are expanded to files, because some of those may
-    have been cached before and be in use by other jobs."""
-    files: list[Answer] = []
-    for answer in answers:
-        files += answer.files if isinstance(answer, DirectoryAnswer) else [answer]
-    return [file.copy_path for file in files if file.cached and not file.hit]
-
-
-def _remove_links(answers: Iterable[Answer]) -> None:
-    """Remove the symlinks and directories that the client created for these results.
-
-    Call this before ``_remove_copies``: the daemon removes its own directories with the last copy.
-    """
-    made: list[bytes] = []
-    for answer in answers:
-        if isinstance(answer, DirectoryAnswer):
-            made += answer.made
-        elif answer.cached and not answer.hit and os.fsencode(answer) != answer.copy_path:
-            made.append(os.fsencode(answer))  # an alias
-    for path in reversed(made):
-        with suppress(OSError):  # already removed, or the directory is in use
-            if os.path.islink(path):
-                os.unlink(path)
-            else:
-                os.rmdir(path)
-
-
-def _remove_copies(connections: Connections, copies: list[bytes]) -> None:
-    """Remove these copies of the user from the cache."""
-    with IMPORTING:
-        from swarmcache.client.connection.cache_client import ask
-        from swarmcache.protocol.local import Rm
-
-    with suppress(SwarmcacheError):  # best effort: the daemon may have exited
-        for _ in ask(connections, Rm(copies, spare_held=True)) if copies else ():
-            pass

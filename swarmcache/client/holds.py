@@ -13,9 +13,11 @@ import os
 import threading
 from binascii import b2a_base64
 from collections import deque
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import chain, count
 
+from swarmcache.base.copies import user_directory_of
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.calls.threads import GRACE_S, TimedOut, call
 from swarmcache.client.connection.local_socket import (
@@ -28,10 +30,14 @@ from swarmcache.client.connection.local_socket import (
     release_line,
 )
 from swarmcache.client.files.messages import get_line
-from swarmcache.client.files.source import Source, check_copy, keep_requested_name, open_source
-from swarmcache.client.mirror import DirectoryAnswer
+from swarmcache.client.files.source import (
+    Source,
+    check_copy,
+    keep_requested_name,
+    open_source,
+)
 from swarmcache.client.request import Request, originals
-from swarmcache.client.route import resolve_single
+from swarmcache.client.single_name import resolve_single
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -184,23 +190,31 @@ class Holder:
     def take_all(self, answer: Answer, timeout_s: float | None = None) -> Hold | None:
         """Hold all files of a directory that ``get`` has returned.
 
-        Returns None if the answer is not a cached directory, or a file has changed or been removed
-        since. ``timeout_s``: as for ``take``.
+        Returns None if the answer is not a cached directory, or its copy has been removed since.
+        ``timeout_s``: as for ``take``.
         """
-        if not answer.cached:
+        if not answer.cached or not os.path.isdir(answer):
             return None
-        if not isinstance(answer, DirectoryAnswer):
-            return self._take_unit(answer, timeout_s) if os.path.isdir(answer) else None
-        with ExitStack() as stack:
-            for file in answer.files:
-                hold = self.take(os.fsencode(file.asked), timeout_s)
-                if hold is None:
-                    return None
-                stack.enter_context(hold)
-            return Hold(answer, stack.pop_all().close)
+        with IMPORTING:
+            from swarmcache.client.directories.get import DirectoryAnswer
+            from swarmcache.client.listing import Listing
 
-    def _take_unit(self, answer: Answer, timeout_s: float | None) -> Hold | None:
-        """Hold a directory that is cached as a whole."""
+        hold = self.take_unit(answer, timeout_s)
+        if hold is not None or isinstance(answer, DirectoryAnswer):
+            return hold
+
+        # A mirror or a directory of the cache itself, in which jobs may have files too.
+        with suppress(SourceUnreadable), ExitStack() as stack:
+            listing = Listing(os.fsencode(answer))
+            copies = [os.path.join(listing.root, name) for name in listing.names]
+            copies += filter(user_directory_of, listing.link_targets.values())
+            holds = (self.take(copy, timeout_s) for copy in copies)
+            if [stack.enter_context(hold) for hold in holds if hold is not None]:
+                return Hold(answer, stack.pop_all().close)
+        return None
+
+    def take_unit(self, answer: Answer, timeout_s: float | None = None) -> Hold | None:
+        """Hold the directory that is cached as a whole at a path of the cache, or above it."""
         number = next(self._numbers)
         path = b2a_base64(os.fsencode(answer), newline=False)
         line = b'{"op":"hold_directory","path":"%s","hold":%d}\n' % (path, number)

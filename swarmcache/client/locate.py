@@ -27,7 +27,7 @@ from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.directories.get import snapshot_of
 from swarmcache.client.directories.root import Root
 from swarmcache.client.files.source import Source, is_directory, open_source, real_path_of
-from swarmcache.client.mirror import list_directory
+from swarmcache.client.listing import Listing
 from swarmcache.core.directories.snapshot import Kind, Segment, Snapshot
 from swarmcache.errors import (
     BadMessage,
@@ -149,7 +149,7 @@ def local_path(connections: Connections, path: bytes, config_file: Path | None =
         except DaemonUnavailable:
             return path_by_settings(root.path, config_file)
         except DaemonRefused:  # an older daemon: the first file decides the disk
-            listing = list_directory(path)
+            listing = Listing(path)
         first = next(iter(listing.names), None)
         if first is None:
             return path_by_settings(listing.root, config_file)
@@ -288,14 +288,13 @@ def expand(
 def _listed_files(directory: bytes, on_fault: Callable[[bytes, str], None]) -> Iterator[bytes]:
     """The files of a directory that is handled file by file."""
     try:
-        listing = list_directory(directory)
+        listing = Listing(directory)
     except SourceUnreadable as error:
         on_fault(real_path_of(directory), str(error))
         return
     for name, reason in listing.unseen.items():
         on_fault(os.path.join(listing.root, name), reason)
-    yield from (os.path.join(listing.root, name) for name in listing.names)
-    yield from listing.link_targets.values()
+    yield from listing.files
 
 
 # --- the daemon ----------------------------------------------------------------------------------

@@ -40,7 +40,6 @@ class Request:
     bundle: bool | None = False  # whether the paths are bundles; None decides by their names
     all_or_nothing = False  # for each bundle
     real_paths = False  # list members that are links under their targets' names, as ``cf`` does
-    per_file = False  # the caller needs an answer for each file, even of a directory
     at_once = False  # the caller has no use for an answer before it has all
     spare_s = 0.0  # a stage that hangs is abandoned so much earlier
 
@@ -100,8 +99,8 @@ class Request:
 class SiblingCheck:
     """The last stage of a request: checks the siblings of each new copy (``files/siblings.py``).
 
-    A directory is checked once for each kind of new copy. ``selected``: the answers from
-    selections, which have just been compared with their sources.
+    A directory is checked once for each kind of new copy. ``selected``: answers whose
+    copies have just been compared with their sources, such as those of a selection.
     """
 
     def __init__(self, request: Request, selected: Collection[Answer] = ()) -> None:
@@ -126,7 +125,7 @@ class SiblingCheck:
             from swarmcache.client.files.siblings import Siblings
 
         self._current = self._current or {answer.copy_path for answer in self._selected}
-        Siblings(self._request, new, self._current).check()
+        Siblings(self._request.connections, new, self._current, self._request.end_s).check()
 
 
 def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:

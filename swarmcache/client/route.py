@@ -15,12 +15,11 @@ file       a file, in a short list    up to 16 MiB in a batch with the others; a
                                       single one in a swarm of its own
 selection  a file, in a long list     up to 1 MiB in packs; larger ones as files
 directory  a directory                up to 1 MiB in packs; larger ones as files
-mirror     a directory, file by file  as files
 =========  =========================  ======================================================
 
-Only the file route shares a copy among users. It also takes what a selection leaves out. A
-directory falls back to a mirror if it is inside the cache, if the daemon is of version 0.2.0, or
-if the client cannot start a thread. A path that ``run --mount`` has mounted needs no route.
+Only the file route shares a copy among users. It also takes what a selection leaves out, and the
+files of a directory if the daemon is of version 0.2.0 (``mirror.py``). A path that ``run --mount``
+has mounted needs no route.
 
 The Python API has no bundles. Both of its clients first request all paths as files, and send only
 the rest through the routes: see ``tries_files_first``.
@@ -57,21 +56,6 @@ def get_answers(request: Request) -> Iterator[Answer]:
         from swarmcache.client.hub.get import get_with_hub_names
 
     return get_with_hub_names(request, _divide)
-
-
-def resolve_single(request: Request) -> Request:
-    """Resolve the ``hf://`` name of a request for one path, if it has one.
-
-    Raises SourceUnreadable, whose message does not include the name.
-    """
-    (asked,) = request.paths
-    if not is_hub_name(asked):
-        return request
-    with IMPORTING:
-        from swarmcache.client.hub.get import resolve_one
-
-    resolved = resolve_one(asked, request.left_s(), request.on_progress)
-    return request.replace(paths=[os.fsencode(resolved.path)])
 
 
 def needs_lanes(request: Request) -> bool:
@@ -113,8 +97,6 @@ def _route(request: Request) -> Iterator[Answer]:
 
 def _route_originals(request: Request) -> Iterator[Answer]:
     """Choose the route for paths that ``run --mount`` has not mounted."""
-    if request.per_file:
-        return SiblingCheck(request).run(_get_mirrors(request))
     if not _may_select(request) and not any(map(is_directory, request.paths)):
         return SiblingCheck(request).run(get_files(request))
     with IMPORTING:
@@ -131,11 +113,13 @@ def _route_originals(request: Request) -> Iterator[Answer]:
 
 
 def _may_select(request: Request) -> bool:
-    """Whether the paths may be cached as a selection: the list is long and not from ``cf``.
+    """Whether the paths may be cached as a selection: the list is long, and needs no records.
 
-    The tracker does not know the files of a selection, but callers of ``cf`` locate them.
+    The files of a selection have no records of their own. Callers of ``cf`` need those to locate a
+    file, and ``--all-or-nothing`` to tell which files are new.
     """
-    return len(request.paths) >= SELECTION_FILES_MIN and not request.real_paths
+    is_long = len(request.paths) >= SELECTION_FILES_MIN
+    return is_long and not (request.real_paths or request.all_or_nothing)
 
 
 def _get_mixed(request: Request, selected: dict[int, Answer]) -> Iterator[Answer]:
@@ -165,15 +149,7 @@ def _get_directories(request: Request) -> Generator[Answer, None, None]:
     with IMPORTING:
         from swarmcache.client.directories.get import get_tree
 
-    answer = get_tree(request)
-    yield from _get_mirrors(request) if answer is None else [answer]
-
-
-def _get_mirrors(request: Request) -> Iterator[Answer]:
-    with IMPORTING:
-        from swarmcache.client.mirror import get_everything
-
-    return get_everything(request)
+    yield get_tree(request)
 
 
 # --- the shortcut of the Python API --------------------------------------------------------------

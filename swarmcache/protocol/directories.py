@@ -180,7 +180,7 @@ class Done(Message):
 
 
 class Fallback(Message):
-    """There is no copy. ``per_file``: the files may still be requested one by one.
+    """There is no copy. ``per_file``: the directory is in the cache, and its files are copies.
 
     ``left_out_bytes``: the size of the directory, if its quota has room for none of it.
     """

@@ -135,7 +135,7 @@ class StatusOf(Request, tag="status"):
 
 
 class HoldDirectory(Request, tag="hold_directory"):
-    """Protect the user's cached directory at the local ``path``, like ``Get.hold``.
+    """Protect the user's cached directory at or above the local ``path``, like ``Get.hold``.
 
     Reply: ``Cached``, or ``Original`` if there is no complete copy.
     """

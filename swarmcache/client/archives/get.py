@@ -17,7 +17,7 @@ from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, path_of, reason_of
 from swarmcache.client.files.exchanges import ATTEMPTS_MAX
 from swarmcache.client.files.source import give_up_copies, is_denied, open_source
-from swarmcache.client.route import resolve_single
+from swarmcache.client.single_name import resolve_single
 from swarmcache.errors import NotCached, SourceChanged, SourceUnreadable, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing

@@ -1,5 +1,8 @@
 """Carries out the daemon's tasks for one directory, each in a thread.
 
+At a job's process limit, the session's thread runs a task itself. Between the operations of that
+task it takes the daemon's messages, which renew the leases and expect an answer.
+
 Not imported for a hit with ``--max-stale``, which has no tasks.
 """
 
@@ -11,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
 from swarmcache.base.clock import now_s
-from swarmcache.client.answers import Progress
+from swarmcache.client.answers import Answer, NewCopy, Progress
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.directories.packs import Pack, read_pack
@@ -34,6 +37,7 @@ from swarmcache.protocol.directories import (
     ReadPack,
     Reply,
     Scan,
+    Task,
 )
 from swarmcache.runtime.server_stat import matches
 
@@ -46,6 +50,8 @@ class Agent:
     """Scans a directory, reads its packs and gets its large files, as the daemon asks.
 
     ``steps`` counts its operations, from which the daemon sees that it makes progress.
+    ``new_elsewhere``: the new copies of large files outside the directory, to which its links lead.
+    ``listen`` handles the daemon's messages that have arrived; with True it waits for one.
     """
 
     def __init__(
@@ -54,13 +60,18 @@ class Agent:
         root: Root,
         selection: Sequence[bytes],
         send: Send,
+        listen: Callable[[bool], None],
         threads: int,
     ) -> None:
         self.steps = 0
+        self.new_elsewhere: list[Answer] = []
         self._connections = connections
         self._root = root
         self._selection = selection
         self._send = send
+        self._listen = listen
+        self._session_thread = threading.get_ident()
+        self._unstarted: list[tuple[Scan | ReadPack | GetFiles, bytes]] = []
         self._workers = Workers(threads)
         self._changed = threading.Condition()
         self._leases: dict[int, float] = {}  # the deadline of each ``ReadPack``
@@ -71,11 +82,20 @@ class Agent:
         self._closed = False
 
     def begin(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
-        """Start a task in a new thread. Raises RuntimeError if no thread can be started."""
+        """Start a task in a new thread, or else leave it to ``run_unstarted``."""
         if isinstance(task, ReadPack):
             with self._changed:
                 self._leases[task.task] = task.until_s
-        threading.Thread(target=self._run, args=(task, payload), daemon=True).start()
+        try:
+            threading.Thread(target=self._run, args=(task, payload), daemon=True).start()
+        except RuntimeError:
+            self._unstarted.append((task, payload))
+
+    def run_unstarted(self, kind: type[Task] = Task) -> None:
+        """In the session's thread, run the tasks of a kind that have got no thread."""
+        while found := next((each for each in self._unstarted if isinstance(each[0], kind)), None):
+            self._unstarted.remove(found)
+            self._run(*found)
 
     def renew(self, leases: dict[int, float | None]) -> None:
         """Set the deadlines of the pack reads, by task. None ends a task's lease."""
@@ -126,7 +146,16 @@ class Agent:
         with suppress(OSError):  # the session has ended
             self._send(reply, result)
 
+    def _is_in_session_thread(self) -> bool:
+        return threading.get_ident() == self._session_thread
+
+    def _workers_for_task(self) -> Workers:
+        """The session's thread must not wait for other threads, since it would stop listening."""
+        return Workers(0) if self._is_in_session_thread() else self._workers
+
     def _require_open(self) -> None:
+        if self._is_in_session_thread():
+            self._listen(False)
         if self._closed:
             raise LeaseExpired("the request has ended")
 
@@ -145,9 +174,10 @@ class Agent:
                 while not (slot.is_valid() or slot.wait(self._step, now_s() + POLL_S)):
                     self._require_open()
 
+            workers = self._workers_for_task()
             if self._selection:
-                return scan_selection(self._root, self._selection, task, self._workers, gate)
-            return scan_directory(self._root, task, self._workers, gate)
+                return scan_selection(self._root, self._selection, task, workers, gate)
+            return scan_directory(self._root, task, workers, gate)
 
     def _read_pack(self, task: int, segment: bytes) -> memoryview:
         """Read the pack of an encoded segment, pausing whenever its deadline has passed."""
@@ -157,14 +187,16 @@ class Agent:
                 with self._changed:
                     if task not in self._leases:
                         raise LeaseExpired("the lease ended before the pack was read")
-                    if now_s() >= self._leases[task]:
+                    if self._is_in_session_thread():
+                        self._listen(True)
+                    elif now_s() >= self._leases[task]:
                         self._changed.wait()
 
         with self._changed:
             pack = self._unfinished.pop(segment, None)
         pack = pack or Pack(decode_segment(segment))
         try:
-            return read_pack(self._root, pack, self._workers, gate, self._step)
+            return read_pack(self._root, pack, self._workers_for_task(), gate, self._step)
         except LeaseExpired:
             with self._changed:
                 self._unfinished[segment] = pack
@@ -181,6 +213,8 @@ class Agent:
         def on_progress(progress: Progress) -> None:
             self._require_open()
             self._large[entries[progress.index].name] = progress
+            if self._is_in_session_thread():  # the file may be waiting for the slot of a pack
+                self.run_unstarted(ReadPack)
 
         trees = dict.fromkeys(paths, self._root.path)
         exchanges = Exchanges(self._connections, paths, None, on_progress, trees)
@@ -194,6 +228,8 @@ class Agent:
                 reply.from_peers_bytes += answer.from_peers_bytes
                 reply.from_file_server_bytes += answer.from_file_server_bytes
                 self._large_done.add(entry.name)
+                if isinstance(answer, NewCopy) and entry.source:
+                    self.new_elsewhere.append(answer)
 
     def _cause_of_failure(self, entry: Entry) -> type[SourceChanged | SourceFailed]:
         """Examine a file that was not cached, to tell whether it has changed since the scan."""

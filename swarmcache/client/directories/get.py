@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 from itertools import accumulate
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.directories.root import Root
-from swarmcache.client.directories.session import DaemonLost, Session
+from swarmcache.client.directories.session import KNOWS_ONLY_FILES, DaemonLost, Session
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.files.exchanges import ATTEMPTS_MAX, reported
 from swarmcache.client.files.source import fallback_path, give_up_copies, is_denied, real_path_of
-from swarmcache.client.request import Request
+from swarmcache.client.request import Request, SiblingCheck
 from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.errors import (
     BadMessage,
@@ -34,9 +35,10 @@ class DirectoryAnswer(Answer):
     It is not ``cached`` if a quota has room for none of the directory.
     """
 
-    __slots__ = ("file_count", "left_out_bytes", "originals", "scan_s", "snapshot")
+    __slots__ = ("file_count", "left_out_bytes", "new_elsewhere", "originals", "scan_s", "snapshot")
 
     file_count: int
+    new_elsewhere: list[Answer]  # see ``Agent``
     originals: list[tuple[bytes, str]]
     snapshot: bytes  # empty unless it was requested
     left_out_bytes: int  # because of a quota
@@ -53,8 +55,8 @@ class DirectoryAnswer(Answer):
         return [*super().complaints(), *lines]
 
 
-def get_tree(request: Request) -> Answer | None:
-    """Cache one directory. Returns None if its files must be requested one by one."""
+def get_tree(request: Request) -> Answer:
+    """Cache one directory."""
     (asked,) = request.paths
     connections, options = request.connections, request.options or DirectoryOptions()
     progress = None if request.on_progress is None else (0, asked, request.on_progress)
@@ -78,7 +80,12 @@ def get_tree(request: Request) -> Answer | None:
             opening.excluded = _as_many_as_fit(options.excluded.get(asked, []))
             opening.listing = opening.for_job = options.with_snapshot
             opening.quota = options.quota
-            result, snapshot = Session(connections, root, ()).run(opening, progress)
+            session = Session(connections, root, ())
+            result, snapshot = session.run(opening, progress)
+            if result is KNOWS_ONLY_FILES:
+                with IMPORTING:
+                    from swarmcache.client.mirror import get_mirror
+                return get_mirror(request)
         except SourceUnreadable as error:
             if is_denied(error) and not options.daemon_fault:
                 options.daemon_fault = give_up_copies(connections, [asked], request.left_s())
@@ -93,13 +100,13 @@ def get_tree(request: Request) -> Answer | None:
         if not root.is_at(asked):
             failure = SourceChanged("it keeps being replaced")
         elif isinstance(result, Fallback):
-            if result.per_file:
-                return None
+            if result.per_file:  # it is in the cache itself
+                return Answer(asked, root.path, cached=True, hit=True)
             if result.left_out_bytes:
                 return _over_quota(asked, root.path, result)
             return original(root.path, result.reason, result.reason_code)
         elif os.access(result.path, os.R_OK | os.X_OK):
-            return _answer(asked, result, snapshot)
+            return _answer(request, result, snapshot, session.new_elsewhere)
         else:  # as in a container without the cache
             reason = f"cannot access its copy {os.fsdecode(result.path)!r}"
             return fall_back(root.path, reason, ReasonCode.COPY_UNUSABLE)
@@ -124,19 +131,21 @@ def _as_many_as_fit(globs: list[bytes]) -> list[bytes]:
     return globs[: sum(total <= FROM_CLIENT_MAX_BYTES // 2 for total in totals)]
 
 
-def _answer(asked: bytes, done: Done, snapshot: bytes) -> Answer:
+def _answer(request: Request, done: Done, snapshot: bytes, new_elsewhere: list[Answer]) -> Answer:
+    checked = list(SiblingCheck(request, new_elsewhere).run(new_elsewhere))
     answer = DirectoryAnswer(
-        asked,
+        request.paths[0],
         done.path,
         cached=True,
         hit=done.hit,
+        reason="; ".join(each.reason for each in checked if each.reason),
         size_bytes=done.size_bytes,
         from_peers_bytes=done.from_peers_bytes,
         from_file_server_bytes=done.from_file_server_bytes,
     )
     assert isinstance(answer, DirectoryAnswer)
     answer.file_count, answer.originals = done.files, done.originals
-    answer.snapshot = snapshot
+    answer.snapshot, answer.new_elsewhere = snapshot, new_elsewhere
     answer.left_out_bytes, answer.scan_s = done.left_out_bytes, done.scan_s
     return answer
 
@@ -147,5 +156,6 @@ def _over_quota(asked: bytes, original: bytes, fallback: Fallback) -> Answer:
     )
     assert isinstance(answer, DirectoryAnswer)
     answer.file_count, answer.originals, answer.snapshot = 0, [], b""
+    answer.new_elsewhere = []
     answer.left_out_bytes, answer.scan_s = fallback.left_out_bytes, fallback.scan_s
     return answer

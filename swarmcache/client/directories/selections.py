@@ -132,7 +132,7 @@ def _by_file_system(paths: Sequence[bytes]) -> list[dict[bytes, list[int]]]:
         with suppress(OSError, ValueError):
             parents[parent] = os.path.realpath(parent), os.stat(parent or b".").st_dev
 
-    with closing(Workers(RESOLVING_THREADS)) as workers, suppress(RuntimeError):
+    with closing(Workers(RESOLVING_THREADS)) as workers:
         group = TaskGroup(workers)
         distinct = set(map(os.path.dirname, paths))
         for parent in islice(distinct, 1):  # or each thread revalidates the top directories

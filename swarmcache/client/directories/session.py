@@ -1,7 +1,7 @@
 """Asks the daemon for the copy of a directory, and serves it until it answers.
 
 See ``protocol/directories.py``. The calling thread only receives, so the daemon's timeouts and
-progress reports work while the file server hangs.
+progress reports work while the file server hangs. For a client without threads, see ``agent.py``.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import math
 import select
 import socket
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
@@ -18,16 +19,25 @@ import msgspec
 
 from swarmcache.base.clock import now_s
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.client.answers import Progress
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.threads import GRACE_S, listen_for_daemon
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
     Connections,
+    parse_answer,
     reason_of,
 )
 from swarmcache.client.directories.root import Root
-from swarmcache.errors import BadMessage, DaemonUnavailable, NoDescriptor, ReasonCode, RequestUnread
+from swarmcache.client.files.exchanges import BUSY_MAX_S, BUSY_PAUSE_S
+from swarmcache.errors import (
+    BadMessage,
+    DaemonBusy,
+    DaemonUnavailable,
+    NoDescriptor,
+    ReasonCode,
+    RequestUnread,
+)
 from swarmcache.protocol.directories import (
     HEADER,
     Alive,
@@ -48,6 +58,7 @@ SEND_BUFFER_BYTES = 4 << 20
 
 _REQUEST = b'{"op":"get_tree"}\n'
 _ACCEPTED = b'{"answer":"end"}'
+KNOWS_ONLY_FILES = Fallback("the daemon does not cache whole directories")  # version 0.2.0
 
 
 class DaemonLost(DaemonUnavailable):
@@ -70,12 +81,16 @@ class Session:
     """One attempt to cache a directory, or the files of ``selection`` below it."""
 
     def __init__(self, connections: Connections, root: Root, selection: Sequence[bytes]) -> None:
+        self.new_elsewhere: list[Answer] = []  # see ``Agent``
         self._connections = connections
         self._root = root
         self._selection = selection
+        self._arrival = select.poll()
         self._sending = threading.Lock()
         self._agent: Agent | None = None
         self._end_s = math.inf
+        self._progress: tuple[int, bytes, Callable[[Progress], None]] | None = None
+        self._end: tuple[Done | Fallback, bytes] | Exception | None = None
 
     def run(
         self, request: Open, progress: tuple[int, bytes, Callable[[Progress], None]] | None
@@ -84,6 +99,7 @@ class Session:
 
         Raises DaemonUnavailable, BadMessage.
         """
+        self._progress = progress
         if request.wait_s is not None:
             self._end_s = now_s() + request.wait_s + GRACE_S
         try:
@@ -91,13 +107,14 @@ class Session:
         except OSError as error:
             raise NoDescriptor(f"cannot create a socket: {reason_of(error)}") from error
         try:
+            self._arrival.register(self._socket, select.POLLIN)
             self._socket.settimeout(SILENCE_MAX_S)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             with theirs:
                 self._send(request)
                 if not self._open(theirs.fileno()):
-                    return Fallback("the daemon does not cache whole directories", True), b""
-            return self._serve(progress)
+                    return KNOWS_ONLY_FILES, b""
+            return self._serve()
         except DaemonUnavailable as error:
             if now_s() >= self._end_s:
                 error.reason_code = ReasonCode.TIMEOUT
@@ -105,6 +122,8 @@ class Session:
         finally:
             if self._agent is not None:
                 self._agent.close()
+                self.new_elsewhere = self._agent.new_elsewhere
+            self._agent = self._end = None  # they refer to this object, which keeps the root open
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # wakes a thread that is sending
             with self._sending:
@@ -112,39 +131,63 @@ class Session:
 
     def _open(self, session_fd: int) -> bool:
         """Pass the session to the daemon, and return whether it accepts. Version 0.2.0 does not."""
-        connection, _ = self._connections.send(_REQUEST, self._root.fd, session_fd)
-        with closing(connection):
-            try:
-                return connection.receive_line(REPLY_MAX_BYTES, self._silence_s()) == _ACCEPTED
-            except RequestUnread as error:
-                raise DaemonLost(str(error)) from error
-
-    def _serve(
-        self, progress: tuple[int, bytes, Callable[[Progress], None]] | None
-    ) -> tuple[Done | Fallback, bytes]:
-        """Start the daemon's tasks and answer its ticks, until its last message arrives."""
+        busy_until_s = min(now_s() + BUSY_MAX_S, self._end_s - GRACE_S)
         while True:
-            message, payload = self._receive()
-            if isinstance(message, Done | Fallback):
-                return message, payload
-            if not isinstance(message, Tick):
+            connection, _ = self._connections.send(_REQUEST, self._root.fd, session_fd)
+            with closing(connection):
                 try:
-                    self._agent_with(message.threads).begin(message, payload)
-                except RuntimeError as error:
-                    return Fallback(f"cannot start a thread: {error}", per_file=True), b""
-                continue
-            if self._agent is not None:
-                self._agent.renew(message.leases)
-            with suppress(OSError):  # the daemon's last message may still be unread
-                self._send(Alive(now_s(), self._agent.steps if self._agent else 0))
+                    line = connection.receive_line(REPLY_MAX_BYTES, self._silence_s())
+                except RequestUnread as error:
+                    raise DaemonLost(str(error)) from error
+            if line == _ACCEPTED or (refusal := parse_answer(line)).get("busy") is not True:
+                return line == _ACCEPTED
+            if now_s() >= busy_until_s:
+                raise DaemonBusy(str(refusal.get("reason")))
+            time.sleep(BUSY_PAUSE_S)
 
-            if progress is not None:
-                index, asked, report = progress
-                total = DirectoryProgress(index, asked, message)
-                if self._agent is not None:
-                    done_files = total.done_files + self._agent.add_progress(total)
-                    total.done_files = min(done_files, total.files)
-                report(total)
+    def _serve(self) -> tuple[Done | Fallback, bytes]:
+        """Start the daemon's tasks and answer its ticks, until its last message arrives."""
+        while self._end is None:
+            self._listen(wait=True)
+            if self._agent is not None:
+                self._agent.run_unstarted()
+        if isinstance(self._end, Exception):
+            raise self._end
+        return self._end
+
+    def _listen(self, wait: bool) -> None:
+        """Handle the messages that have arrived, or ``wait`` for one.
+
+        A task may be the caller, so an error is left for ``_serve`` to raise.
+        """
+        try:
+            while self._end is None and (wait or self._arrival.poll(0)):
+                self._handle(*self._receive())
+                wait = False
+        except Exception as error:
+            self._end = error
+        if self._end is not None and self._agent is not None:
+            self._agent.close()
+
+    def _handle(self, message: FromDaemon, payload: bytes) -> None:
+        if isinstance(message, Done | Fallback):
+            self._end = message, payload
+            return
+        if not isinstance(message, Tick):
+            self._agent_with(message.threads).begin(message, payload)
+            return
+        if self._agent is not None:
+            self._agent.renew(message.leases)
+        with suppress(OSError):  # the daemon's last message may still be unread
+            self._send(Alive(now_s(), self._agent.steps if self._agent else 0))
+
+        if self._progress is not None:
+            index, asked, report = self._progress
+            total = DirectoryProgress(index, asked, message)
+            if self._agent is not None:
+                done_files = total.done_files + self._agent.add_progress(total)
+                total.done_files = min(done_files, total.files)
+            report(total)
 
     def _agent_with(self, threads: int) -> Agent:
         """The agent that carries out the tasks. The first task creates it."""
@@ -152,7 +195,9 @@ class Session:
             with IMPORTING:
                 from swarmcache.client.directories.agent import Agent
 
-            self._agent = Agent(self._connections, self._root, self._selection, self._send, threads)
+            self._agent = Agent(
+                self._connections, self._root, self._selection, self._send, self._listen, threads
+            )
         return self._agent
 
     def _send(self, message: Message, payload: bytes | memoryview = b"") -> None:
@@ -175,8 +220,7 @@ class Session:
     def _read(self, size_bytes: int) -> bytes:
         """Receive exactly this many bytes. Raises DaemonUnavailable."""
         parts = []
-        arrival = select.poll()
-        arrival.register(self._socket, select.POLLIN)
+        arrival = self._arrival
         while size_bytes:
             # The second poll is for a process that was suspended at the end of the first.
             if not (listen_for_daemon(arrival, self._silence_s()) or arrival.poll(0)):

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 # A task costs as much Python as a few files. Several for each thread let the threads end together.
@@ -20,31 +21,36 @@ _Item = TypeVar("_Item")
 
 
 class Workers:
-    """A pool that starts its threads on demand."""
+    """A pool that starts its threads on demand. Without any, a waiting thread runs the tasks."""
 
     def __init__(self, threads_max: int) -> None:
         self._threads_max = threads_max
         self._threads = 0
+        self._closed = False
         self._lock = threading.Lock()
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
     def submit(self, task: Callable[[], None]) -> None:
         """Queue a task, and start another thread if the limit allows.
 
-        Raises RuntimeError after ``close``, or if the process limit allows no thread at all.
+        Raises RuntimeError after ``close``.
         """
         with self._lock:
-            if not self._threads_max:
+            if self._closed:
                 raise RuntimeError("the request has ended")
             if self._threads < self._threads_max:
                 try:
                     threading.Thread(target=self._work, name="swarmcache", daemon=True).start()
                     self._threads += 1
-                except RuntimeError:
-                    if not self._threads:
-                        raise
+                except RuntimeError:  # the job's process limit
                     self._threads_max = self._threads
             self._queue.put(task)
+
+    def run_unless_threads(self) -> None:
+        """Run the queued tasks in this thread, if the pool has no thread."""
+        with suppress(Empty):
+            while not self._threads and (task := self._queue.get_nowait()):
+                task()
 
     def batches(self, items: list[_Item], items_min: int) -> Iterator[list[_Item]]:
         """Divide work into tasks, which grow only while there are enough to occupy all threads."""
@@ -55,7 +61,7 @@ class Workers:
     def close(self) -> None:
         """Let the threads end after the queued tasks, without waiting for them."""
         with self._lock:
-            self._threads_max = 0
+            self._closed = True
             for _ in range(self._threads):
                 self._queue.put(None)
 
@@ -81,6 +87,7 @@ class TaskGroup:
 
     def wait(self) -> None:
         """Return when no task is running. Raises the first error."""
+        self._workers.run_unless_threads()
         with self._changed:
             self._changed.wait_for(lambda: not self._pending)
         if self._error is not None:

@@ -95,6 +95,8 @@ def get_environment(asked: bytes, get: Get, unneeded: Sequence[bytes] = ()) -> A
         return copy
     try:
         layer = Layer(os.fsencode(copy))
+        if layer.copy == source and os.path.isdir(layer.path):  # the caller has passed a copy
+            return copy.at(layer.path)
         removed = remove_added_packages(layer, partial(is_missing, source))
         warnings = plan_directory(layer, source, _getters(get))
         layer.write()

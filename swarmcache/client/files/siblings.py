@@ -21,13 +21,13 @@ from itertools import islice
 
 from swarmcache.base.copies import is_alike
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX
-from swarmcache.client.answers import NewCopy
-from swarmcache.client.calls.threads import GRACE_S
-from swarmcache.client.connection.local_socket import SILENCE_MAX_S, reason_of
-from swarmcache.client.files.link_names import replace_link
+from swarmcache.base.locations import LINK_PREFIX
+from swarmcache.client.answers import Answer, NewCopy
+from swarmcache.client.calls.threads import GRACE_S, time_left_s
+from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connections, reason_of
+from swarmcache.client.files.exchanges import Exchanges
+from swarmcache.client.files.link_names import is_our_link, replace_link
 from swarmcache.client.files.source import open_source, requested_path
-from swarmcache.client.request import Request
 from swarmcache.errors import SourceUnreadable, SwarmcacheError
 
 # Entries checked beside a first copy of a file. Checking all would make it quadratic to fetch a
@@ -42,12 +42,17 @@ Differing = dict[bytes, tuple[int, bytes]]
 class Siblings:
     """The entries beside one new copy, and the source directory that they come from."""
 
-    def __init__(self, request: Request, new: NewCopy, current: set[bytes]) -> None:
-        """``current``: copies that the request has compared with their sources already."""
-        self._request = request
+    def __init__(
+        self, connections: Connections, new: NewCopy, current: set[bytes], end_s: float | None
+    ) -> None:
+        """``current``: copies that the request has compared with their sources already.
+
+        ``end_s``: the caller's deadline by ``time.monotonic``.
+        """
+        self._connections = connections
         self._new = new
         self._current = current
-        self._end_s = math.inf if request.end_s is None else request.end_s + GRACE_S
+        self._end_s = math.inf if end_s is None else end_s
         self._user_dir = new.copy_path.removesuffix(new.real_path)
 
         printed = os.fsencode(new)
@@ -82,7 +87,7 @@ class Siblings:
         """Replace or update the outdated copies among these, and return whether there were any."""
         differing: Differing = {}
         for name in names:
-            if time.monotonic() >= self._end_s:
+            if time.monotonic() >= self._end_s + GRACE_S:
                 break
             with suppress(FileNotFoundError):  # removed by the daemon or by another client
                 differing |= self._compare(name)
@@ -91,16 +96,18 @@ class Siblings:
         kept = [path for path, found in differing.items() if not _finish_link(path, *found)]
 
         # A job may have put its own file in place of a replica. The daemon refuses to ``get`` that.
-        copies = self._request.replace(paths=[path for path in kept if path in replicas])
-        copies.on_progress = None
-        answers = zip(copies.paths, copies.exchanges().run(), strict=True)
+        stayed = [path for path in kept if path in replicas]
+        answers = zip(stayed, self._get(stayed), strict=True)
         protected = [differing[path][1] for path, answer in answers if answer.cached]
 
-        trees = {path: os.path.dirname(path) for path in protected}
-        for update in copies.replace(paths=protected).exchanges(trees).run():
+        for update in self._get(protected):
             if not update.cached:
                 self._new.reason = f"the copy of {update.asked!r} is outdated: {update.reason}"
         return len(kept) - len(protected) < len(differing)
+
+    def _get(self, paths: list[bytes]) -> Iterator[Answer]:
+        trees = {path: os.path.dirname(path) for path in paths}
+        return Exchanges(self._connections, paths, time_left_s(self._end_s), None, trees).run()
 
     def _compare(self, name: bytes) -> Differing:
         """What must be replaced for an entry to show its source. Raises OSError."""
@@ -141,11 +148,9 @@ class Siblings:
                 from swarmcache.protocol.local import Rm
 
             request = Rm(batch, inodes=[differing[path][0] for path in batch])
-            timeout_s = max(0.0, min(self._end_s - time.monotonic(), SILENCE_MAX_S))
+            timeout_s = max(0.0, min(self._end_s + GRACE_S - time.monotonic(), SILENCE_MAX_S))
             try:  # only a path without a replica gets a reply
-                replicas -= {
-                    each.path for each in ask(self._request.connections, request, timeout_s)
-                }
+                replicas -= {each.path for each in ask(self._connections, request, timeout_s)}
             except SwarmcacheError:  # for example, from version 0.2.0: the copies remain
                 break
         return replicas
@@ -170,9 +175,8 @@ def _finish_link(path: bytes, inode: int, source: bytes) -> bool:
         return True
 
     is_replaced = status.st_ino != inode
-    is_our_link = stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
-    if is_our_link and not (is_replaced and os.path.exists(path)):
-        with suppress(OSError):
+    with suppress(OSError):
+        if is_our_link(path) and not (is_replaced and os.path.exists(path)):
             replace_link(path, source) if os.path.exists(source) else os.unlink(path)
             return True
     return is_replaced

@@ -12,16 +12,21 @@ import socket
 from contextlib import suppress
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.paths import is_within, with_ancestors
+from swarmcache.base.views import behind_view
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.get import DirectoryGet
 from swarmcache.daemon.directories.unneeded import Unneeded
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit
+from swarmcache.disk import Cache, User
 from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
 from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import End, Failed, GetTree
+from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.fs.disk_calls import SharedFile
+from swarmcache.storage.records.record import CachedDirectory
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +110,7 @@ class DirectoryHandler:
 
             root = directory.source.root
             if self._context.cache.contains(root + b"/"):
-                return Fallback("it is in the cache", per_file=True), b""
+                return self._answer_in_cache(opened, root, user), b""
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
@@ -119,6 +124,36 @@ class DirectoryHandler:
         except Exception as error:
             log.exception("cannot cache a directory")
             return Fallback(f"internal error: {error}", reason_code=ReasonCode.DAEMON_FAILED), b""
+
+    def _answer_in_cache(self, opened: Open, path: bytes, user: User) -> Done | Fallback:
+        """Answer for a directory of the cache itself. It is its own copy, and stays as it is."""
+        cache = self._context.cache
+        own = [os.fsencode(f"{disk.path}/{user.name}") for disk in cache.all_directories]
+        if not any(is_within(path, directory) for directory in own):
+            reason = "it is inside the cache directory but is not among your copies"
+            return Fallback(reason, reason_code=ReasonCode.UNCACHEABLE)
+
+        found = directory_around(cache, path, user)
+        if found is not None:
+            found[0].note_used(found[1])
+        # Without ``per_file``, a client would expect a snapshot, or one hold for all files.
+        if found is None or opened.listing or opened.selection:
+            return Fallback("it is in the cache", per_file=True)
+
+        disk, record = found[0], found[1].record
+        done = Done(path, 0, 0, [])
+        if path == disk.copy_path(record):
+            done.files, done.size_bytes = record.files, record.size_bytes
+        self._context.count_hits(1, done.size_bytes)
+        return done
+
+
+def directory_around(
+    cache: Cache, path: bytes, user: User
+) -> tuple[Registry, CachedDirectory] | None:
+    """The user's innermost cached directory at or above a path of the cache. Does not block."""
+    found = (cache.trees.cached_at(each, user) for each in with_ancestors(behind_view(path)))
+    return next(filter(None, found), None)
 
 
 def _session_socket(fd: int) -> socket.socket | None:

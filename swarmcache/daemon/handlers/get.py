@@ -25,6 +25,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDropped, RequestGone
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.context import Context
+from swarmcache.daemon.handlers.directory import directory_around
 from swarmcache.daemon.handlers.status import progress_of, waiting_for
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit, file_server, late, no_response
@@ -97,7 +98,7 @@ class GetHandler:
     ) -> None:
         """Protect the copy of a directory from eviction for a client, if it is cached."""
         answer: Answer = Original("it is not cached")
-        if (found := self._cache.trees.cached_at(request.path, connection.user)) is not None:
+        if (found := directory_around(self._cache, request.path, connection.user)) is not None:
             disk, cached = found
             held = self.holds.add(connection, request.hold, cached.record.directory_id)
             if disk.note_used(cached):  # after the hold, or it may be evicted in between

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,9 +16,11 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import agent, scan, session
+from swarmcache.client.connection.local_socket import Connection, Connections
+from swarmcache.client.directories import agent, packs, scan, session
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
+from swarmcache.core.directories.grants import GRANT_S
 from swarmcache.core.directories.snapshot import (
     PACK_MAX_BYTES,
     PACKED_FILE_MAX_BYTES,
@@ -25,9 +28,11 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
 )
 from swarmcache.protocol.directories import Scan
+from swarmcache.protocol.local import Failed, encode_answer
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
+from tests.support.no_threads import refuse_call_threads
 
 LARGE = PACKED_FILE_MAX_BYTES + 1
 UID = 54321
@@ -364,3 +369,63 @@ def test_the_daemon_removes_the_rest_of_an_evicted_directory(tmp_path):
             client.get(other, strict=True)
         assert not copy.exists()
         wait_until(lambda: not any(node.cache_dir.glob("*/.swarmcache-evicted-*")), 30, "removal")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("threads", [0, 1, 3])
+def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
+    cluster, tree, monkeypatch, threads
+):
+    """The pack takes longer than a grant lasts, so the client must listen while it reads."""
+    for number in range(6):
+        put(tree / f"below/{number}/small", 1000)
+    put(tree / "large", LARGE)
+    read_file, start, allowed = packs._read_file, threading.Thread.start, iter(range(threads))
+
+    def read_slowly(*arguments):
+        time.sleep(GRANT_S / 4)
+        return read_file(*arguments)
+
+    def start_few(thread):
+        if next(allowed, None) is None:
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(packs, "_read_file", read_slowly)
+    monkeypatch.setattr(threading.Thread, "start", start_few)
+    refuse_call_threads(monkeypatch)
+    answer = cluster.a.get(tree, strict=True)
+    monkeypatch.undo()
+
+    assert contents(answer) == contents(tree)
+    assert answer.file_count == 7
+
+
+def test_a_busy_daemon_is_asked_again_for_the_whole_directory(cluster, tree, monkeypatch):
+    put(tree / "file")
+    receive_line, refusals = Connection.receive_line, [encode_answer(Failed("later", busy=True))]
+
+    def refuse_once(connection, *arguments):
+        return refusals.pop() if refusals else receive_line(connection, *arguments)
+
+    def send_unless_refused(connections, line, *fds):
+        return (connections.connect(), False) if refusals else send(connections, line, *fds)
+
+    send = Connections.send
+    monkeypatch.setattr(Connections, "send", send_unless_refused)
+    monkeypatch.setattr(Connection, "receive_line", refuse_once)
+
+    assert cluster.a.get(tree, strict=True).file_count == 1
+
+
+def test_a_link_to_a_large_file_elsewhere_leaves_no_outdated_index_there(cluster, tree):
+    data, index = put(tree.parent / "data", LARGE), put(tree.parent / "index", b"old")
+    tree.mkdir()
+    (tree / "link").symlink_to(data)
+    cluster.a.get_many([data, index], strict=True)
+    put(data, LARGE)
+    put(index, b"newer")
+
+    copy = Path(cluster.a.get(tree, strict=True), "link").resolve()
+
+    assert copy.with_name("index").read_bytes() == b"newer"

@@ -5,16 +5,19 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from swarmcache.client import mirror, route
+from swarmcache.client import route
+from swarmcache.client.all_or_nothing import Rollback
 from swarmcache.client.answers import Answer
 from swarmcache.client.bundle_get import REPORTED_MAX, BundleAnswer
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
+from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.client.request import Request, get_files
 from swarmcache.client.route import get_answers
 from swarmcache.commands.get.main import prepare_get
@@ -25,6 +28,7 @@ from tests.support.local_daemons import COMMAND, LocalDaemons, LocalNode
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 SIZE_BYTES = 100_000
+LARGE_BYTES = 2 << 20  # not packed
 
 
 class Sources:
@@ -242,8 +246,7 @@ def test_a_copy_evicted_by_a_later_member_is_not_listed(
                 os.unlink(answer.path)
             yield answer
 
-    for module in (route, mirror):
-        monkeypatch.setattr(module, "get_files", get_and_lose)
+    monkeypatch.setattr(route, "get_files", get_and_lose)
     [path], said = sources.get(sources.bundle("x.bundle", a, b))
     assert lines_of(path) == [a, sources.copy_of(b)]
     assert f"'{a}': its copy was evicted" in said
@@ -304,53 +307,116 @@ def test_a_rollback_keeps_the_files_of_an_earlier_bundle(sources: Sources) -> No
     assert all(Path(line).exists() for line in copies.read_text().splitlines())
 
 
-def test_a_rollback_keeps_previously_cached_files_of_a_directory(
+def fail(sources: Sources, *members: str | Path) -> None:
+    """Request a bundle with these members, and a last one that cannot be cached."""
+    before, blocked = sources.put("first of all", "in the way/file")
+    sources.get(before)
+    sources.copy_of(blocked.parent).write_bytes(b"the user's own, where a directory should be")
+    bundle = sources.bundle("x.bundle", *members, blocked)
+    answer = sources.answer(bundle, all_or_nothing=True)
+    assert answer.path == str(bundle)
+    assert all(member.cached for member in answer.members[:-1])
+
+
+def names_in(sources: Sources, name: str) -> set[str]:
+    copy = sources.copy_of(sources.directory / name)
+    return {str(path.relative_to(copy)) for path in copy.rglob("*")}
+
+
+def put_large(sources: Sources, name: str) -> Path:
+    [path] = sources.put(name)
+    path.write_bytes(os.urandom(LARGE_BYTES))
+    return path
+
+
+def test_a_listed_directory_is_cached_as_a_whole(sources: Sources) -> None:
+    sources.put("D/a", "D/b")
+    [member] = sources.answer(sources.bundle("x.bundle", "D"), all_or_nothing=True).members
+    assert isinstance(member, DirectoryAnswer) and member.file_count == 2
+
+
+def test_a_rollback_removes_a_new_directory_but_not_older_targets_of_its_links(
     sources: Sources,
 ) -> None:
-    """Also if the directory's files are cached but its copy cannot be completed."""
-    old, new, older, newer, _ = sources.put("D/old", "D/new", "E/older", "E/newer", "E/deleted")
-    sources.get(old, older.parent)
-    copies = {old: sources.copy_of(old), older: sources.copy_of(older)}
-    newer.write_bytes(b"changed")
-    sources.pin(older.parent / "deleted").unlink()
+    sources.put("D/small", "D/below/small")
+    old, new, _ = (put_large(sources, name) for name in ("old blob", "new blob", "D/large"))
+    (sources.directory / "D/empty").mkdir()
+    for name, target in {"1": old, "2": new, "3": "small", "4": "nowhere"}.items():
+        (sources.directory / "D" / name).symlink_to(target)
+    (sources.directory / "alias").symlink_to(sources.put("target")[0])
+    sources.get(old)
 
-    bundle = sources.bundle("x.bundle", "D", "E")
-    answer = sources.answer(bundle, all_or_nothing=True)
+    fail(sources, "D", "alias")
 
-    assert answer.path == str(bundle) and "is in its copy only" in answer.complaints()[0]
-    assert all(copy.read_bytes() == source.read_bytes() for source, copy in copies.items())
-    assert not sources.copy_of(new).exists()
-    assert not sources.copy_of(newer).exists()
+    assert names_in(sources, "") == {"first of all", "in the way", "old blob"}
+    assert b"not cached" in sources.node.run("ls", sources.directory / "D").stderr
 
 
-@pytest.mark.parametrize("mirrored", [True, False])
-def test_a_rollback_removes_only_new_links_and_directories(
-    sources: Sources, mirrored: bool
-) -> None:
-    """Both when a later file fails and when the directory's own copy cannot be completed."""
-    [elsewhere, *_] = sources.put("elsewhere", "old/file", "new/file", "in the way/file")
-    for name in ("old", "new"):
-        (sources.directory / name / "empty" / "below").mkdir(parents=True)
-        (sources.directory / name / "link").symlink_to("file")
-    (sources.directory / "links" / "sub").mkdir(parents=True)
-    (sources.directory / "links" / "sub" / "link").symlink_to(elsewhere)
-    if not mirrored:
-        [deleted] = sources.put("new/deleted")
-        sources.get(deleted)
-        sources.pin(deleted).unlink()
-    sources.get(sources.directory / "old")
-    place = sources.copy_of(sources.directory / "in the way")
-    place.write_bytes(b"a file of the user's own, where a directory should be")
-    before = {*sources.copy_of(sources.directory).rglob("*")}
+def test_a_rollback_keeps_what_was_in_a_new_directory(sources: Sources) -> None:
+    single, inner, *_ = sources.put("D/part/single", "D/cached/a", "D/part/new", "D/new/file")
+    sources.get(single, inner.parent)
+    sources.copy_of(single).with_name("result").write_text("by a job")
+    sources.copy_of(single).with_name("link").symlink_to("result")
+    sources.put("D/cached/needed by the new a", "D/cached/a")
 
-    bundle = sources.bundle("x.bundle", "old", "new", "links", "in the way/file")
-    answer = sources.answer(bundle, all_or_nothing=True)
+    fail(sources, "D")
 
-    assert answer.path == str(bundle)
-    assert {*sources.copy_of(sources.directory).rglob("*")} == before
-    assert {"old/link", "old/empty/below"} <= {
-        str(each.relative_to(sources.copy_of(sources.directory))) for each in before
+    assert names_in(sources, "D") == {
+        *("part", "part/single", "part/result", "part/link"),
+        *("cached", "cached/a", "cached/needed by the new a"),
     }
+
+
+@pytest.mark.parametrize("cached", ["D", "D/below", "D/below/old"])
+def test_a_rollback_keeps_what_it_has_only_updated(sources: Sources, cached: str) -> None:
+    sources.put("D/below/old")
+    sources.get(sources.directory / cached)
+    old, _ = sources.put("D/below/old", "D/below/new")
+
+    fail(sources, "D/below", old)
+
+    assert names_in(sources, "D/below") == ({"old"} if "old" in cached else {"old", "new"})
+    assert sources.copy_of(old).read_bytes() == old.read_bytes()
+
+
+@pytest.mark.parametrize("use", ["writes", "reads", "holds"])
+def test_a_rollback_keeps_a_new_directory_that_another_job_uses(
+    sources: Sources, monkeypatch: pytest.MonkeyPatch, use: str
+) -> None:
+    file, _ = sources.put("D/a", "D/b")
+    roll_back = Rollback.run
+
+    def use_and_roll_back(*arguments: Any) -> None:
+        copy = sources.copy_of(file)
+        with Client(os.fsencode(sources.node.socket)) as client, ExitStack() as stack:
+            if use == "writes":
+                copy.with_name("result").write_text("by a job")
+            elif use == "reads":
+                stack.enter_context(copy.open())
+            else:
+                client.hold(file.parent, strict=True)
+            roll_back(*arguments)
+
+    monkeypatch.setattr(Rollback, "run", use_and_roll_back)
+    fail(sources, "D")
+
+    assert names_in(sources, "D") == {"a", "b", *(["result"] if use == "writes" else [])}
+
+
+def test_a_rollback_keeps_what_a_later_argument_returns(sources: Sources) -> None:
+    before, file, failing = sources.put("before", "D/file", "in the way/file")
+    sources.get(before)
+    sources.copy_of(failing.parent).write_bytes(b"the user's own, where a directory should be")
+
+    [_, copy], _ = sources.get(sources.bundle("x.bundle", "D", failing), file, all_or_nothing=True)
+
+    assert copy.read_bytes() == file.read_bytes()
+
+
+def test_a_bundle_may_list_copies(sources: Sources) -> None:
+    copies, _ = sources.get(*sources.put("a"), sources.put("D/b")[0].parent)
+    [listed], _ = sources.get(sources.bundle("x.bundle", *copies), strict=True)
+    assert listed.is_relative_to(sources.node.cache_dir) and lines_of(listed) == copies
 
 
 def start_with_space(local: LocalDaemons, room_bytes: int) -> LocalNode:

@@ -1,4 +1,4 @@
-"""``get`` for directories: the copy shows what the source shows, or the original is named."""
+"""Directories with a 0.2.0 daemon: the copy shows what the source does, or is not used."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ import pytest
 from swarmcache.base.locations import COPY_PREFIX
 from swarmcache.client.answers import Answer
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.mirror import get_everything
+from swarmcache.client.mirror import get_mirror
 from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import Original
 from tests.support.disk_helpers import as_stranger, needs_root
@@ -49,7 +50,7 @@ def write(directory: Path, *names: str) -> None:
 
 def get(daemon: ScriptedDaemon, *paths: Path) -> list[Answer]:
     with Client(bytes(daemon.path)) as client:
-        return list(get_everything(Request(client.connections, [bytes(path) for path in paths])))
+        return list(get_answers(Request(client.connections, [bytes(path) for path in paths])))
 
 
 def get_one(daemon: ScriptedDaemon, path: Path) -> Answer:
@@ -206,16 +207,13 @@ def test_a_link_that_has_gone_goes_from_the_copy(daemon: ScriptedDaemon, tree: P
     assert shown_by(get_one(daemon, tree).path) == shown_by(tree)
 
 
-def test_a_directory_that_has_gone_goes_from_the_copy(daemon: ScriptedDaemon, tree: Path) -> None:
-    """Programs take each directory for a class of pictures, or a month, even if it is empty."""
-    (tree / "cat" / "tom").mkdir(parents=True)
-    (tree / "cat" / "tom" / "link").symlink_to(tree / "a")
-    assert (Path(get_one(daemon, tree).path) / "cat" / "tom" / "link").is_symlink()
-    (tree / "cat").rename(tree / "felis")
-
+def test_the_links_and_directories_of_a_job_stay(daemon: ScriptedDaemon, tree: Path) -> None:
     copy = Path(get_one(daemon, tree).path)
+    (copy / "output").mkdir()
+    (copy / "latest").symlink_to("output")
 
-    assert sorted(os.listdir(copy)) == ["a", "below", "felis"]
+    assert get_one(daemon, tree).cached
+    assert (copy / "latest").is_dir()
 
 
 def test_a_link_to_a_device_is_the_same_link_in_the_copy(
@@ -275,7 +273,7 @@ def test_a_link_into_another_users_private_home_gives_the_original(root: Path, p
     (tree / place / "link").symlink_to(home / "file")
 
     with as_stranger(), Client(b"/nowhere/daemon.sock") as client:
-        (answer,) = get_everything(Request(client.connections, [bytes(tree)]))
+        answer = get_mirror(Request(client.connections, [bytes(tree)]))
 
     assert_original(answer, tree, f"{os.path.join(place, 'link')!r} in it: Permission denied")
 

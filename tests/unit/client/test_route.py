@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.client import mirror, route
+from swarmcache.client import route
 from swarmcache.client.answers import Answer
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.directories import get, selections
@@ -23,10 +23,9 @@ def by(name, request):
         (LONG[1:], {}, {"file"}),
         (LONG, {}, {"selection"}),
         (LONG, {"real_paths": True}, {"file"}),
-        (LONG, {"per_file": True}, {"mirror"}),
+        (LONG, {"all_or_nothing": True}, {"file"}),
         ([*LONG, "."], {}, {"selection", "directory"}),
         ([".", "f", "."], {}, {"file", "directory"}),
-        (["."], {"per_file": True}, {"mirror"}),
         (["."], {"bundle": None, "all_or_nothing": True}, {"directory"}),
         (["a.bundle"], {}, {"file"}),
         (["a.bundle"], {"bundle": None}, {"file", "directory"}),
@@ -41,7 +40,6 @@ def test_the_route_follows_from_the_kind_of_path_and_the_list(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "a.bundle").write_text("f\n.\n")
     monkeypatch.setattr(route, "get_files", lambda request: by("file", request))
-    monkeypatch.setattr(mirror, "get_everything", lambda request: by("mirror", request))
     monkeypatch.setattr(get, "get_tree", lambda request: next(by("directory", request)))
     monkeypatch.setattr(selections, "get_selections", select)
     request = Request(Connections(bytes(tmp_path / "socket")), list(map(os.fsencode, names)))
