@@ -1,7 +1,4 @@
-"""Recognises a cache on the disk, and tells its copies from the files that a job has written.
-
-Copies are read-only, except in an *editable* cache, which belongs to one job of ``run``.
-"""
+"""Recognises a user's directory of a cache, and compares a copy with its source."""
 
 from __future__ import annotations
 
@@ -10,18 +7,8 @@ import stat
 
 from swarmcache.base.locations import OWN_DIRECTORY
 
-# In the cache of ``run``: changed copies that a later request has replaced.
+# In a user's cache directory: entries of jobs that a later request has replaced or removed.
 REPLACED_DIRECTORY = b".swarmcache-replaced"
-# Allows for a rename after the last write. A source is at least 10 ms old when it is copied.
-_SAME_MOMENT_NS = 5 * 10**6
-
-
-def was_written(status: os.stat_result) -> bool:
-    """Whether a file's last change was a write, which sets ctime and mtime together.
-
-    The last change of an untouched copy gave it the source's mtime, so its two times differ.
-    """
-    return 0 <= status.st_ctime_ns - status.st_mtime_ns < _SAME_MOMENT_NS
 
 
 def is_alike(copy: os.stat_result, source: os.stat_result) -> bool:

@@ -405,7 +405,7 @@ class Leaving(Message):
 
 
 class Unsaved(Message):
-    """Files that the job has added to a copy are lost."""
+    """Files that the job has added to a copy could not be saved."""
 
     text: str
 

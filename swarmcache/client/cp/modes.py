@@ -11,14 +11,18 @@ import stat
 from collections.abc import Container
 from contextlib import suppress
 
-from swarmcache.base.copies import is_user_directory, was_written
+from swarmcache.base.copies import is_user_directory
 from swarmcache.base.job_mounts import own_points
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.views import behind_view
 
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from swarmcache.storage.records.reader import RecordReader
+
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
-_FILE_MODES = (0o444, 0o555)  # in a cache
 
 
 class Modes:
@@ -29,6 +33,7 @@ class Modes:
 
     def __init__(self) -> None:
         self._tops = {b"/": b""}  # the results of ``_top``
+        self._readers: dict[bytes, RecordReader] = {}  # by the results of ``_top``
         self._mounted = own_points()  # the original's mode for each mount point of ``run --mount``
 
     def of(self, real_path: bytes, status: os.stat_result) -> tuple[int, str]:
@@ -51,13 +56,26 @@ class Modes:
             if stat.S_IFMT(original_status.st_mode) == stat.S_IFMT(status.st_mode):
                 return stat.S_IMODE(original_status.st_mode), ""
 
-        # The original is missing. Tell by the mode whether the cache or a job made the entry.
-        is_copy = mode in _FILE_MODES or (
-            mode ^ stat.S_IWUSR in _FILE_MODES and not was_written(status)
-        )
-        if is_sticky or (not is_directory and is_copy):  # it may have been private
+        # The original is missing. If the entry is a copy of it, it may have been private.
+        if is_sticky or not (is_directory or self._is_of_job(top, real_path, status)):
             return mode & stat.S_IRWXU | stat.S_IWUSR, PRIVATE
-        return mode, ""  # a job has added it
+        return mode, ""
+
+    def _is_of_job(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
+        """Whether a job has written a file in this user's directory of a cache."""
+        with IMPORTING:
+            from swarmcache.storage.records.reader import RecordReader
+
+        with suppress(OSError):
+            if top not in self._readers:
+                self._readers[top] = RecordReader(top)
+            return self._readers[top].is_of_job(path, status)
+        return False
+
+    def close(self) -> None:
+        """Close the records of caches. ``of`` opens them again if it needs them."""
+        while self._readers:
+            self._readers.popitem()[1].close()
 
     def _top(self, directory: bytes) -> bytes:
         """The user's directory of the cache in which this one is; empty if it is in none."""

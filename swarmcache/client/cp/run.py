@@ -113,9 +113,10 @@ class Run:
         return self._slot
 
     def close(self) -> None:
-        """Release the slot, if there is one."""
+        """Release the slot, if there is one, and all else that the run has open."""
         self._slot = None
         self._slots.close()
+        self.modes.close()
 
 
 @contextmanager

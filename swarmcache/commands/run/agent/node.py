@@ -18,14 +18,15 @@ from swarmcache.base.views import view_of
 from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
 from swarmcache.commands.run.agent.observer_process import ObserverProcess
 from swarmcache.commands.run.agent.results_in_cache import leave_for_later_jobs, shared_names_of
-from swarmcache.commands.run.agent.saving import save_added_files
+from swarmcache.commands.run.agent.saving import run_name, save_added_files
 from swarmcache.commands.run.agent.server_process import ServerProcess
 from swarmcache.commands.run.agent.shared_changes import report_shared_changes
+from swarmcache.commands.run.agent.unsaved import Unsaved
 from swarmcache.commands.run.agent.watcher_process import WatcherProcess
 from swarmcache.commands.run.reports import clean_up_pulse, send, send_problem
 from swarmcache.commands.run.running_daemon import UNCOVERED, has_permanent_daemon
 from swarmcache.commands.run.workspace import leftovers, links
-from swarmcache.commands.run.workspace.added_files import Copy, Search
+from swarmcache.commands.run.workspace.added_files import AddedFile, Copy, Search
 from swarmcache.commands.run.workspace.command_notice import send_notice
 from swarmcache.commands.run.workspace.directories import Directories, cache_bases, make_directories
 from swarmcache.commands.run.workspace.link_directories import make_links
@@ -63,7 +64,6 @@ class Node:
         self._is_guest = False  # it has begun with another job's daemon
         self._caches: list[bytes] = []
         self._own_caches: list[bytes] = []  # of a daemon that is not permanent
-        self._editable_cache = b""  # the cache's directory, if the job can change its copies
 
         parents = socket_places()
         bases = cache_bases(plan, os.environ) if plan.daemons else []
@@ -119,8 +119,6 @@ class Node:
 
         cache = directories.cache.resolve()
         self._own_caches.append(bytes(cache))
-        if self._plan.editable or self._shared is not None:
-            self._editable_cache = bytes(cache)
         self._announce_cache(bytes(cache.parent))
 
     @property
@@ -258,17 +256,36 @@ class Node:
     def _save_results(self) -> None:
         """Find and save the files that the job has written into the cache."""
         copies = self.fetcher.copies
-        search = Search(copies, self._links, self._editable_cache, self._began_ns)
-        files = search.files(clean_up_pulse())
-        save_added_files(self._plan, files, self._environ, self._on_saved, self._watch_daemon)
+        own_cache = self._own_caches[0] if self._own_caches else b""
+        files = Search(copies, self._links, own_cache, self._began_ns).files(clean_up_pulse())
+        if files:
+            self._save(files)
 
         if self._shared is not None and self._shared.had_other_members():
             report_shared_changes(copies, files)
         if self._cache_users is CacheUsers.ALL_JOBS:
             leave_for_later_jobs(files)
 
-    def _on_saved(self, paths: list[bytes]) -> None:
-        """Remove saved files from a kept cache, where they would outlive their originals."""
+    def _save(self, files: list[AddedFile]) -> None:
+        """Save the job's files. Those that cannot be saved stay on the node."""
+        ending = {links: os.path.dirname(links) for links in self._links}
+        ending |= {cache: os.path.dirname(os.path.dirname(cache)) for cache in self._own_caches}
+        unsaved = Unsaved(run_name(self._plan), ending)
+        unsaved.keep(files, clean_up_pulse())
+
+        def on_saved(saved: list[AddedFile]) -> None:
+            unsaved.release(saved)
+            self._remove_from_kept_cache([file.path for file in saved])
+
+        plan, environ = self._plan, self._environ
+        if not save_added_files(
+            plan, files, environ, on_saved, unsaved.release, self._watch_daemon
+        ):
+            is_alone = self._cache_users is CacheUsers.THIS_JOB
+            unsaved.report(files, self._own_caches if is_alone else [])
+
+    def _remove_from_kept_cache(self, paths: list[bytes]) -> None:
+        """Remove saved files from a cache in which they would outlive their originals."""
         if self._shared is not None:
             self._shared.remove_in_the_end(shared_names_of(paths))
         elif self._plan.daemons and self._plan.options.keep_cache:

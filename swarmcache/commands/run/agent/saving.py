@@ -6,7 +6,8 @@ the copy of a permanent daemon may hold the unfinished files of another job.
     PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...      from the copy of an input
     PLACE/swarmcache-saved-JOB-RANDOM/NODE/by-path/...   others, by the path that they stand for
 
-A child process does the work, because the file server may hang.
+A child process does the work, because the file server may hang. All code that it needs is loaded
+with this module, since swarmcache may be upgraded or removed while the job runs.
 """
 
 from __future__ import annotations
@@ -21,12 +22,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import groupby
 
+import swarmcache.base.locks  # the client imports these three only when it needs them
+import swarmcache.base.path_expansion
+import swarmcache.config.loading  # noqa: F401
+from swarmcache.api import Client
 from swarmcache.base.copies import is_alike
 from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
+from swarmcache.client.cp.copy import copy_files
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.reports import Pulse, send, send_problem
 from swarmcache.commands.run.workspace import places
-from swarmcache.commands.run.workspace.added_files import AddedFile, Zone
+from swarmcache.commands.run.workspace.added_files import AddedFile
 from swarmcache.core.run.lifetime import ALIVE_S
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
@@ -34,7 +40,7 @@ from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Plan
 
 _PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
-OnSaved = Callable[[list[bytes]], None]
+OnSaved = Callable[[list[AddedFile]], None]
 
 
 def save_added_files(
@@ -42,15 +48,15 @@ def save_added_files(
     files: Sequence[AddedFile],
     environ: Mapping[str, str],
     on_saved: OnSaved,
+    on_skipped: OnSaved,
     meanwhile: Callable[[], None],
-) -> None:
-    """Save files and report the outcome. Gives up after a long time without progress.
+) -> bool:
+    """Save files and report where, or why not. Returns whether all are saved.
 
-    ``environ``: that of a client of the node's daemon. ``on_saved`` is called in the child.
+    Gives up after a long time without progress. ``environ``: that of a client of the node's daemon.
+    The child calls ``on_saved`` with the files that are saved, and ``on_skipped`` with those that
+    equal their originals.
     """
-    if not files:
-        return
-
     progress, progress_end = os.pipe()
     agent = os.getpid()
     child = os.fork()
@@ -60,18 +66,24 @@ def save_added_files(
             die_with(agent)
             os.environ.update(environ)
             saver = _Saver(plan, lambda *counts: os.write(progress_end, _PROGRESS.pack(*counts)))
-            saver.run(files, on_saved)
-            status = 0
+            status = 0 if saver.run(files, on_saved, on_skipped) else 1
+        except Exception as error:
+            _report_failure(repr(error))
         finally:
             os._exit(status)
 
     os.close(progress_end)
-    if not _wait_for_exit(progress, meanwhile):
-        os.kill(child, signal.SIGKILL)
-        _report_loss(files, "the file server does not respond")
-    elif os.waitpid(child, 0)[1]:
-        _report_loss(files, "the process that saves them has failed")
+    has_exited = _wait_for_exit(progress, meanwhile)
     os.close(progress)
+    if not has_exited:
+        os.kill(child, signal.SIGKILL)
+        _report_failure("the file server does not respond")
+    return has_exited and not os.waitpid(child, 0)[1]
+
+
+def run_name(plan: Plan) -> str:
+    """What tells the directories of this run's saved files from those of others."""
+    return plan.name.removeprefix(swarm_prefix(os.geteuid()))
 
 
 def _wait_for_exit(progress: int, meanwhile: Callable[[], None]) -> bool:
@@ -105,15 +117,16 @@ class _Saver:
         self._saved_bytes = self._total_bytes = 0
         self._error = ""
 
-    def run(self, files: Sequence[AddedFile], on_saved: OnSaved) -> None:
+    def run(self, files: Sequence[AddedFile], on_saved: OnSaved, on_skipped: OnSaved) -> bool:
+        """Return whether all files are saved."""
         unsaved = self._measure_results(files)
-        run_name = self._plan.name.removeprefix(swarm_prefix(os.geteuid()))
+        on_skipped([file for file in files if file.path not in self._sizes])
 
         for place in self._places():
             if not unsaved:
-                return
+                break
 
-            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run_name}"))
+            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run_name(self._plan)}"))
             former_error = self._error
             saved_paths: set[bytes] = set()
             try:
@@ -123,10 +136,12 @@ class _Saver:
 
             saved = [file for file in unsaved if file.path in saved_paths]
             _report_saved(saved, top, former_error)
-            on_saved([file.path for file in saved])
+            on_saved(saved)
             unsaved = [file for file in unsaved if file.path not in saved_paths]
 
-        _report_loss(unsaved, self._error)
+        if unsaved:
+            _report_failure(self._error)
+        return not unsaved
 
     def _measure_results(self, files: Sequence[AddedFile]) -> list[AddedFile]:
         """Return the files that are worth saving, sorted by directory, and note their sizes."""
@@ -167,9 +182,6 @@ class _Saver:
 
     def _copy_into(self, paths: Sequence[bytes], target: bytes) -> Iterator[bytes]:
         """Copy files as ``cp`` does, and so within the file server's slot limit."""
-        from swarmcache.api import Client
-        from swarmcache.client.cp.copy import copy_files
-
         regular = []
         for path in paths:
             if os.path.islink(path):
@@ -203,17 +215,14 @@ class _Saver:
 
 
 def _is_result(file: AddedFile) -> bool:
-    """Whether a file is worth saving: it differs from its original, or has none.
-
-    Away from the inputs (``Zone.ELSEWHERE``), a file whose original is missing is not saved.
-    """
+    """Whether a file is worth saving: it differs from its original, or has none."""
     if not file.original:
         return True
     try:
         original_status = os.stat(file.original)
         return not is_alike(os.stat(file.path), original_status)
     except OSError:
-        return file.zone is not Zone.ELSEWHERE
+        return True
 
 
 def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:
@@ -223,9 +232,14 @@ def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> 
         send_problem(f"{what}; {where}{why}", kind=f"{kind} {where}")
 
 
-def _report_loss(files: Sequence[AddedFile], reason: str) -> None:
+def _report_failure(reason: str) -> None:
+    send_problem(f"cannot save the job's files: {reason}", kind="cannot save")
+
+
+def report_unsaved(files: Sequence[AddedFile], whereabouts: str) -> None:
+    """Report files that are not saved, which makes ``run`` fail."""
     for _, what in _described(files):
-        send(messages.Unsaved(f"{what}, and not all could be saved: {reason}"))
+        send(messages.Unsaved(f"{what}, and not all could be saved; {whereabouts}"))
 
 
 def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:

@@ -9,11 +9,16 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 
-from swarmcache.base.copies import was_written
 from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
-from swarmcache.commands.run.workspace.added_files import CACHE_TAG, AddedFile, Copy, is_disposable
+from swarmcache.commands.run.workspace.added_files import (
+    CACHE_TAG,
+    AddedFile,
+    Copy,
+    is_disposable,
+    is_same_file,
+)
 from swarmcache.core.directories.lock_files import LOCK_SUFFIX
 
 
@@ -41,19 +46,9 @@ def report_shared_changes(copies: Sequence[Copy], added: Sequence[AddedFile]) ->
 def _changed_file(copy: Copy, added: Sequence[AddedFile]) -> bytes:
     """The first added or changed file in a copy that other jobs see too; empty if none."""
     for file in added:
-        with suppress(OSError):
-            if is_within(file.path, copy.path) and _is_shared_change(file.path):
-                return file.path
+        if is_within(file.path, copy.path) and is_same_file(file.path, behind_view(file.path)):
+            return file.path
     return b""
-
-
-def _is_shared_change(path: bytes) -> bool:
-    """Whether a file that looks new is a real change that other jobs see. Raises OSError."""
-    status = os.lstat(path)
-    if view_of(path):
-        return os.path.samestat(status, os.lstat(behind_view(path)))
-    # A link from the view of another job changes only the ctime of a replica.
-    return status.st_nlink == 1 or was_written(status)
 
 
 def _changed_directory(copy: Copy) -> bytes:

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from swarmcache.commands.run.agent.child import Child
 from swarmcache.commands.run.reports import send
+from swarmcache.commands.run.watch.originals import report_changes
 from swarmcache.protocol.run import Disturbed, Fetch, Problem, Report
 
 _COMPARISON_MAX_S = 10.0  # by which the end of a job may be delayed
@@ -48,8 +49,6 @@ class WatcherProcess:
         Watcher(self._order).run()
 
     def _compare(self) -> None:
-        from swarmcache.commands.run.watch.originals import report_changes
-
         report_changes(self._order)
 
 

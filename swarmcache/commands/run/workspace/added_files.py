@@ -1,10 +1,11 @@
 """Finds the files that a job has written into the cache, where they do not last.
 
-Only local disks are read. A file that this finds may still be a copy, which a later request has
-brought or the job has only given another mode: ``saving`` compares it with its original.
+Only local disks are read. An entry is this job's if its ctime is recent and no record describes it:
+neither one of the daemon's (``core/provenance.py``), nor a *mark*, with which the fetcher records a
+file that the job was given. If the records cannot be read, this also finds copies, so ``saving``
+compares each file with its original.
 
-A file counts as new by its ctime, unless it has a *mark*, with which the fetcher records a file
-that the job was given. The search covers the job's *views*, which are its private directories in
+The search covers the job's *views*, which are its private directories in
 the cache, and then the paths that jobs share.
 """
 
@@ -13,19 +14,19 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from enum import Enum
-from functools import cached_property, partial
+from functools import partial
 from typing import NamedTuple
 
-from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of, was_written
-from swarmcache.base.locations import LINK_MTIME_NS, OWN_DIRECTORY
-from swarmcache.base.paths import with_ancestors
+from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of
+from swarmcache.base.paths import is_below, with_ancestors
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 from swarmcache.protocol.run import Input, Kind
+from swarmcache.storage.records.reader import RecordReader
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 CACHE_TAG = b"CACHEDIR.TAG"
@@ -73,19 +74,21 @@ class AddedFile(NamedTuple):
 class Search:
     """One search of a node's cache, after the job has ended.
 
-    ``links``: the node's directories of links. ``editable``: the cache's directory, if the job can
-    change any copy in it since ``began_ns``.
+    ``links``: the node's directories of links. ``own_cache``: the cache's directory, if its daemon
+    is one of ``run``. All that was written there since ``began_ns`` then counts as this job's.
     """
 
     def __init__(
-        self, copies: Sequence[Copy], links: Sequence[bytes], editable: bytes, began_ns: int
+        self, copies: Sequence[Copy], links: Sequence[bytes], own_cache: bytes, began_ns: int
     ) -> None:
         self._links = links
-        self._editable = editable
+        self._own_cache = own_cache
         self._began_ns = began_ns
         self._marks = read_marks(links[0]) if links else set()
         self._moved: dict[bytes, bool] = {}  # by directory
         self._on_progress: Callable[[], object] = lambda: None
+        self._readers: dict[bytes, RecordReader] = {}  # by the user's directory on each disk
+        self._resources = ExitStack()
 
         # Copies by path. ``_roots`` are those outside views, ``_named`` the data and archives among
         # them to which the job has links, and ``_given`` all such copies that it can reach.
@@ -109,6 +112,11 @@ class Search:
     def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
         """Find the added files. ``on_progress`` is called often while the disk answers."""
         self._on_progress = on_progress
+        with self._resources:
+            return self._merged()
+
+    def _merged(self) -> list[AddedFile]:
+        """The files in the views and at the shared paths. One that is in both counts once."""
         in_views = {behind_view(file.path): file for file in self._search_views()}
 
         found = {file.path: file for file in in_views.values()}
@@ -122,22 +130,18 @@ class Search:
         return list(found.values())
 
     def _search_views(self) -> Iterator[AddedFile]:
-        """All in the job's views that the fetcher has not put there."""
+        """The job's entries in its views. A view begins empty, so any time counts."""
         for copy in self._in_views.values():
             for path, status in self._walk(copy.path, lambda path: path not in self._in_views):
-                if self._is_added_to_view(path, status):
+                if self._is_of_job(path, status):
                     yield _file_inside(copy, path, view_of(path))
 
         # The walk skips reserved names, such as that of the directory with the unpacked archives.
         archives = [path for path, copy in self._in_views.items() if not copy.input.original]
         for top in {*map(view_of, self._in_views), *map(os.path.dirname, archives)}:
             for path, status in self._walk(top, lambda path: path not in self._in_views):
-                if path not in self._in_views and self._is_added_to_view(path, status):
+                if path not in self._in_views and self._is_of_job(path, status):
                     yield _file_beside(self._in_views.values(), path, view_of(path))
-
-    def _is_added_to_view(self, path: bytes, status: os.stat_result) -> bool:
-        """Whether an entry of a view is the job's. A view begins empty, so any time counts."""
-        return _is_new(status, 0) and mark_of(path, status) not in self._marks
 
     def _search_shared_paths(self) -> Iterator[AddedFile]:
         for copy in self._given.values():
@@ -145,11 +149,18 @@ class Search:
         yield from self._beside()
         yield from self._among_links()
 
-        if self._editable:
-            with suppress(OSError):
-                for name in os.listdir(self._editable):
-                    if not name.startswith(b"."):
-                        yield from self._elsewhere(os.path.join(self._editable, name))
+        if not self._own_cache:
+            for copy in self._given.values():
+                top = user_directory_of(os.path.dirname(copy.path))
+                yield from self._replaced(top, copy.path.removeprefix(top))
+            return
+
+        with suppress(OSError):
+            for name in os.listdir(self._own_cache):
+                if not name.startswith(b"."):
+                    top = os.path.join(self._own_cache, name)
+                    yield from self._elsewhere(top)
+                    yield from self._replaced(top, b"")
 
     def _inside(self, copy: Copy) -> Iterator[AddedFile]:
         """All that is new or changed in the copy of an input."""
@@ -171,11 +182,9 @@ class Search:
                 if not count % _PROGRESS_ENTRIES:
                     self._on_progress()
                 try:
-                    if entry.is_file(follow_symlinks=False) and entry.name != CACHE_TAG:
-                        ctime_ns = os.lstat(entry.name, dir_fd=fd).st_ctime_ns
-                        lag_ns = 0 if ctime_ns % 10**9 else _LAG_NS
-                        if ctime_ns <= since_ns - lag_ns:
-                            continue
+                    is_file = entry.is_file(follow_symlinks=False) and entry.name != CACHE_TAG
+                    if is_file and not _has_changed(os.lstat(entry.name, dir_fd=fd), since_ns):
+                        continue
                 except OSError:
                     pass  # the walk decides
                 yield entry
@@ -203,7 +212,7 @@ class Search:
 
         for directory, top in above.items():
             for path, status in self._walk(directory, is_used):
-                if self._is_new(path, status, since_ns) and not self._is_replica(status):
+                if self._is_new(path, status, since_ns):
                     yield _file_beside(self._named.values(), path, top)
 
     def _among_links(self) -> Iterator[AddedFile]:
@@ -215,39 +224,44 @@ class Search:
                     yield AddedFile(path, "", Zone.BESIDE, name, _BY_PATH + b"/" + name)
 
     def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
-        """The files that the job has written in any other copy."""
+        """What the job has written anywhere else in a user's directory, as in a copy of ``get``."""
         skipped = {*self._given, *self._unsearched}
         for path, status in self._walk(top, lambda path: path not in skipped):
-            if (
-                stat.S_ISREG(status.st_mode)
-                and was_written(status)
-                and _is_new(status, self._began_ns)
-            ):
+            if self._is_new(path, status, self._began_ns):
                 name = path[len(top) :]
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
 
+    def _replaced(self, top: bytes, source: bytes) -> Iterator[AddedFile]:
+        """The job's entries that requests have replaced or removed, at or below a source's path."""
         replaced = top + b"/" + REPLACED_DIRECTORY
-        for path, status in self._walk(replaced, lambda _: True):
+        for path, status in self._walk(replaced + source, lambda _: True):
             name = path[len(replaced) :]
-            if status.st_ctime_ns > self._began_ns - _LAG_NS:  # or else an earlier job's
-                yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name)
-
-    def _is_replica(self, status: os.stat_result) -> bool:
-        """Whether a ``get`` or ``cp`` has put this file here, and it is unchanged."""
-        if status.st_nlink == 1 or was_written(status):
-            return False
-        return not status.st_mode & stat.S_IWUSR or status.st_ino in self._editable_replicas
-
-    @cached_property
-    def _editable_replicas(self) -> set[int]:
-        """The inodes of the daemon's own files, in a cache whose copies are writable."""
-        own = self._editable and os.path.join(self._editable, os.fsencode(OWN_DIRECTORY))
-        return {status.st_ino for _, status in self._walk(own, lambda _: True)}
+            if _has_changed(status, self._began_ns):  # or else it is an earlier job's
+                yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name, name)
 
     def _is_new(self, path: bytes, status: os.stat_result, since_ns: int) -> bool:
+        """Whether a job has made or changed an entry since a time."""
         if self._may_be_moved(os.path.dirname(path), since_ns):  # its files keep their times
             since_ns = 0
-        return _is_new(status, since_ns) and mark_of(path, status) not in self._marks
+        return _has_changed(status, since_ns) and self._is_of_job(path, status)
+
+    def _is_of_job(self, path: bytes, status: os.stat_result) -> bool:
+        if mark_of(path, status) in self._marks:
+            return False
+        reader = self._reader_for(path)
+        return reader is None or reader.is_of_job(path, status)
+
+    def _reader_for(self, path: bytes) -> RecordReader | None:
+        """The records of the cache that a path is in; None if it is in none."""
+        for top, reader in self._readers.items():
+            if is_below(path, top):
+                return reader
+
+        with suppress(OSError):
+            if top := user_directory_of(os.path.dirname(path)):
+                self._readers[top] = self._resources.enter_context(closing(RecordReader(top)))
+                return self._readers[top]
+        return None
 
     def _may_be_moved(self, directory: bytes, since_ns: int) -> bool:
         """Whether the job may have moved a directory, or one above it, into the cache."""
@@ -262,7 +276,7 @@ class Search:
                 if status.st_mode & stat.S_ISVTX:  # the daemon's
                     return False
                 # In a lasting cache, one that has only gained a file may be an earlier job's.
-                is_own = bool(self._editable) or not was_written(status)
+                is_own = bool(self._own_cache) or status.st_ctime_ns != status.st_mtime_ns
                 if is_own and status.st_ctime_ns > since_ns:
                     return True
         return False
@@ -344,7 +358,8 @@ def _entries_to_examine(directory: bytes, sift: _Sift | None) -> list[os.DirEntr
         return []
 
     is_cache = any(entry.name == CACHE_TAG and not entry.is_symlink() for entry in entries)
-    return [] if is_cache else entries
+    # In this order, each segment of a snapshot is decoded about once.
+    return [] if is_cache else sorted(entries, key=lambda entry: entry.name)
 
 
 def shared_start(one: bytes, other: bytes) -> int:
@@ -361,14 +376,7 @@ def is_disposable(name: bytes) -> bool:
     return name in (b"__pycache__", LMDB_LOCK) or name.startswith(b".swarmcache-")
 
 
-def _is_new(status: os.stat_result, since_ns: int) -> bool:
-    """Whether the job may have created or changed a file or link since a time."""
-    if stat.S_ISLNK(status.st_mode):
-        return status.st_ctime_ns > since_ns and status.st_mtime_ns != LINK_MTIME_NS
-    if status.st_uid != os.geteuid() and not status.st_mode & stat.S_IWUSR:  # a system daemon's
-        return False
-
-    # A file that was last changed by a write is the job's even if its time is doubtful.
-    has_whole_seconds = not status.st_ctime_ns % 10**9
-    lag_ns = _LAG_NS if has_whole_seconds and was_written(status) else 0
+def _has_changed(status: os.stat_result, since_ns: int) -> bool:
+    """Whether an entry's ctime may be later than a time."""
+    lag_ns = 0 if status.st_ctime_ns % 10**9 else _LAG_NS
     return status.st_ctime_ns > since_ns - lag_ns

@@ -146,10 +146,10 @@ def test_saving_is_given_up_and_reported_if_the_file_server_hangs(monkeypatch, t
     copy = added_files.Copy(Input(Kind.ARCHIVE, b"/a.tar", "A"), bytes(tmp_path), 0)
 
     files = added_files.Search([copy], [], b"", 0).files(lambda: None)
-    saving.save_added_files(None, files, {}, print, lambda: None)
+    assert not saving.save_added_files(None, files, {}, print, print, lambda: None)
 
     last = decode_report(capfd.readouterr().out.splitlines()[-1].encode())
-    assert isinstance(last, messages.Unsaved) and "file server does not respond" in last.text
+    assert "file server does not respond" in last.text
 
 
 @pytest.mark.parametrize("spelling", ["/", "//", "//tmp"])
