@@ -18,6 +18,7 @@ from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.target import TAKEN, real_place
 from swarmcache.client.cp.tree.copy import TreeCopy
+from swarmcache.client.cp.tree.unfinished import is_unfinished_copy, names_content
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import is_directory
 from swarmcache.errors import SourceUnreadable, UsageError
@@ -47,8 +48,9 @@ def copy_files(
     ``destination`` is a file, or a directory that receives the sources under their own names. A
     bundle's members are copied into a directory; ``bundle`` says whether the sources are bundles,
     and with None the suffix decides. ``recursive``: copy directories, with an outcome for each file
-    and each failure. ``register``: make the copies replicas. ``timeout_s`` covers the whole call.
-    ``on_target`` gets the path that each source will have, in another thread.
+    and each failure; a destination that is an unfinished copy of the only source is completed.
+    ``register``: make the copies replicas. ``timeout_s`` covers the whole call. ``on_target`` gets
+    the path that each source will have, in another thread.
 
     Raises UsageError for invalid arguments. All other failures are outcomes.
     """
@@ -83,6 +85,9 @@ def _copy_all(
     several = len(run.unfinished) > 1
     if several and not into_directory:
         raise UsageError(f"{os.fsdecode(destination)!r} must be a directory, for several sources")
+    if recursive and into_directory and len(run.unfinished) == 1:
+        (source,) = run.unfinished
+        into_directory = not (is_directory(source) and is_unfinished_copy(destination, source))
 
     pairs = [
         (source, _target_in(destination, source) if into_directory else destination)
@@ -140,7 +145,7 @@ def _abandoned(
 
 def _target_in(directory: bytes, source: bytes) -> bytes:
     name = os.path.basename(source.rstrip(b"/"))
-    return directory if name in (b".", b"..") else os.path.join(directory, name)
+    return directory if names_content(source) else os.path.join(directory, name)
 
 
 def _expand(

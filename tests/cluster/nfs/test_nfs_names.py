@@ -114,6 +114,17 @@ def test_a_deleted_file_that_is_still_open_is_not_copied(nfs):
     assert names == ".nfsrc kept .nfsrc kept"
 
 
+def test_another_node_completes_a_copy_that_has_delivered_a_part(nfs):
+    nfs.n1.run("""
+        mkdir out; echo 1 >out/score; mkfifo out/pipe
+        swarmcache cp -r out run1 || test $? = 4; test -e run1/score
+    """)
+
+    nfs.n2.run("rm out/pipe; echo 2 >out/late; swarmcache cp -r out run1")
+
+    assert nfs.server.run("ls -A run1 | xargs") == "late score"
+
+
 @pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
 def test_a_relative_path_names_the_same_file_after_its_directory_was_renamed(nfs):
     nfs.server.run("mkdir -p a/b; echo old >a/b/f; chown -R ann: a")

@@ -407,6 +407,60 @@ def test_finished_results_arrive_beside_a_growing_file(local, tmp_path, trigger,
     assert sorted(copied) == sorted(path for path in target.rglob("*") if path.is_file())
 
 
+def deliver_a_part(local, target):
+    outcomes = cp(local, target, on_progress=growing_at(b"md.traj", local / "md.traj"))
+    assert "md.traj" in errors(outcomes) and (target / "step3").is_dir()
+
+
+@pytest.mark.parametrize("repeat", ["{local} {target}", "{local}/ {target}/", "{local}/. {target}"])
+def test_a_repeat_completes_the_destination_that_got_a_part(local, tmp_path, repeat):
+    target = tmp_path / "results"
+    deliver_a_part(local, target)
+    deliver_a_part(local, target)
+
+    assert errors(cp(*repeat.format(local=local, target=target).split())) == {}
+
+    assert (visible(target), hidden(tmp_path)) == (visible(local), [])
+    cp(local, target)
+    assert visible(target / "run") == visible(local)
+
+
+def test_the_api_completes_a_destination_that_lacked_a_special_file(local, tmp_path):
+    target = tmp_path / "results"
+    os.mkfifo(local / "pipe")
+    with swarmcache.Client("/nonexistent/daemon.sock") as client:
+        with pytest.raises(swarmcache.CopyFailed):
+            client.cp(local, target)
+        (local / "pipe").unlink()
+
+        assert client.cp(local, target) == str(target)
+
+    assert (visible(target), hidden(tmp_path)) == (visible(local), [])
+
+
+def test_other_copies_go_into_an_unfinished_destination(local, remote, tmp_path):
+    target = tmp_path / "results"
+    deliver_a_part(local, target)
+
+    cp(remote, target)
+    assert visible(target / "run") == visible(remote)
+
+    cp(local, remote / "latest", target)
+    assert (target / "run/md.traj").exists() and not (target / "md.traj").exists()
+    assert len(hidden(target)) == 1
+
+
+@needs_root
+def test_the_mark_of_another_user_does_not_redirect_a_copy(local, tmp_path):
+    target = tmp_path / "results"
+    deliver_a_part(local, target)
+    os.chown(*hidden(target), 12345, 12345)
+
+    cp(local, target)
+
+    assert visible(target / "run") == visible(local)
+
+
 def test_what_may_belong_to_a_growing_file_is_withheld(local, remote):
     put_results(local, "part1.dat", "parts.index", "state.h5", "later/a", "17/a.dat")
     os.utime(local / "later/a", (3000, 3000))

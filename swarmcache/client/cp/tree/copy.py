@@ -16,6 +16,7 @@ from swarmcache.client.cp.tree.changes import check_sources, withhold_unfinished
 from swarmcache.client.cp.tree.ledger import Ledger
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
+from swarmcache.client.cp.tree.unfinished import mark_if_unfinished, unmark
 
 
 class TreeCopy:
@@ -50,12 +51,14 @@ class TreeCopy:
             run.close()
             yield from check_sources(ledger)
             yield from withhold_unfinished(ledger)
-            failures = seal(ledger)
+            failures = mark_if_unfinished(ledger) + seal(ledger)
 
             self._publishing = True
             on_renamed = publishing.enter_context(deferred_signals())
             check_cancelled()  # for the last time: half a publication is worse than a whole one
             failures += publish(ledger, on_renamed)
+            if ledger.is_complete and not failures:
+                unmark(ledger)
         finally:
             with publishing:
                 self._staging.close()

@@ -94,9 +94,15 @@ class Ledger:
         self.deferred: dict[tuple[bytes, bytes], Unit | None] = {}  # to the second listing
 
         self.growing: set[bytes] = set()  # the sources that grow and are not logs
+        self._has_skipped = False
         self.missing = b""  # a named source that does not exist
         self.failed = b""  # the first source whose data is missing
         self._failed_ns = math.inf  # the earliest mtime of such a source
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether nothing has been left out so far."""
+        return not (self._has_skipped or self.growing)
 
     def written(self) -> list[Written]:
         return [file for unit in self.units for file in unit.files]
@@ -104,6 +110,7 @@ class Ledger:
     def skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
         """Report a source, and do not try it again."""
         self.done.add((source, target))
+        self._has_skipped = True
         return CopyOutcome(source, target, error=error)
 
     def fail(self, source: bytes, target: bytes, error: str, unit: Unit | None) -> CopyOutcome:
