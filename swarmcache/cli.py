@@ -88,13 +88,15 @@ def main() -> int:
 
 def _run_command() -> int:
     """Run the command through the fast parser if that understands it, or else through typer."""
-    from swarmcache.commands import BadOption, fail, fast_parser
+    from swarmcache.commands import BadOption, fail, fast_parser, report
     from swarmcache.errors import SwarmcacheError
 
     if sys.argv[1:2] == ["run"]:
         from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
 
-        sys.argv[2:] = with_repeated_paths(sys.argv[2:])
+        sys.argv[2:], executable = with_repeated_paths(sys.argv[2:])
+        if executable:
+            report(f"taking the executable {executable!r} for a path; to run it, put -- before it")
 
     if (values := fast_parser.parse(sys.argv[1:])) is not None:
         try:

@@ -321,3 +321,15 @@ def test_programs_stay_the_originals_if_the_cache_cannot_run_them(tmp_path):
     done = on_node_with("mount -t tmpfs -o noexec,nosuid,noatime none cache", tmp_path, script)
 
     assert "mounted noexec" in done.stderr and "Read-only file system" in done.stderr
+
+
+def test_run_says_when_it_takes_an_executable_for_a_path(tmp_path):
+    put(tmp_path, "train/a", "train.sh")
+    (tmp_path / "train.sh").chmod(0o755)
+
+    done = run(tmp_path, "--mount", "./train", "./train.sh", "--", "mountpoint", "train.sh")
+
+    notice = (
+        "swarmcache: taking the executable './train.sh' for a path; to run it, put -- before it"
+    )
+    assert done.returncode == 0 and done.stderr.splitlines().count(notice) == 1

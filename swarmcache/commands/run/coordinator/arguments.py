@@ -30,15 +30,20 @@ class _Option(NamedTuple):
     further: list[str]
 
 
-def with_repeated_paths(words: list[str]) -> list[str]:
-    """Turn ``--mount A B -- COMMAND`` into ``--mount A --mount B -- COMMAND``."""
+def with_repeated_paths(words: list[str]) -> tuple[list[str], str | None]:
+    """Turn ``--mount A B -- COMMAND`` into ``--mount A --mount B -- COMMAND``.
+
+    Also returns the first executable that is taken for a path, although it could be the command.
+    """
     if "--" not in words or not words[0].startswith("-"):
-        return words
+        return words, None
     end = words.index("--")
     options = _split(words[:end])
 
     programs = _possible_programs(options)
+    executable = None
     if programs and _are_all_matches(programs, options, command=words[end + 1 :]):
+        executable = next((word for _, word in programs if shutil.which(word)), None)
         programs = []
 
     # Repeat the option before each further word, up to the first word that may be the program.
@@ -50,7 +55,7 @@ def with_repeated_paths(words: list[str]) -> list[str]:
             if programs and programs[0] == (option, word):
                 in_command = True
             result += [word] if in_command else [option.name, word]
-    return result + words[end:]
+    return result + words[end:], executable
 
 
 def _split(words: list[str]) -> list[_Option]:

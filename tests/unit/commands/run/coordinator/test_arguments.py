@@ -21,9 +21,10 @@ def files(tmp_path, monkeypatch):
 def test_the_words_of_a_pattern_are_all_prefetched():
     words = "--env v --prefetch a.tar b.tar ./c.tar --keep-cache -- cat b.tar"
 
-    result = " ".join(with_repeated_paths(words.split()))
+    result, executable = with_repeated_paths(words.split())
 
-    assert result == words.replace("b.tar ./c.tar", "--prefetch b.tar --prefetch ./c.tar")
+    assert " ".join(result) == words.replace("b.tar ./c.tar", "--prefetch b.tar --prefetch ./c.tar")
+    assert executable is None
 
 
 @pytest.mark.parametrize("option", ["--mount", "--prefetch", "--exclude", "--writable"])
@@ -32,19 +33,32 @@ def test_a_program_among_the_matches_of_a_pattern_is_a_path(option, patterns):
     paths = [path for pattern in patterns.split() for path in sorted(glob.glob(pattern))]
     rest = ["--no-wait", "--", "cat"]
 
-    words = with_repeated_paths([option, *paths, *rest])
+    words, _ = with_repeated_paths([option, *paths, *rest])
 
     assert words == [word for path in paths for word in (option, path)] + rest
 
 
 def test_a_misspelt_command_does_not_make_a_match_the_program():
-    words = with_repeated_paths(["--mount", "d/a", "d/get.sh", "d/z", "--", "pyhton"])
+    words, _ = with_repeated_paths(["--mount", "d/a", "d/get.sh", "d/z", "--", "pyhton"])
 
     assert words.count("--mount") == 3
 
 
+@pytest.mark.parametrize(
+    ("line", "executable"),
+    [
+        ("--mount e/data e/get.sh -- cat", "e/get.sh"),
+        ("--mount e/data --mount e/get.sh -- cat", None),
+        ("--mount e/data -- e/get.sh -- cat", None),
+        ("--env v --mount d e -- cat", None),
+    ],
+)
+def test_an_executable_is_named_only_if_it_could_have_been_the_command(line, executable):
+    assert with_repeated_paths(line.split())[1] == executable
+
+
 def test_further_paths_may_be_missing():
-    words = with_repeated_paths(["--prefetch", "/d/a", "/d/b.pt", "c.pt", "--", "job"])
+    words, _ = with_repeated_paths(["--prefetch", "/d/a", "/d/b.pt", "c.pt", "--", "job"])
 
     assert words.count("--prefetch") == 3
 
@@ -71,4 +85,4 @@ def test_further_paths_may_be_missing():
     ],
 )
 def test_other_command_lines_keep_their_meaning(line):
-    assert with_repeated_paths(line.split()) == line.split()
+    assert with_repeated_paths(line.split()) == (line.split(), None)
