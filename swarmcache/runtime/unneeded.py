@@ -9,7 +9,7 @@ from swarmcache.core.directories.layout import is_among_packages
 def is_unneeded(globs: Globs, root: bytes, name: bytes) -> bool:
     """Whether the globs leave an entry out of a copy, so that it becomes a link to the original.
 
-    A Python package with such a link cannot be mounted, and many packages have a ``data`` or
+    A Python package with such a link cannot be mounted whole, and many packages have a ``data`` or
     ``logs`` directory. So inside installed packages, only an absolute glob counts.
     """
     if not globs.match(root, name):

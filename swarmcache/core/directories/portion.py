@@ -136,7 +136,7 @@ class _Tree:
 
         layout = layout_of(self._paths(snapshot.entries()))
         self._environments = layout.environments
-        self._indivisible = layout.packages | layout.container_roots  # each must be one mount
+        self._indivisible = layout.packages | layout.container_roots  # each may need one mount
         self._add_up()
 
     def can_split(self, directory: bytes) -> bool:

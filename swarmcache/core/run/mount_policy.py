@@ -54,8 +54,7 @@ def decide(entry: Candidate, layout: Layout, project: Project) -> Verdict:
     if (is_lock or path in layout.open_databases) and not is_in_any(path, layout.container_roots):
         return Verdict.ORIGINAL
 
-    # An installer can rename a directory with mounted files, but not a mount point.
-    if path in layout.packages or path in layout.container_roots:
+    if path in layout.container_roots:
         return Verdict.ONE_MOUNT
 
     if not is_in_any(path, project.recent_work):

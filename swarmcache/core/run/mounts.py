@@ -25,7 +25,7 @@ class Directory:
     blocked: bool = False  # it cannot be mounted whole
     has_links: bool = False
     one_mount: bool = False  # it is mounted whole or not at all
-    is_named: bool = False  # it has its own ``--mount``, and so its own budget
+    has_own_budget: bool = False  # it has its own ``--mount``, or is a package that stays open
 
     # The results of ``choose``: whether it is mounted whole, and how many mounts it needs in all.
     whole: bool = False
@@ -44,14 +44,32 @@ class Directory:
                 yield from child.visible()
 
 
-def choose(directory: Directory, budget: int = BUDGET, *, is_top: bool = True) -> None:
+def choose(top: Directory, budget: int = BUDGET, packages: Sequence[Directory] = ()) -> None:
     """Set ``whole`` on the deepest directories that bring the mounts within the budget.
+
+    The installed ``packages`` among them stay *open*, with their files mounted singly, as far as
+    the budget allows. They never cause another directory to be mounted whole. So the others are
+    chosen a second time, with one mount for each package that is not open, and none for the rest.
+    """
+    _choose(top, budget, is_top=True)
+    if not packages:
+        return
+
+    open_paths = {directory.path for directory in top.visible() if not directory.whole}
+    for package in packages:
+        package.has_own_budget = package.path in open_paths
+        package.one_mount |= package.path not in open_paths
+    _choose(top, budget, is_top=True)
+
+
+def _choose(directory: Directory, budget: int, *, is_top: bool) -> None:
+    """Choose at and below one directory.
 
     A directory is not mounted whole if doing that to its large subdirectories suffices. At the top,
     where jobs put their results, small subdirectories are tried too.
     """
     for child in directory.children:
-        choose(child, budget, is_top=child.is_named)
+        _choose(child, budget, is_top=child.has_own_budget)
         directory.blocked |= child.blocked
         directory.has_links |= child.has_links
 
@@ -61,10 +79,10 @@ def choose(directory: Directory, budget: int = BUDGET, *, is_top: bool = True) -
         return
 
     least = 1 if is_top or directory.blocked else budget // 3
-    unnamed = [child for child in directory.children if not child.is_named]
-    directory.mounts = directory.files + fit(unnamed, budget - directory.files, least)
-    if directory.mounts > budget and not directory.blocked:
-        directory.whole = True
+    counted = [child for child in directory.children if not child.has_own_budget]
+    directory.mounts = directory.files + fit(counted, budget - directory.files, least)
+    directory.whole = directory.mounts > budget and not directory.blocked
+    if directory.whole:
         directory.mounts = 1
 
 

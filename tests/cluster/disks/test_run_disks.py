@@ -11,8 +11,8 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 
 def test_mounts_and_links_return_to_the_originals_when_their_disk_fails(tmp_path):
-    put(tmp_path, "nfs/file", "nfs/site-packages/whole/file", "linked/file")
-    read = "cat nfs/file nfs/site-packages/whole/file $D/file | cksum"
+    put(tmp_path, "nfs/file", "nfs/whole/.singularity.d/file", "linked/file")
+    read = "cat nfs/file nfs/whole/.singularity.d/file $D/file | cksum"
     with setting(tmp_path, ["ext4"]) as site:
         node = site.node("a", site.roots)
         with started(tmp_path, "--mount=nfs", "--data=D=linked", socket=node.socket) as job:

@@ -13,10 +13,13 @@ from swarmcache import Client
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
+from swarmcache.core.run.mounts import MOUNTS_MAX
 from tests.integration.run.test_run_inputs import node, run  # noqa: F401
 from tests.integration.run.test_run_mount import LARGE, age, crowd, originals_under, put
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
+
+CAN_ANCHOR_LINKS = tuple(map(int, os.uname().release.split(".")[:2])) >= (5, 7)
 
 
 @pytest.mark.smoke
@@ -101,6 +104,7 @@ def test_a_mount_does_not_show_what_another_job_left_in_the_copy(tmp_path, node)
 def wheel(directory, name, version):
     info = f"{name}-{version}.dist-info"
     files = {
+        f"{name}/Empty/__init__.py": "",
         f"{name}/__init__.py": f"print({version})",
         f"{name}_util.py": "pass",
         f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
@@ -113,11 +117,91 @@ def wheel(directory, name, version):
     return archive.filename
 
 
-def test_pip_can_add_a_package_and_fails_to_replace_one_without_damage(tmp_path):
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "v"], check=True)
-    (packages,) = tmp_path.glob("v/lib/*/site-packages")
-    with zipfile.ZipFile(wheel(tmp_path, "tool", 1)) as archive:
+def venv_with_tool(directory):
+    """Make the venv `v`, and return the directory of its one package."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "v"], check=True)
+    (packages,) = directory.glob("v/lib/*/site-packages")
+    with zipfile.ZipFile(wheel(directory, "tool", 1)) as archive:
         archive.extractall(packages)
+    return packages / "tool"
+
+
+def test_a_package_takes_new_files_and_bytecode_which_the_next_job_has_mounted(tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    tool = venv_with_tool(project)
+    put(tool, "buildlock", size=0)
+    age(project)
+    options = [f"--cache-dir={tmp_path}/cache", "--mount=.", "sh", "-ec"]
+    script = f"""v/bin/python -c 'import tool'; cd {tool}; mountpoint __init__.py
+    : >>buildlock; mkdir downloads; echo data >downloads/set"""
+
+    first = run(project, *options, script)
+    second = run(
+        project, *options, f"cd {tool}; mountpoint __pycache__/*; mountpoint downloads/set"
+    )
+
+    assert (first.returncode, second.returncode) == (0, 0), first.stderr + second.stderr
+    assert (tool / "downloads/set").read_text() == "data\n"
+
+
+@pytest.mark.parametrize(
+    ("package", "mounted"), [("site-packages/a", "lib"), ("a", "lib"), ("a", "lib/a")]
+)
+def test_nothing_in_a_python_or_r_package_can_be_moved_or_removed(tmp_path, package, mounted):
+    top = tmp_path / "lib" / package
+    put(top, "DESCRIPTION", "Meta/package.rds", "only/below/code", "setup.py", "private")
+    put(top, "blank", size=0)
+    (top / "private").chmod(0o600)
+    (top / "hollow").mkdir()
+    if CAN_ANCHOR_LINKS:
+        put(tmp_path, "outside")
+        (top / "link").symlink_to("setup.py")
+        (top / "outward").symlink_to(tmp_path / "outside")
+    before = {top, *top.rglob("*")}
+    renames = "; ".join(f"mv {path} {path}.old" for path in sorted(before, reverse=True))
+
+    run(tmp_path, f"--mount={mounted}", "sh", "-c", f"{renames}; rm -r {top}; touch {top}/new")
+
+    assert {top, *top.rglob("*")} == {*before, top / "new"}
+
+
+def test_the_files_of_packages_leave_the_duplicates_to_templates(tmp_path, node):  # noqa: F811
+    put(tmp_path / "nfs", *(f"site-packages/{name}/code" for name in "abcd"), size=1 << 20)
+    put(tmp_path / "nfs", "templates/a", "templates/b")
+
+    done = run(tmp_path, "--mount=nfs", "stat", "-c%a", "nfs/templates/a", socket=node.socket)
+
+    assert done.stdout == "644\n", done.stderr
+
+
+@pytest.mark.long
+def test_at_the_limit_of_a_job_packages_are_mounted_whole_before_datasets(tmp_path):
+    datasets = [f"set{number}" for number in range(7)]
+    for name in datasets:
+        put(tmp_path / name, *map(str, range(MOUNTS_MAX // 7 - 10)), size=0)
+    put(tmp_path / "site-packages/tool", *map(str, range(100)))
+    options = [f"--mount={name}" for name in (*datasets, "site-packages")]
+    script = "mountpoint site-packages/tool; for set in set?; do touch $set/new; done"
+
+    done = run(tmp_path, *options, "sh", "-ec", script)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_uv_fails_to_remove_a_package_without_damage(tmp_path):
+    uv = Path(sys.executable).with_name("uv")
+    if not uv.exists():
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"no {uv}")
+    tool = venv_with_tool(tmp_path)
+
+    done = run(tmp_path, "--mount=v", uv, "pip", "uninstall", "--no-cache", "--python=v", "tool")
+
+    assert "busy" in done.stderr and (tool / "Empty/__init__.py").exists()
+
+
+def test_pip_can_add_a_package_and_fails_to_replace_one_without_damage(tmp_path):
+    tool = venv_with_tool(tmp_path)
     pip = f"{sys.executable} -m pip --python v -q install --no-index"
     script = f"{pip} {wheel(tmp_path, 'other', 3)}; {pip} {wheel(tmp_path, 'tool', 2)}"
 
@@ -126,6 +210,7 @@ def test_pip_can_add_a_package_and_fails_to_replace_one_without_damage(tmp_path)
     assert done.returncode == 1 and done.stderr.count("--writable PATH") == 1
     imports = [tmp_path / "v/bin/python", "-c", "import tool, tool_util, other"]
     assert subprocess.check_output(imports).split() == [b"1", b"3"]
+    assert (tool / "Empty/__init__.py").exists()
 
 
 def test_an_installer_can_move_neither_headers_nor_the_links_to_a_library(tmp_path):
@@ -137,7 +222,7 @@ def test_an_installer_can_move_neither_headers_nor_the_links_to_a_library(tmp_pa
     done = run(tmp_path, "--mount=env", "sh", "-c", script)
 
     assert sorted(os.listdir(tmp_path / "env/include/z")) == ["new.h", "z.h"]
-    if tuple(map(int, os.uname().release.split(".")[:2])) >= (5, 7):
+    if CAN_ANCHOR_LINKS:
         assert done.stdout == "libz.so.1.3\n", done.stderr
 
 

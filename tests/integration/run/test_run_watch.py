@@ -34,18 +34,18 @@ def unmount(job, paths):
 
 def test_vanished_mounts_return_unless_their_originals_have_changed_which_is_reported(tmp_path):
     nfs = tmp_path / "nfs"
-    put(nfs, "same", "edited", "hidden", "site-packages/same/a", "site-packages/grown/part/a")
-    put(nfs, "site-packages/grown/a")
-    names = ["same", "edited", "site-packages/same", "site-packages/grown"]
+    put(nfs, "same", "edited", "hidden", "images/same/.singularity.d/a", "images/grown/part/a")
+    put(nfs, "images/grown/.singularity.d/a")  # a container image is mounted whole
+    names = ["same", "edited", "images/same", "images/grown"]
     mounted = f"cd nfs; for p in {' '.join(names)}; do mountpoint -q $p && printf '%s ' $p; done"
 
     with started(tmp_path, "--mount=nfs") as job:
         assert job.ask(mounted).split() == names
-        put(nfs, "edited", "hidden", "site-packages/grown/part/result")
+        put(nfs, "edited", "hidden", "images/grown/part/result")
 
         unmount(job, [nfs / name for name in names])
 
-        wait_until(lambda: job.ask(mounted) == "same site-packages/same", 100, "the mounts")
+        wait_until(lambda: job.ask(mounted) == "same images/same", 100, "the mounts")
         said = job.end()
 
     assert f"{nfs}/edited, {nfs}/hidden changed on the file server while the job ran" in said

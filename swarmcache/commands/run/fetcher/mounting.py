@@ -169,7 +169,7 @@ class Mounting:
         """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""
         tree = Tree(root, os.path.realpath(answer.copy_path), Snapshot(answer.snapshot), self._job)
         tree.judge(self._projects.project_of(tree))
-        choose(tree.top, budget)
+        choose(tree.top, budget, tree.packages())
         return tree
 
     # --- mounting --------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ class Mounting:
         earlier_points = read_points(namespace.directory)
         planned = [mount for mount in self._table.mounts() if mount.point not in earlier_points]
         room = max(0, MOUNTS_MAX - len(earlier_points))
-        mounter = Mounter(namespace, earlier_points, self._job.is_written)
+        mounter = Mounter(namespace, earlier_points, self._job.is_written, self._table.packages)
         try:
             with self._timed():
                 outcome = mounter.mount(planned[:room], self._table.anchors)

@@ -1,8 +1,8 @@
-"""Keeps installers from moving the parts of an environment that are outside of packages.
+"""Keeps installers from moving or removing those parts of an environment that have no mount.
 
-An installer that replaces a package stops at the first mount, and does not undo all earlier steps.
-pip may have renamed a directory of headers, and micromamba removed a library's links. An *anchor*
-is such an entry mounted onto itself: it is the original, but cannot be renamed or removed.
+An installer that replaces a package fails at a mounted file, and does not undo its other steps.
+pip may have renamed a directory, uv removed an empty file, and micromamba a library's links. An
+*anchor* is such an entry mounted onto itself: it is the original, but cannot be renamed or removed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 
 from swarmcache.commands.run.mounts.tree import Tree
 from swarmcache.core.directories.layout import is_among_packages
+from swarmcache.core.directories.snapshot import Kind
 from swarmcache.protocol.run import Mount
 
 _MOVED_BEFORE_PACKAGES = (b"/etc/", b"/include/")  # pip proceeds in alphabetical order
@@ -22,18 +23,27 @@ _LINK_MOUNTS_KERNEL_MIN = [5, 7]  # older ones are unreliable with a mount on a 
 
 
 def anchors_in(tree: Tree, singles: Collection[Mount]) -> set[bytes]:
-    """The directories and symbolic links to anchor, given the singly mounted files of a tree."""
+    """The entries to anchor, given the singly mounted files of a tree."""
     environments = tree.layout.environments
     starts = tuple(top + name for top in environments for name in _MOVED_BEFORE_PACKAGES)
-    parents = {os.path.dirname(mount.point) for mount in singles}
+    points = {mount.point for mount in singles}
+    parents = set(map(os.path.dirname, points))
     anchors = {path for path in parents if path.startswith(starts) or is_among_packages(path)}
+    anchors |= parents & tree.layout.packages  # the tree's root may be one
+
+    links: set[bytes] = set()
+    for path, entry in tree.entries_of_open_packages():
+        is_link = entry.kind is Kind.SYMLINK or entry.source
+        (links if is_link else anchors).add(path)
+    anchors -= points
 
     if _can_mount_links():
         copies = {mount.copy for mount in singles}
         for directory in parents & {top + name for top in environments for name in _WITH_LINKS}:
             names = _links_to(copies, tree.copy_of(directory))
-            anchors.update(os.path.join(directory, name) for name in names)
-    return anchors.difference(mount.point for mount in singles)
+            links.update({os.path.join(directory, name) for name in names} - points)
+        anchors |= links
+    return anchors
 
 
 def _links_to(files: set[bytes], directory: bytes) -> list[bytes]:

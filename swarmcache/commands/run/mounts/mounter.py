@@ -10,9 +10,11 @@ import os
 import stat
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import groupby
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +25,7 @@ from swarmcache.commands.run.mounts.duplicates import Duplicates
 from swarmcache.commands.run.mounts.namespace import Namespace
 from swarmcache.commands.run.reports import send
 from swarmcache.commands.run.system_calls import bind, make_read_only, unmount
+from swarmcache.core.directories.layout import is_in_any
 from swarmcache.core.run.mount_modes import exposes, is_misleading
 from swarmcache.protocol.run import Mount, Serving
 
@@ -49,11 +52,16 @@ class Mounter:
         namespace: Namespace,
         earlier_points: Collection[bytes],
         is_written: Callable[[bytes], bool],
+        packages: AbstractSet[bytes] = frozenset(),
     ) -> None:
-        """``is_written`` tells whether the running job may have written at or below a path."""
+        """``is_written`` tells whether the running job may have written at or below a path.
+
+        Jobs do not pass on the files of installed ``packages``, so their modes do not matter.
+        """
         self._namespace = namespace
         self._earlier_points = earlier_points
         self._is_written = is_written
+        self._packages = packages
         self._whole_points: set[bytes] = set()
         self._read_only_views: dict[bytes, bytes] = {}  # by disk
         self._first_names: dict[bytes, bytes] = {}  # by real path; links give a file several names
@@ -74,15 +82,17 @@ class Mounter:
     def _anchor(self, paths: Collection[bytes]) -> None:
         """Mount entries onto themselves, parents first, unless that would hide earlier mounts."""
         above_mounts = {path for point in self._earlier_points for path in with_ancestors(point)}
-        for path in sorted(set(paths) - above_mounts):
-            with suppress(OSError), _opened(path, os.O_NOFOLLOW) as entry:
-                bind(entry, entry)
+        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
+            for _, level in groupby(sorted(set(paths) - above_mounts, key=_depth), _depth):
+                list(pool.map(_mount_onto_itself, level))
+                send(Serving())
 
     def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
         files = [mount for mount in mounts if not mount.is_whole]
         wholes = [mount for mount in mounts if mount.is_whole]
         self._whole_points = {mount.point for mount in wholes}
-        duplicates = Duplicates(self._namespace.directory, files)
+        passed_on = [mount for mount in files if not is_in_any(mount.point, self._packages)]
+        duplicates = Duplicates(self._namespace.directory, passed_on)
 
         with ExitStack() as stack:
             for disk in {duplicates.disk, *(mount.disk for mount in mounts)}:
@@ -137,11 +147,10 @@ class Mounter:
                 return
 
             status = os.stat(original)
-            if not status.st_size:  # it has nothing to gain, and may be a lock
-                return
-
-            is_small = status.st_size <= _SECRET_MAX_BYTES
-            if is_small and _is_more_private_than_directory(point, status):  # such as a key
+            is_in_package = is_in_any(mount.point, self._packages)
+            if _stays_original(point, status):
+                if is_in_package:  # so that no installer can remove it
+                    _mount_onto_itself(point)
                 return
 
             copy_status = os.stat(mount.copy)
@@ -152,7 +161,7 @@ class Mounter:
             duplicate = None
             if is_misleading(copy_status.st_mode, status.st_mode):
                 duplicate = duplicates.make(mount, status)
-            if duplicate is None and exposes(copy_status.st_mode, status.st_mode):
+            if not (duplicate or is_in_package) and exposes(copy_status.st_mode, status.st_mode):
                 self._outcome.exposed.append(point)
             self._cover(original, replace(duplicate or mount, point=point), status)
 
@@ -197,8 +206,20 @@ def _opened(path: bytes, flags: int = 0) -> Iterator[bytes]:
         os.close(fd)
 
 
-def _is_more_private_than_directory(path: bytes, status: os.stat_result) -> bool:
-    if status.st_mode & stat.S_IROTH:
+def _mount_onto_itself(path: bytes) -> None:
+    with suppress(OSError), _opened(path, os.O_NOFOLLOW) as entry:
+        bind(entry, entry)
+
+
+def _depth(path: bytes) -> int:
+    return path.count(b"/")
+
+
+def _stays_original(path: bytes, status: os.stat_result) -> bool:
+    """Whether a file is empty, as a lock is, or small and more private than its directory."""
+    if not status.st_size:
+        return True
+    if status.st_size > _SECRET_MAX_BYTES or status.st_mode & stat.S_IROTH:
         return False
     directory_mode = os.stat(os.path.dirname(path)).st_mode
     return bool(directory_mode & ~status.st_mode & _READ_BY_OTHERS)

@@ -26,6 +26,7 @@ class Table:
         self.unmountable: list[bytes] = []  # they must be one mount, and cannot
         # Entries that are mounted onto themselves, so that no installer can move them.
         self.anchors: set[bytes] = set()
+        self.packages: set[bytes] = set()
         self.has_noexec_programs = False
         self._mounts: dict[bytes, Mount] = {}  # by mount point
         self._unsettled: list[Tree] = []
@@ -61,13 +62,16 @@ class Table:
         """Add a tree whose whole directories have been chosen. It needs ``settle``."""
         self._unsettled.append(tree)
         self.roots.append(tree.root)
-        self.has_noexec_programs |= tree.has_noexec_programs
+        self.has_noexec_programs |= bool(tree.noexec_programs)
         if is_library:
             self._libraries.add(tree)
 
     def settle(self) -> list[bytes]:
         """Enter the mounts of the added trees. Returns further directories to cache and add."""
-        fit([tree.top for tree in self._unsettled], MOUNTS_MAX - len(self._mounts))
+        room = MOUNTS_MAX - len(self._mounts)
+        room -= fit([tree.top for tree in self._unsettled], room)
+        packages = (package for tree in self._unsettled for package in tree.packages())
+        fit([package for package in packages if package.has_own_budget], room)
 
         further: set[bytes] = set()
         for tree in self._unsettled:
@@ -94,7 +98,8 @@ class Table:
 
         self.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())
-        self.anchors |= anchors_in(tree, singles)
+        self.anchors |= anchors_in(tree, singles).difference(each.path for each in wholes)
+        self.packages |= tree.layout.packages
         for mount in (*singles, *tree.whole_mounts(wholes)):
             self._mounts[mount.point] = mount
         return further

@@ -17,7 +17,7 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, needs_exec
-from swarmcache.core.directories.layout import layout_of
+from swarmcache.core.directories.layout import is_in_any, layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
 from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
@@ -44,7 +44,7 @@ class Tree:
     def __init__(self, root: bytes, copy: bytes, snapshot: Snapshot, job: Job) -> None:
         self.root = root
         self.top = Directory(root)
-        self.has_noexec_programs = False
+        self.noexec_programs: set[bytes] = set()  # they stay originals
         self.left_out_count = 0  # of the entries that are not copied, since they stay originals
         self._copy = copy
         self._disk = user_directory_of(copy)
@@ -72,6 +72,24 @@ class Tree:
 
     def real_path_of(self, directory: Directory) -> bytes:
         return self._real_paths.get(directory.path, directory.path)
+
+    def packages(self) -> list[Directory]:
+        """The installed packages that may be mounted."""
+        paths = sorted(self.layout.packages & self._directories.keys())
+        return [self._directories[path] for path in paths]
+
+    def entries_of_open_packages(self) -> Iterator[tuple[bytes, Entry]]:
+        """What packages have outside of whole mounts, unless the job is meant to write it."""
+        visible = {directory.path for directory in self.top.visible() if not directory.whole}
+        parents = {path for path in visible if is_in_any(path, self.layout.packages)}
+        if not parents:
+            return
+
+        written = self._originals - self.noexec_programs
+        for path, entry in self.entries():
+            is_inside = path in parents or os.path.dirname(path) in parents
+            if is_inside and entry.kind is not Kind.ORIGINAL and path not in written:
+                yield path, entry
 
     def judge(self, project: Project) -> None:
         """Fill ``top`` with what may be mounted."""
@@ -110,7 +128,7 @@ class Tree:
         elif entry.kind is Kind.SYMLINK:  # its target has a verdict of its own
             parent.has_links = True
         elif entry.kind is Kind.DIRECTORY and verdict is not Verdict.ORIGINAL:
-            directory = Directory(path, is_named=path in project.named)
+            directory = Directory(path, has_own_budget=path in project.named)
             directory.one_mount = verdict is Verdict.ONE_MOUNT
             parent.children.append(directory)
             self._directories[path] = directory
@@ -130,7 +148,7 @@ class Tree:
         verdict = decide(candidate, self.layout, project)
 
         if self._is_noexec and verdict is Verdict.COPY and needs_exec(self.copy_of(path)):
-            self.has_noexec_programs = True
+            self.noexec_programs.add(path)
             return Verdict.ORIGINAL
         return verdict
 

@@ -10,8 +10,8 @@ def tree(name, files=0, *children):
     return Directory(name.encode(), files, children=list(children))
 
 
-def wholes(top):
-    choose(top)
+def wholes(top, packages=()):
+    choose(top, packages=packages)
     return [each.path.decode() for each in top.visible() if each.whole]
 
 
@@ -50,7 +50,7 @@ def test_the_budget_holds_without_covering_a_blocked_directory(top):
     assert not covered or sum(each.files for each in below(top)) > 30
 
 
-def test_a_package_is_mounted_whole_or_not_at_all():
+def test_a_container_image_is_mounted_whole_or_not_at_all():
     intact, broken = tree("intact", 2), tree("broken", 2, tree("part", 5000))
     intact.one_mount = broken.one_mount = broken.blocked = True
     top = tree("top", 1, intact, broken)
@@ -61,6 +61,25 @@ def test_a_package_is_mounted_whole_or_not_at_all():
 
 def test_a_named_part_of_a_project_has_its_own_budget():
     data = tree("data", 2500)
-    data.is_named = True
+    data.has_own_budget = True
 
     assert wholes(tree("top", 1, data, tree("code", 2000))) == []
+
+
+def test_only_the_largest_packages_are_whole():
+    packages = [tree("large", 2800), tree("medium", 900), tree("small", 5)]
+
+    assert wholes(tree("env", 1, tree("site-packages", 1, *packages)), packages) == ["large"]
+
+
+def test_many_small_packages_are_whole_instead_of_the_directory_that_takes_new_ones():
+    packages = [tree(f"package{number}", 100) for number in range(40)]
+    top = tree("env", 1, tree("site-packages", 1, *packages))
+
+    assert wholes(top, packages) == [each.path.decode() for each in packages]
+
+
+def test_packages_do_not_take_the_mounts_of_a_dataset():
+    packages = [tree("package", 2000)]
+
+    assert wholes(tree("top", 1, tree("env", 1, *packages), tree("data", 2500)), packages) == []
