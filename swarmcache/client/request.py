@@ -9,6 +9,7 @@ import os
 import time
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.locations import DATA_VARIABLE
 from swarmcache.client.answers import Answer, NewCopy, Progress
 from swarmcache.client.calls.names import absolute
 from swarmcache.client.calls.threads import (
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from swarmcache.client.answers import OnProgress
     from swarmcache.client.connection.local_socket import Connections
     from swarmcache.client.directory_options import DirectoryOptions
+    from swarmcache.client.surroundings import Follower
 
     Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
 
@@ -99,6 +101,8 @@ class Request:
 class SiblingCheck:
     """The last stage of a request: checks the siblings of each new copy (``files/siblings.py``).
 
+    Within ``run --data``, it also updates that job's files (``surroundings.py``).
+
     A directory is checked once for each kind of new copy. ``selected``: answers whose
     copies have just been compared with their sources, such as those of a selection.
     """
@@ -108,13 +112,28 @@ class SiblingCheck:
         self._selected = selected
         self._current: set[bytes] = set()
         self._checked: set[tuple[str, bool, bool]] = set()
+        self._follower: Follower | None = None
 
     def run(self, answers: Iterable[Answer]) -> Iterator[Answer]:
         """Yield each answer once its siblings are current."""
         for answer in answers:
             if isinstance(answer, NewCopy):
                 self._check(answer)
+            if answer.cached and DATA_VARIABLE in os.environ:
+                self._follow(answer)
             yield answer
+
+    def _follow(self, answer: Answer) -> None:
+        with IMPORTING:
+            from swarmcache.client.surroundings import Follower
+
+        def get(path: bytes) -> list[Answer]:
+            return list(self._request.replace(paths=[path], on_progress=None).exchanges().run())
+
+        if self._follower is None:
+            link_directory = os.fsencode(os.environ[DATA_VARIABLE])
+            self._follower = Follower(link_directory, self._request.connections, get)
+        self._follower.follow(answer)
 
     def _check(self, new: NewCopy) -> None:
         key = (os.path.dirname(new), new.replaced, new.in_selection)

@@ -50,6 +50,7 @@ class Views:
         with (
             self._disk.visiting(user, f"link the copy of {os.fsdecode(copy)!r}") as files,
             self._changing_links(files, copy),
+            self._changing_links(files, path),  # it may be an older version
         ):
             status = files.status(copy)
             if status is None or not stat.S_ISREG(status.st_mode):

@@ -8,7 +8,6 @@ single request, and a new replica may have to replace it. The directory then hol
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Collection, Sequence
 
 from swarmcache.base.locations import LINK_MTIME_NS
@@ -95,10 +94,9 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
         status = files.status(path)
         if status is None or status.st_ino not in inodes:
             return
-        if stat.S_ISLNK(status.st_mode):
-            if disk.editor.is_of_job(files, path, status):
-                return
-        elif not disk.editor.is_replaceable(files, path, status):
+        if is_directory(status) or disk.editor.is_of_job(files, path, status):
+            return
+        if disk.editor.is_work_file(files, path, status):
             return
 
         version_id = disk.editor.replica_at(path, status)

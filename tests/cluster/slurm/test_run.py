@@ -353,6 +353,8 @@ def test_each_node_saves_what_the_job_added_or_the_job_fails(site):
     assert (good.returncode, saved) == (0, {"node1": "node1\n", "node2": "node2\n"}), good.stderr
     assert "node1, node2: --data P: the job wrote 'out' into the copy; saved in" in good.stderr
     assert bad.returncode == 1 and "not all could be saved" in bad.stderr, bad.stderr
+    kept = re.search(r"they stay on this node, in (\S+)", bad.stderr)[1]
+    assert site.shell(f"chmod 600 {kept}/P/out; cat {kept}/P/out; rm -r {kept}").stdout == "1\n"
     assert site.leftovers() == []
 
 

@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
 from swarmcache.base.paths import is_within
+from swarmcache.base.surroundings import LINKED, Surroundings
 from swarmcache.base.views import view_of
 from swarmcache.commands.run.agent.fetcher_process import FetcherProcess
 from swarmcache.commands.run.agent.observer_process import ObserverProcess
@@ -33,6 +34,7 @@ from swarmcache.commands.run.workspace.link_directories import make_links
 from swarmcache.commands.run.workspace.node_cache import NodeCache
 from swarmcache.commands.run.workspace.owners import IsNeeded, needed_by_jobs
 from swarmcache.commands.run.workspace.places import Place, socket_places
+from swarmcache.commands.run.workspace.shared_links import SharedLinks
 from swarmcache.commands.run.workspace.view_locks import HeldViews
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol import run as messages
@@ -60,6 +62,7 @@ class Node:
         self._environ = dict(os.environ)
         self._began_ns = time.time_ns()
         self._views = HeldViews()
+        self._shared_links = SharedLinks()
         self._shared: NodeCache | None = None
         self._is_guest = False  # it has begun with another job's daemon
         self._caches: list[bytes] = []
@@ -217,8 +220,16 @@ class Node:
             # A job's own daemon evicts nothing that it has given. Any other spares what is open.
             _keep_open(copy.path)
 
+        if copy.input.is_linked and not view:
+            self._join_shared_links()
         if not self._is_announced(copy.path):
             self._announce_cache(user_directory_of(copy.path))
+
+    def _join_shared_links(self) -> None:
+        """Take over the fetcher's hold on the links that it has made outside the views."""
+        for directory in Surroundings(self._links).paths[LINKED]:
+            with suppress(OSError):
+                self._shared_links.join(user_directory_of(directory))
 
     def _is_announced(self, path: bytes) -> bool:
         return any(is_within(path, cache) for cache in self._caches)
@@ -244,6 +255,7 @@ class Node:
             self._watcher.close(compare_originals=compare_originals)
         self._save_results()
         self._views.release()
+        self._shared_links.leave(Surroundings(self._links).paths[LINKED])
 
         if self._is_guest:
             send(messages.Totals(0, 0, self.fetcher.size_bytes, 0, []))

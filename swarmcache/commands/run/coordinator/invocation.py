@@ -9,7 +9,7 @@ import sysconfig
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from swarmcache.base.locations import MOUNTS_VARIABLE
+from swarmcache.base.locations import DATA_VARIABLE, MOUNTS_VARIABLE
 from swarmcache.client.hub.variables import RUN_VARIABLE
 from swarmcache.commands import report
 from swarmcache.commands.run.coordinator.exports import with_exports
@@ -19,7 +19,7 @@ from swarmcache.commands.run.task import srun
 from swarmcache.commands.run.task.interpreter import main_command
 from swarmcache.commands.run.task.wrappers import BINDS_VARIABLE, wrapper_variables
 from swarmcache.commands.run.workspace import links
-from swarmcache.protocol.run import Input
+from swarmcache.protocol.run import Input, Kind
 
 _COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
 
@@ -54,6 +54,8 @@ def invocation(
 
         job_environ |= variables(command, inputs, directory, job_environ)
     job_environ |= {**own, **_own_command(job_environ)}
+    if directory and any(given.name and given.kind is Kind.DATA for given in inputs):
+        job_environ[DATA_VARIABLE] = os.fsdecode(directory)
     # A node with neither links nor a cache may lack the programs that the wrappers start.
     has_wrappers = bool(directory) or BINDS_VARIABLE in own
     if has_wrappers:

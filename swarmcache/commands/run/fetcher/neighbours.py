@@ -1,7 +1,7 @@
 """The files around an input: the neighbours of a file, and the members of a prefix.
 
 Programs look for an index, a header or a library beside the file that they are given. So its
-directory in the job's view gets a link to each other entry of the original's.
+directory in the cache gets a link to each other entry of the original's.
 """
 
 from __future__ import annotations
@@ -11,16 +11,13 @@ import stat
 from collections import deque
 from collections.abc import Container, Set
 from contextlib import suppress
-from itertools import islice
 
-from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import with_ancestors
+from swarmcache.base.surroundings import LISTED_MAX, create_link, first_names
 from swarmcache.base.views import behind_view
 from swarmcache.commands.run.workspace.added_files import shared_start
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
 
-# Each node lists the directory, which takes an NFS call for about every 200 names.
-LISTED_MAX = 20_000
 LINKS_MAX = 1000
 # Looked up one by one in a directory that is too large to list.
 _USUAL_SUFFIXES = (
@@ -56,13 +53,14 @@ class Neighbours:
 
     def __init__(self, copies: Set[bytes]) -> None:
         self.has_linked_original = False
+        self.directories: set[bytes] = set()  # those that have got links
         self._copies = copies
         self._listings: dict[bytes, list[bytes]] = {}  # of the directories on the file server
 
     def link(self, path: bytes, original: bytes, complete: Container[bytes]) -> bool:
-        """Fill the directory of a path in a view, and return whether the limits allowed that.
+        """Fill the directory of a path, and return whether the limits allowed that.
 
-        A neighbour that contains another input is a real directory in the view. It is filled too,
+        A neighbour that contains another input is a real directory. It is filled too,
         unless it is among the ``complete`` ones.
         """
         file_name = os.path.basename(original)
@@ -70,6 +68,7 @@ class Neighbours:
         pending = deque([(os.path.dirname(path), os.path.dirname(original))])
         while pending and links_left > 0:
             directory, original_directory = pending.popleft()
+            self.directories.add(directory)
             names = self._closest_first(original_directory, file_name)
             for name in names[:links_left]:
                 neighbour = os.path.join(directory, name)
@@ -84,16 +83,16 @@ class Neighbours:
 
     def _link_one(self, path: bytes, original: bytes) -> None:
         copy = behind_view(path)
-        if not self._copies.isdisjoint(with_ancestors(copy)):
-            _create_link(path, copy)
+        if copy != path and not self._copies.isdisjoint(with_ancestors(copy)):
+            create_link(path, copy)
         else:
-            _create_link(path, original)
+            create_link(path, original)
             self.has_linked_original = True
 
     def _closest_first(self, directory: bytes, file_name: bytes) -> list[bytes]:
         """The names to link, by the length of the start that they share with a file's name."""
         if directory not in self._listings:
-            self._listings[directory] = _first_names(directory)
+            self._listings[directory] = first_names(directory)
 
         names = set(self._listings[directory])
         if len(names) in (0, LISTED_MAX):  # it cannot be listed, or not to its end
@@ -113,7 +112,7 @@ def link_beside_shared_copy(path: bytes) -> None:
     for name in os.listdir(directory):
         neighbour = os.path.join(directory, name)
         if name.startswith(stem) and os.path.islink(neighbour):
-            _create_link(behind_view(neighbour), os.readlink(neighbour))
+            create_link(behind_view(neighbour), os.readlink(neighbour))
 
 
 def link_earlier_results(directory: bytes) -> None:
@@ -122,12 +121,12 @@ def link_earlier_results(directory: bytes) -> None:
     Call it after the neighbours are linked, since an original is preferred. Raises OSError.
     """
     shared_directory = behind_view(directory)
-    for name in _first_names(shared_directory):
+    for name in first_names(shared_directory):
         result = os.path.join(shared_directory, name)
         with suppress(FileNotFoundError):
             is_result = _is_result(os.lstat(result)) and not name.endswith(JOURNAL_SUFFIXES)
             if is_result and not _is_outdated_index(result):
-                _create_link(os.path.join(directory, name), result)
+                create_link(os.path.join(directory, name), result)
 
 
 def _is_outdated_index(result: bytes) -> bool:
@@ -141,22 +140,6 @@ def _is_result(status: os.stat_result) -> bool:
     if stat.S_ISLNK(status.st_mode):
         return False
     return status.st_mode & (stat.S_IWUSR | stat.S_ISVTX) == stat.S_IWUSR
-
-
-def _create_link(path: bytes, target: bytes) -> None:
-    """Create a link that is not saved as the job's, unless the path exists."""
-    with suppress(FileExistsError):
-        os.symlink(target, path)
-        os.utime(path, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
-
-
-def _first_names(directory: bytes) -> list[bytes]:
-    """Up to ``LISTED_MAX`` names in a directory; none if it is missing or unreadable."""
-    try:
-        with os.scandir(directory) as entries:
-            return [entry.name for entry in islice(entries, LISTED_MAX)]
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
-        return []
 
 
 def _usual_companions(directory: bytes, file_name: bytes) -> list[bytes]:

@@ -45,6 +45,7 @@ class View:
         self.user_directory = user_directory
         self.top = claim_view(user_directory, link_directories)
         self.private_paths: set[bytes] = set()
+        self.hard_links: set[bytes] = set()
         self._marks_directory = link_directories[0]
 
         self.has_hard_links = True
@@ -75,6 +76,7 @@ class View:
         if paths:
             _ask_daemon(LinkIntoView, paths)
             self._mark([*paths, *copies])
+            self.hard_links.update(paths)
 
     def _add_without_daemon(self, copy: bytes) -> None:
         """In place of a hard link, copy a small file, and make a symbolic link to a large one."""

@@ -62,7 +62,9 @@ class Writer:
 
         if status is not None and not is_directory(status):
             covering = self._disk.covering(record.user, record.root)
-            if any(copy.entry_at(record.root) for copy in covering):
+            is_listed = any(copy.entry_at(record.root) for copy in covering)
+            # A job may be reading the original through a link here.
+            if is_listed or self._files.link_text(record.root) == record.root:
                 self._make_skeleton(b"")
 
     def clear(self, entry: Entry, clearing: Clearing) -> None:

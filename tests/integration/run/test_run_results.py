@@ -1,0 +1,86 @@
+"""What a job has written survives later requests, an upgrade and a failure to save it."""
+
+import os
+import subprocess
+
+import pytest
+
+from testbed.installation import install
+from tests.integration.run.test_run_inputs import LARGE, node, run, saved_below, write  # noqa: F401
+
+# ruff: noqa: F811 (the fixtures are imported)
+pytestmark = pytest.mark.slow
+
+
+def test_edits_that_a_get_resets_are_saved_however_they_were_made(tmp_path):
+    names = ["renamed", "old", "frozen", "twice", "lost/file", "now_a_file/file", "linked"]
+    write(tmp_path / "d", dict.fromkeys(names, "original") | {"large": LARGE})
+    (tmp_path / "d/link").symlink_to("old")
+    task = """set -e; cd {D}
+        for name in renamed old frozen large link; do printf $name > $name.new; done
+        touch -d '1 year ago' old.new; chmod 444 frozen.new; sleep 0.05
+        for name in *.new; do mv -f $name ${name%.new}; done
+        ln -sf elsewhere linked; printf 1 | tee twice lost/result now_a_file/result
+        cd $0; rm -r d/lost d/now_a_file; touch d/now_a_file; swarmcache get --strict d
+        printf 2 > {D}/twice; swarmcache get --strict d"""
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task, tmp_path)
+
+    assert done.returncode == 0, done.stderr
+    expected = {name: name for name in ("renamed", "old", "frozen", "large", "link")}
+    expected |= {"linked": "elsewhere", "twice": "1", "twice.~1~": "2"}
+    expected |= {"lost/result": "1", "now_a_file/result": "1"}
+    top = f"replaced-copies{tmp_path}/d"
+    assert saved_below(tmp_path) == {f"{top}/{name}": text for name, text in expected.items()}
+
+
+def test_an_update_of_unchanged_copies_saves_nothing(tmp_path):
+    write(tmp_path / "d", {"small": "1", "large": LARGE, "gone/a": "1", "other/a": "1"})
+    os.link(tmp_path / "d/large", tmp_path / "d/twin")
+    (tmp_path / "d/link").symlink_to("small")
+    task = """set -e; echo 2 | tee -a d/small d/large d/other/a; rm -r d/gone d/twin
+        ln -sf large d/link; swarmcache get --strict d/other d; echo 3 >> d/small"""
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task)
+
+    assert (done.returncode, saved_below(tmp_path)) == (0, {}), done.stderr
+
+
+def test_results_in_the_copies_of_get_are_saved(tmp_path):
+    write(tmp_path, {"d/a": "a", "d/b": "b", "e/file": "f"})
+    task = """set -e; d=$(swarmcache get --strict d); file=$(swarmcache get --strict e/file)
+        printf 1 | tee $d/new $d/edit $file.index; touch -d '1 year ago' $d/edit; mv -f $d/edit $d/a"""
+
+    done = run(tmp_path, "sh", "-c", task)
+
+    names = [f"by-path{tmp_path}/{name}" for name in ("d/new", "d/a", "e/file.index")]
+    assert saved_below(tmp_path) == dict.fromkeys(names, "1"), done.stderr
+
+
+def test_a_permanent_daemon_keeps_a_replaced_result_only_while_a_job_may_save_it(node, tmp_path):
+    write(tmp_path, {"d/a": "a"})
+    task = "printf mine > {D}/out; printf theirs > d/out; swarmcache get --strict d"
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task, socket=node.socket)
+
+    assert saved_below(tmp_path) == {f"replaced-copies{tmp_path}/d/out": "mine"}, done.stderr
+    write(tmp_path, {"d/a": "newer"})
+    node.get(tmp_path / "d")
+    assert not list(node.cache_dir.glob("*/.swarmcache-replaced"))
+
+
+def test_results_are_saved_although_swarmcache_was_removed_during_the_job(tmp_path):
+    install(tmp_path / "venv")
+    (package,) = tmp_path.glob("venv/lib/*/site-packages/swarmcache")
+    write(tmp_path, {"d/a": "a", "settings.toml": "[daemon]\nsocket = '~/$USER/no-daemon'"})
+    task = f"printf 1 | tee $D/a $D/result; mv {package.parent} former"
+    command = [tmp_path / "venv/bin/swarmcache", "run", "--cache-dir=cache", "--data=D=d"]
+    environ = {"PATH": os.defpath, "USER": "u", "SWARMCACHE_CONFIG": f"{tmp_path}/settings.toml"}
+
+    done = subprocess.run(
+        [*command, "sh", "-c", task], env=environ, cwd=tmp_path, capture_output=True, check=False
+    )
+
+    assert done.returncode == 0, done.stderr
+    assert saved_below(tmp_path) == {"D/a": "1", "D/result": "1"}
+    assert not list(tmp_path.glob("cache/*"))
