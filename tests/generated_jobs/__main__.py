@@ -5,6 +5,7 @@ import multiprocessing
 import multiprocessing.util
 import os
 import sys
+import textwrap
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
@@ -73,6 +74,7 @@ def print_failure(report, arguments):
         words.append(" ".join(["--releases", *arguments.releases]))
 
     print(f"\n{report.fault.kind}\n{report.job}\n  {report.fault.text}")
+    print(textwrap.indent(report.fault.said, "  | "), end="")
     print(f'  repeat: make test-jobs ARGS="{" ".join(words)}"', flush=True)
 
 

@@ -26,6 +26,7 @@ class Fault:
     kind: str
     text: str
     step: int
+    said: str = ""  # what swarmcache has printed on stderr
 
 
 @dataclass
@@ -73,9 +74,9 @@ class Comparison:
             self._number += 1
             self._end_command()
         except Faulty as faulty:
-            self._result.fault = Fault(*faulty.args, self._number)
+            self._result.fault = Fault(*faulty.args, self._number, self._worlds.said)
         except Ended as ended:
-            self._result.fault = Fault("a command fails", str(ended), self._number)
+            self._result.fault = Fault("a command fails", str(ended), self._number, self._worlds.said)
 
         self._result.unsaved = self._ending.unsaved
         return self._result
@@ -131,6 +132,7 @@ class Comparison:
                 continue
 
             given = [each for each in self._places.values() if each.name == way.names[0]]
+            given = [each for each in given if each.way.kind not in ways.ENVIRONMENTS]
             copy = given[-1] if given and way.kind == "get-copy" else None
             since = copy.since if copy else self._number
             self._add(self._worlds.request(way, since, self._worlds.command, copy and copy.path))
@@ -233,7 +235,7 @@ class Comparison:
 
         in_copy = not is_within(real, self._server.path)
         changes = [
-            Change(self._number, kind, name, step.name, self._plain_content(name), place, in_copy)
+            Change(self._number, kind, name, step.name, *self._state(name), place, in_copy)
             for kind, name in self._changed_names(step, action)
         ]
         plain_path = f"{self._worlds.plain}/{step.name}"
@@ -272,6 +274,9 @@ class Comparison:
             ):
                 return False
         return True
+
+    def _state(self, name):
+        return self._plain_content(name), self._history.route(name, self._history.plain)[-1]
 
     def _plain_content(self, name):
         return content_of(f"{self._worlds.plain}/{name}")

@@ -88,7 +88,7 @@ def read_only_copies(difference, history):
 
     if difference.seen == "EPERM":  # Only its owner may replace a file in a sticky directory.
         return history.job.daemon in DAEMONS_OF_ROOT
-    return difference.seen == "EACCES" and not _is_writable(difference.place, history)
+    return difference.seen == "EACCES" and not _is_writable(difference, history)
 
 
 def surroundings(difference, history):
@@ -168,7 +168,7 @@ def later_changes(difference, history):
         for change in history.changes_of(difference.name)
         if not change.in_copy and change.step > since and not _is_own(change, difference)
     ]
-    return _is_former(difference, changes)
+    return _is_former(difference, changes, history)
 
 
 def writes_into_copies(difference, history):
@@ -177,7 +177,13 @@ def writes_into_copies(difference, history):
         for change in history.changes_of(difference.name)
         if change.in_copy and not _is_own(change, difference)
     ]
-    return difference.aspect == "content" and _is_unchanged(difference, changes, history)
+    if difference.aspect != "content":
+        return False
+
+    # No request has renewed what lies beside a place, so a write may outlast its original there.
+    is_beside = not is_within(difference.name, difference.place.name)
+    has_stayed = is_beside and any(_shows(difference, change) for change in changes)
+    return has_stayed or _is_unchanged(difference, changes, history)
 
 
 def reset_edits(difference, history):
@@ -242,13 +248,15 @@ def _is_mounted_whole(name, history):
     return ".dist-info/" in real or any(is_within(real, each) for each in full)
 
 
-def _is_writable(place, history):
-    """Whether the manual promises that the job can edit the files of a place."""
+def _is_writable(difference, history):
+    """Whether the manual promises that the job can edit a file."""
+    place = difference.place
     if history.job.daemon == "kept":
         return True
     if history.job.daemon == "own":
         return any(request.way.kind in ways.SAVED for request in history.inputs())
-    return history.job.daemon == "shared" and _is_private(place.way, history)
+    is_inside = is_within(difference.name, place.name)
+    return history.job.daemon == "shared" and is_inside and _is_private(place.way, history)
 
 
 def _is_private(way, history):
@@ -355,9 +363,9 @@ def _shows(difference, change):
     return f"new-{change.step}" in difference.seen.split()
 
 
-def _is_former(difference, changes):
+def _is_former(difference, changes, history):
     """Whether the job sees the state before one of these changes."""
-    former = [change.before for change in changes]
+    former = [each for change in changes for each in history.former_contents(change)]
     if difference.seen in ABSENT:
         return any(each in ABSENT for each in former)
     return difference.seen in former
@@ -366,4 +374,4 @@ def _is_former(difference, changes):
 def _is_unchanged(difference, changes, history):
     """Whether the job sees what it would if one of these changes had not been made."""
     is_original = difference.seen == history.original(difference.name)
-    return bool(changes) and (is_original or _is_former(difference, changes))
+    return bool(changes) and (is_original or _is_former(difference, changes, history))

@@ -18,8 +18,9 @@ LINKS_MAX = 40  # as in Linux
 class Change:
     """A change of the plain tree's entry ``name``, whose content was ``before``.
 
-    The step has named ``spelled``, which differs if a link leads to ``name``. ``place`` is None if
-    someone else than the job has made the change. ``in_copy``: it has not reached the original.
+    The step has named ``spelled``, which differs if a link leads to ``name``. If the entry was a
+    link, it ``led_to`` another name. ``place`` is None if someone else than the job has made the
+    change. ``in_copy``: it has not reached the original.
     """
 
     step: int
@@ -27,6 +28,7 @@ class Change:
     name: str
     spelled: str
     before: str
+    led_to: str
     place: Place | None
     in_copy: bool
 
@@ -107,6 +109,17 @@ class History:
         ]
 
     def twins(self, name):
-        """The other hard links that a file had before the job."""
-        pairs = [{each.name, each.target} for each in self.job.tree if each.kind == "hard-link"]
-        return [twin for pair in pairs if name in pair for twin in pair - {name}]
+        """The other names that a file with hard links has had."""
+        hard_links = [entry for entry in self.job.tree if entry.kind == "hard-link"]
+        names = {each for entry in hard_links for each in (entry.name, entry.target)}
+        for change in self.changes:
+            if change.action == "move" and change.spelled in names:
+                names.add(change.name)
+        return sorted(names - {name}) if name in names else []
+
+    def former_contents(self, change):
+        """What a copy may have in place of a change. A link leads to any state of its target."""
+        if change.led_to == change.name:
+            return [change.before]
+        states = [each.before for each in self.changes_of(change.led_to)]
+        return [change.before, *states, content_of(f"{self.plain}/{change.led_to}")]

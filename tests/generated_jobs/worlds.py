@@ -46,6 +46,7 @@ class Worlds:
         self.plain, self.cached = self._directory / "plain", self._directory / "cached"
         self.home = self._directory / "home"
         self.daemon = self.command = None
+        self.said = ""  # the stderr of all commands
 
     def __enter__(self):
         return self
@@ -84,8 +85,10 @@ class Worlds:
 
     def end_command(self):
         command, self.command = self.command, None
-        if code := command.end():
-            raise Ended(f"exit code {code}: {command.said()}")
+        code = command.end()
+        self.said += command.said()
+        if code:
+            raise Ended(f"the job's command has the exit code {code}")
 
     def run_other_job(self, way):
         if way.kind in ways.COMMANDS:
@@ -163,9 +166,9 @@ class Worlds:
         self._processes.append(process)
         return process
 
-    @staticmethod
-    def _checked(process, words):
+    def _checked(self, process, words):
         code, printed, said = process.call("command", words)
+        self.said += said
         if code:
-            raise Ended(f"{' '.join(words[:4])}: exit code {code}: {said}")
+            raise Ended(f"{' '.join(words[:4])}: exit code {code}")
         return printed.splitlines()
