@@ -78,6 +78,7 @@ class Comparison:
         except Ended as ended:
             self._result.fault = Fault("a command fails", str(ended), self._number, self._worlds.said)
 
+        self._result.originals = self._history.originals
         self._result.unsaved = self._ending.unsaved
         return self._result
 
@@ -140,7 +141,7 @@ class Comparison:
     def _add(self, place):
         self._places[place.way.place] = place
         if place.way.kind not in ways.MOUNTS and self._is_original(place.path):
-            self._result.originals.add(place.way.place)
+            self._history.originals.add(place.way.place)
 
     def _is_original(self, path):
         return is_within(self._worlds.command.call("real_path", path), self._server.path)

@@ -187,13 +187,14 @@ def writes_into_copies(difference, history):
 
 
 def reset_edits(difference, history):
-    if difference.aspect != "content" or history.original(difference.name) == "missing":
+    if difference.aspect != "content":
         return False
 
     changes = [
         change
         for change in history.changes_of(difference.name)
         if change.in_copy
+        and history.original(change.name) != "missing"
         and any(each.step > change.step and each.covers(change.name) for each in history.requests)
     ]
     return _is_unchanged(difference, changes, history)
@@ -313,6 +314,7 @@ def _current_since(difference, history):
             request.step
             for request in history.requests
             if request.by_this_job
+            and request.way.place not in history.originals
             and request.way.kind in ("get-file", "get-list", "get-directory")
             and any(is_within(name, each) for each in ways.requested_names(request.way))
             and place.way.kind not in (*ways.ENVIRONMENTS, "no-wait")

@@ -52,6 +52,7 @@ class History:
         self.plain, self.cached = str(worlds.plain), str(worlds.cached)
         self.changes = []
         self.requests = []
+        self.originals = set()  # the places for which swarmcache has given the original path
         self.started = 0  # the step that has started the current command
 
     def add_request(self, step, way, by_this_job):

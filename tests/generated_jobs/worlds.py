@@ -128,7 +128,7 @@ class Worlds:
         if way.kind in ways.ARCHIVES:
             self._unpack(name)
             name = UNPACKED
-        return Place(way, name, path, not (self.plain / name).is_dir(), step)
+        return Place(way, name, path.rstrip("/"), not (self.plain / name).is_dir(), step)
 
     def _unpack(self, archive):
         directory = f"{self.plain}/{UNPACKED}"
