@@ -32,8 +32,8 @@ MKDOCS = .venv/docs/bin/python -B -m mkdocs
 APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 .NOTPARALLEL:
-.PHONY: help demo test test-long test-cluster check lint docs docs-serve bench simulate bytecode \
-    dist cluster-setup cluster-programs box-packages bench-packages clean
+.PHONY: help demo test test-long test-cluster test-jobs check lint docs docs-serve bench simulate \
+    bytecode dist cluster-setup cluster-programs box-packages bench-packages clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' Makefile
@@ -49,6 +49,9 @@ test-long: .venv/.ready bytecode ## the other tests that need no root
 
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
 	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)
+
+test-jobs: .venv/.ready bytecode ## 2,000 fresh generated jobs, also on the releases; ARGS=--help
+	.venv/bin/python -m tests.generated_jobs $(ARGS)
 
 check: lint docs dist test test-long test-cluster ## everything that a change must pass
 

@@ -32,7 +32,7 @@ class Campaign(contextlib.ExitStack):
         super().__init__()
         self._node = self.enter_context(Node(programs))
         self._earlier = {name: self.enter_context(Node(path)) for name, path in earlier.items()}
-        self._can_mount = self._node.can_run("unshare", "-Urm", "true")
+        self._can_mount = self._node.can_mount()
 
     def run(self, seed):
         report = Report(seed, generate(seed))

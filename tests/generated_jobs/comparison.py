@@ -9,7 +9,15 @@ from tests.generated_jobs.differences import Difference, row_for
 from tests.generated_jobs.ending import Ending
 from tests.generated_jobs.history import Change, History
 from tests.generated_jobs.interpreter import content_of
-from tests.generated_jobs.jobs import DAEMONS_OF_ROOT, SERVER, UNPACKED, Way, is_within, parent_of
+from tests.generated_jobs.jobs import (
+    DAEMONS_OF_ROOT,
+    SERVER,
+    UNPACKED,
+    Step,
+    Way,
+    is_within,
+    parent_of,
+)
 from tests.generated_jobs.node import Ended
 from tests.generated_jobs.worlds import Place, Worlds
 
@@ -76,7 +84,9 @@ class Comparison:
         except Faulty as faulty:
             self._result.fault = Fault(*faulty.args, self._number, self._worlds.said)
         except Ended as ended:
-            self._result.fault = Fault("a command fails", str(ended), self._number, self._worlds.said)
+            self._result.fault = Fault(
+                "a command fails", str(ended), self._number, self._worlds.said
+            )
 
         self._result.originals = self._history.originals
         self._result.unsaved = self._ending.unsaved
@@ -251,9 +261,7 @@ class Comparison:
 
     def _can_change(self, step, action, place, process):
         """Whether a change starts from the same state in both worlds, as far as it matters."""
-        plain_path = f"{self._worlds.plain}/{step.name}"
-        is_read_only = os.path.isfile(plain_path) and not os.stat(plain_path).st_mode & 0o200
-        if is_read_only and action in ("write", "append"):
+        if action in ("write", "append") and not self._can_write_in_place(step.name):
             return False
 
         root, route = self._history.plain, self._history.route
@@ -265,7 +273,7 @@ class Comparison:
             expected = {"content": self._plain_content(name)}
             seen = process.call("read", (place or self._server).path_of(name))
             if place:
-                probe = type(step)("read", step.place, name)
+                probe = Step("read", step.place, name)
                 self._judge(probe, place, {"": expected}, {"": seen})
 
             are_files = all(" bytes: " in each["content"] for each in (expected, seen))
@@ -275,6 +283,14 @@ class Comparison:
             ):
                 return False
         return True
+
+    def _can_write_in_place(self, name):
+        """Not to a read-only file, nor if a change to a copy has parted its hard links."""
+        plain, cached = self._worlds.plain / name, self._worlds.cached / name
+        if not plain.is_file():
+            return True
+        has_same_links = not cached.is_file() or plain.stat().st_nlink == cached.stat().st_nlink
+        return has_same_links and bool(plain.stat().st_mode & 0o200)
 
     def _state(self, name):
         return self._plain_content(name), self._history.route(name, self._history.plain)[-1]

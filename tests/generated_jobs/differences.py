@@ -151,10 +151,8 @@ def outdated_siblings(difference, history):
         return False
 
     return any(
-        request.step > change.step and parent_of(change.name) in map(parent_of, request.reach)
+        not change.in_copy and _is_checked_after(change, history)
         for change in history.changes_of(difference.name)
-        for request in history.requests
-        if not change.in_copy
     )
 
 
@@ -190,14 +188,16 @@ def reset_edits(difference, history):
     if difference.aspect != "content":
         return False
 
-    changes = [
+    changes = history.changes_of(difference.name)
+    is_outdated = any(not each.in_copy and _is_checked_after(each, history) for each in changes)
+    edits = [
         change
-        for change in history.changes_of(difference.name)
+        for change in changes
         if change.in_copy
         and history.original(change.name) != "missing"
-        and any(each.step > change.step and each.covers(change.name) for each in history.requests)
+        and (is_outdated or any(each.covers(change.name) for each in history.after(change.step)))
     ]
-    return _is_unchanged(difference, changes, history)
+    return _is_unchanged(difference, edits, history)
 
 
 # By the first cell of each row.
@@ -252,6 +252,8 @@ def _is_mounted_whole(name, history):
 def _is_writable(difference, history):
     """Whether the manual promises that the job can edit a file."""
     place = difference.place
+    if place.way.kind == "get-extract":
+        return False
     if history.job.daemon == "kept":
         return True
     if history.job.daemon == "own":
@@ -286,7 +288,7 @@ def _is_other_copy(name, place, history):
         return False
     if history.job.daemon != "own" and place.way.kind in ways.SAVED:
         return False
-    if len(history.routes(name)) > 1:
+    if history.involves_links(name):
         return False
 
     return any(
@@ -309,7 +311,7 @@ def _current_since(difference, history):
         return min(since[0], history.started)  # Just after `run`, `env` makes only a quick check.
 
     is_private = history.job.daemon != "own" and place.way.kind in ways.SAVED
-    if is_within(name, place.name) and not is_private and len(history.routes(name)) == 1:
+    if is_within(name, place.name) and not is_private and not history.involves_links(name):
         since += [
             request.step
             for request in history.requests
@@ -322,7 +324,7 @@ def _current_since(difference, history):
         ]
 
     is_sibling = place.is_file and parent_of(name) == place.directory
-    if is_sibling and len(history.routes(name)) == 1 and _has_renewed(place, history):
+    if is_sibling and not history.involves_links(name) and _has_renewed(place, history):
         since.append(place.since)
     if history.is_mounted(name):
         return min(max(since), history.started) if _is_in_cache(place, history) else history.started
@@ -344,6 +346,17 @@ def _has_renewed(place, history):
             not change.in_copy and earlier[-1].step < change.step < place.since
             for change in history.changes_of(place.name)
         )
+    )
+
+
+def _is_checked_after(change, history):
+    """Whether a later request is for a sibling of what has changed, or of a link to it."""
+    links = [entry.name for entry in history.job.tree if entry.kind == "link"]
+    names = [change.name, *(link for link in links if change.name in history.routes(link))]
+    return any(
+        request.step > change.step and parent_of(name) in map(parent_of, request.reach)
+        for request in history.requests
+        for name in names
     )
 
 

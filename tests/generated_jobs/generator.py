@@ -56,6 +56,12 @@ def generate(seed):
     return Generator(random.Random(seed), pair_of(seed)).job()
 
 
+def first_seeds(daemons, count):
+    """The first seeds whose jobs have one of these daemons, and give the same result each time."""
+    seeds = (seed for seed in itertools.count() if "no-wait" not in pair_of(seed))
+    return list(itertools.islice((s for s in seeds if generate(s).daemon in daemons), count))
+
+
 class Generator:
     """``_focus`` is the directory in which the job works, and ``_top`` the one that it requests."""
 

@@ -70,6 +70,9 @@ class History:
         """The requests that the options of the current `run` have made."""
         return [request for request in self.requests if request.step == self.started]
 
+    def after(self, step):
+        return [request for request in self.requests if request.step > step]
+
     def mounts(self):
         return [request for request in self.inputs() if request.way.kind in ways.MOUNTS]
 
@@ -99,6 +102,11 @@ class History:
     def routes(self, name):
         """All entries on the routes of a name, in both trees."""
         return {*self.route(name, self.plain), *self.route(name, self.cached)}
+
+    def involves_links(self, name):
+        """Whether a name is a symbolic link or passes one, or has done so."""
+        was_link = any(change.led_to != change.name for change in self.changes_of(name))
+        return was_link or len(self.routes(name)) > 1
 
     def changes_of(self, name):
         """The changes that bear on what a name leads to."""

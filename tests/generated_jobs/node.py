@@ -178,6 +178,9 @@ class Node:
         self._daemons[uid].jobs += 1
         return self._daemons[uid]
 
+    def can_mount(self):
+        return self.can_run("unshare", "-Urm", "true")
+
     def can_run(self, *words):
         """Whether a command succeeds for the user of the jobs."""
         identity = {} if self.uid is None else {"user": self.uid, "group": self.uid}

@@ -41,7 +41,7 @@ class Shrinker:
 
     def drop(self, field):
         """Drop runs of steps or tree entries, from long runs down to single ones."""
-        length = len(getattr(self.job, field))
+        length = max(2, len(getattr(self.job, field)))
         while length > 1:
             length = (length + 1) // 2
             end = len(getattr(self.job, field))
