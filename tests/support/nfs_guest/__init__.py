@@ -127,8 +127,9 @@ class Guest:
         (directory / "mnt").mkdir()
         for script in HERE.glob("*.sh"):
             shutil.copy(script, directory)
-        compiler = ["cc", "-O2", "-shared", "-fPIC", "-o", directory / "prefault.so"]
-        subprocess.run([*compiler, HERE / "prefault.c"], check=True)
+        for source in HERE.glob("*.c"):
+            library = directory / f"{source.stem}.so"
+            subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
         reachable = [REPOSITORY, Path(sys.prefix), Path(sys.base_prefix).resolve()]
         (directory / "settings").write_text(
             f"packages={shlex.quote(str(PACKAGES / 'root'))}\n"
@@ -155,7 +156,7 @@ class Guest:
             *("setpriv", "--pdeathsig", "KILL", "taskset", "--cpu-list", core),
             *("chrt", "--batch", "0"),
             *("unshare", "--pid", "--fork", "--kill-child", "sh", "-c", '"$@"; exit', "sh"),
-            PACKAGES / "root/usr/bin/linux.uml",
+            *("env", f"LD_PRELOAD={directory}/xstate.so", PACKAGES / "root/usr/bin/linux.uml"),
             *("mem=2G", f"uml_dir={directory}", "umid=guest", f"init={directory}/init.sh"),
             *("root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro"),
             *(f"ubda={directory}/export.img", f"ubdb={directory}/local.img"),
