@@ -122,9 +122,10 @@ class Daemon:
             reader = stack.enter_context(closing(SourceReader(config)))
             self.cache = cache = stack.enter_context(closing(open_cache(config)))
             for directory in cache.all_directories:
-                directory.dedicate_to_job(
-                    keeps_used=job.keeps_used, modes=job.modes, start_s=job.start_s
-                )
+                if job != JobOptions():  # those of a permanent daemon
+                    directory.dedicate_to_job(
+                        keeps_used=job.keeps_used, modes=job.modes, start_s=job.start_s
+                    )
                 if misplaced := misplaced_cache(directory.path):
                     log.warning("%s", misplaced)
 

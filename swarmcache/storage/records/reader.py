@@ -1,16 +1,17 @@
 """Tells a job's entries from swarmcache's, in a process other than the daemon.
 
-It reads the index and the snapshots, so it also works after the daemon has died. A daemon under
-another account keeps them to itself. Its entries are recognised by their owner instead.
+It reads the snapshots and, since the daemon locks the index, the manifests from which that is
+built. So it also works after the daemon has died. A daemon under another account keeps its records
+to itself. Its entries are recognised by their owner instead.
 """
 
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
-from urllib.parse import quote
+from contextlib import ExitStack, suppress
+from functools import cached_property
+from glob import escape, glob
 
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.views import behind_view
@@ -18,12 +19,10 @@ from swarmcache.core.provenance import Provenance
 from swarmcache.errors import LocalError
 from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, Stamp
 from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.layout.cache_root import INDEX_NAME
+from swarmcache.storage.layout.object_files import VERSION_ID_NAME, ObjectFiles
 from swarmcache.storage.records.record import CachedDirectory
 from swarmcache.storage.records.record_files import RecordFiles, read_records
 from swarmcache.storage.records.table import CopyTable
-
-_STAMPS = "SELECT size_bytes, mtime_ns, ctime_ns, inode FROM replica WHERE path = ?"
 
 
 class RecordReader:
@@ -38,25 +37,23 @@ class RecordReader:
         self._top = user_directory
         self._user = User(os.geteuid(), name)
         self._copies = CopyTable(daemon_uid=os.lstat(user_directory).st_uid)
-        self._index: sqlite3.Connection | None = None
+        self._objects_path = f"{cache}/{OWN_DIRECTORY}/objects"
+        self._objects: ObjectFiles | None = None
         self._resources = ExitStack()
 
         with suppress(OSError):
-            self._load_copies(cache)
-        with suppress(sqlite3.Error):
-            address = quote(os.fsencode(f"{cache}/{OWN_DIRECTORY}/{INDEX_NAME}"))
-            index = sqlite3.connect(f"file:{address}?mode=ro", uri=True, check_same_thread=False)
-            self._index = self._resources.enter_context(closing(index))
+            self._objects = ObjectFiles(self._open(self._objects_path))
+            files = RecordFiles(self._open(cache))
+            for record in read_records(cache):
+                self._copies.add(CachedDirectory(record, files.listing(record)))
+
+    def _open(self, directory: str) -> int:
+        fd = os.open(directory, OPEN_DIRECTORY)
+        self._resources.callback(os.close, fd)
+        return fd
 
     def close(self) -> None:
         self._resources.close()
-
-    def _load_copies(self, cache: str) -> None:
-        cache_fd = os.open(cache, OPEN_DIRECTORY)
-        self._resources.callback(os.close, cache_fd)
-        files = RecordFiles(cache_fd)
-        for record in read_records(cache):
-            self._copies.add(CachedDirectory(record, files.listing(record)))
 
     def is_of_job(self, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed the file or link at a path in the user's directory."""
@@ -67,14 +64,26 @@ class RecordReader:
 
         with suppress(LocalError):
             found = self._copies.provenance(
-                self._user, source, status, link_text, self._stamps_of(source)
+                self._user, source, status, link_text, self._replica_at(source, status)
             )
             return found is Provenance.JOB
         return True
 
-    def _stamps_of(self, source: bytes) -> Iterator[Stamp]:
-        if self._index is not None:
-            with suppress(sqlite3.Error):
-                yield from (
-                    Stamp(*row) for row in self._index.execute(_STAMPS, [source]).fetchall()
-                )
+    def _replica_at(self, source: bytes, status: os.stat_result) -> Iterator[Stamp]:
+        """Yield what was recorded of a file, if it is a link to a replica of this source."""
+        if self._objects is None or status.st_nlink < 2 or status.st_ino not in self._version_ids:
+            return
+
+        decoded = self._objects.manifest(self._version_ids[status.st_ino])
+        if decoded is not None and (version := decoded[0]).path == source:
+            yield Stamp(version.size_bytes, version.mtime_ns, 0, Stamp.of(status).inode)
+
+    @cached_property
+    def _version_ids(self) -> dict[int, bytes]:
+        """The version id of each replica, by its inode."""
+        found = {}
+        for directory in glob(f"{escape(self._objects_path)}/??"):
+            with suppress(OSError), os.scandir(directory) as entries:
+                objects = (entry for entry in entries if VERSION_ID_NAME.fullmatch(entry.name))
+                found.update({entry.inode(): bytes.fromhex(entry.name) for entry in objects})
+        return found

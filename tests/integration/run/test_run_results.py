@@ -49,7 +49,8 @@ def test_an_update_of_unchanged_copies_saves_nothing(tmp_path):
 def test_results_in_the_copies_of_get_are_saved(tmp_path):
     write(tmp_path, {"d/a": "a", "d/b": "b", "e/file": "f"})
     task = """set -e; d=$(swarmcache get --strict d); file=$(swarmcache get --strict e/file)
-        printf 1 | tee $d/new $d/edit $file.index; touch -d '1 year ago' $d/edit; mv -f $d/edit $d/a"""
+        printf 1 | tee $d/new $d/edit $file.index
+        touch -d '1 year ago' $d/edit; mv -f $d/edit $d/a"""
 
     done = run(tmp_path, "sh", "-c", task)
 
