@@ -4,7 +4,8 @@ Jobs write beside and over their copies, and may give a file any mode, mtime or 
 none of these shows whose it is. An entry is swarmcache's only if a record describes it: the index
 row of a replica, or an entry of a snapshot. In doubt it is the job's.
 
-An edit that keeps a small file's size and mtime cannot be told from no edit.
+An edit that keeps a file's size, mtime and any recorded inode shows only in its content. Callers
+that have the content at hand compare it.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ class Provenance(Enum):
 class State(NamedTuple):
     """A regular file or symbolic link, as it is on the disk or as a record describes it.
 
-    ``link_text`` is empty for a file. ``inode`` is 0 if it is not recorded.
+    ``link_text`` is empty for a file. ``inode`` is 0 if it is not recorded. A record without a
+    size describes only a link.
     """
 
-    size_bytes: int = 0
+    size_bytes: int | None = None
     mtime_ns: int = LINK_MTIME_NS
     inode: int = 0
     link_text: bytes = b""

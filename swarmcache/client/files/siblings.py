@@ -124,7 +124,9 @@ class Siblings:
         try:
             source = open_source(source_path)  # unlike stat, open revalidates on NFS
         except SourceUnreadable as error:
-            return this_entry if isinstance(error.__cause__, FileNotFoundError) else {}
+            is_gone = isinstance(error.__cause__, FileNotFoundError)
+            is_dangling_link = is_link and os.path.islink(source_path)
+            return this_entry if is_gone and not is_dangling_link else {}
         try:
             original = os.fstat(source.fd)
         finally:

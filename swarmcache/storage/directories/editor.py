@@ -104,9 +104,11 @@ class TreeEditor:
     def _rescue(self, files: UserFiles, path: bytes) -> None:
         """Give an entry that is about to go a further name, if it is a job's."""
         is_wanted = self.is_for_run or self._copies.covering(files.user, path)
-        if not is_wanted or not self.is_of_job(files, path, files.status(path)):
-            return
+        if is_wanted and self.is_of_job(files, path, files.status(path)):
+            self.keep_for_job(files, path)
 
+    def keep_for_job(self, files: UserFiles, path: bytes) -> None:
+        """Rescue an entry, whatever the records say of it."""
         first = rescued_path(path)
         names = itertools.chain([first], (b"%s.~%d~" % (first, n) for n in itertools.count(1)))
         name = next(name for name in names if files.status(name) is None)

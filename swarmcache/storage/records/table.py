@@ -95,11 +95,12 @@ def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[State]
     if entry is None:
         return
 
-    if entry.kind is Kind.FILE:
-        yield State(entry.size_bytes, entry.mtime_ns)
+    file = listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
+    if file is not None and file.kind is Kind.FILE:
+        # Only its index row can vouch for a replica, but a link may stand for one.
+        is_replica = file.large and not record.is_writable(file.name)
+        yield State(None if is_replica else file.size_bytes, file.mtime_ns)
     elif entry.kind is Kind.SYMLINK:
         yield State(link_text=entry.target)
-    elif entry.kind is Kind.HARD_LINK and (target := listing.get(entry.target)):
-        yield State(target.size_bytes, target.mtime_ns)
 
     yield State(link_text=entry.real_path(record.root))  # it stands in during an update

@@ -34,6 +34,20 @@ def test_edits_that_a_get_resets_are_saved_however_they_were_made(tmp_path):
     assert saved_below(tmp_path) == {f"{top}/{name}": text for name, text in expected.items()}
 
 
+@pytest.mark.parametrize("place", ["D", "replaced-copies{}/d"])
+def test_an_edit_that_keeps_size_and_mtime_is_saved(place, tmp_path):
+    write(tmp_path / "d", {"small": "old", "large": LARGE, "untouched": "old"})
+    task = """set -e; for file in {D}/small {D}/large; do
+            tr ox OX < $file > new; touch -r $file new; mv new $file; done
+        chmod 600 {D}/untouched"""
+    reset = "" if place == "D" else "; swarmcache get --strict d"
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task + reset)
+
+    top = place.format(tmp_path)
+    assert saved_below(tmp_path) == {f"{top}/small": "Old", f"{top}/large": LARGE.upper()}, done
+
+
 def test_an_update_of_unchanged_copies_saves_nothing(tmp_path):
     write(tmp_path / "d", {"small": "1", "large": LARGE, "gone/a": "1", "other/a": "1"})
     os.link(tmp_path / "d/large", tmp_path / "d/twin")

@@ -12,6 +12,7 @@ with this module, since swarmcache may be upgraded or removed while the job runs
 
 from __future__ import annotations
 
+import filecmp
 import os
 import select
 import signal
@@ -218,11 +219,10 @@ def _is_result(file: AddedFile) -> bool:
     """Whether a file is worth saving: it differs from its original, or has none."""
     if not file.original:
         return True
-    try:
-        original_status = os.stat(file.original)
-        return not is_alike(os.stat(file.path), original_status)
-    except OSError:
-        return True
+    with suppress(OSError):
+        if is_alike(os.lstat(file.path), os.stat(file.original)):
+            return not filecmp.cmp(file.path, file.original, shallow=False)
+    return not file.is_touched
 
 
 def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:

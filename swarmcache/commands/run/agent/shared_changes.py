@@ -46,7 +46,8 @@ def report_shared_changes(copies: Sequence[Copy], added: Sequence[AddedFile]) ->
 def _changed_file(copy: Copy, added: Sequence[AddedFile]) -> bytes:
     """The first added or changed file in a copy that other jobs see too; empty if none."""
     for file in added:
-        if is_within(file.path, copy.path) and is_same_file(file.path, behind_view(file.path)):
+        is_changed = is_within(file.path, copy.path) and not file.is_touched
+        if is_changed and is_same_file(file.path, behind_view(file.path)):
             return file.path
     return b""
 

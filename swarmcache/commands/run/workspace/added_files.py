@@ -25,6 +25,7 @@ from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.protocol.run import Input, Kind
 from swarmcache.storage.records.reader import RecordReader
 
@@ -32,6 +33,9 @@ from swarmcache.storage.records.reader import RecordReader
 CACHE_TAG = b"CACHEDIR.TAG"
 _LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
 _PROGRESS_ENTRIES = 32  # under a second even if each costs a seek
+# Touched files are compared with their originals, which reads those again. After a ``chmod -R``,
+# that would be the whole dataset.
+_TOUCHED_MAX = 100
 # Beside the directories of the inputs among the saved files. No input can have these names.
 _BY_PATH = b"by-path"
 _REPLACED = b"replaced-copies"
@@ -61,6 +65,7 @@ class AddedFile(NamedTuple):
     """A file that the job may have written.
 
     ``name``: for messages. ``saved_as``: a relative path. ``original``: empty if it has none.
+    ``is_touched``: only its ctime differs from the record, so it is more likely a copy.
     """
 
     path: bytes
@@ -69,6 +74,7 @@ class AddedFile(NamedTuple):
     name: bytes
     saved_as: bytes
     original: bytes = b""
+    is_touched: bool = False
 
 
 class Search:
@@ -166,9 +172,15 @@ class Search:
         """All that is new or changed in the copy of an input."""
         top = user_directory_of(os.path.dirname(copy.path))
         sift = partial(self._without_old_files, copy.since_ns)
+        touched = []
         for path, status in self._walk(copy.path, lambda path: path not in self._named, sift):
             if self._is_new(path, status, copy.since_ns):
                 yield _file_inside(copy, path, top)
+            elif copy.input.original and _may_hide_edit(status, copy.since_ns):
+                touched.append(path)
+
+        if len(touched) <= _TOUCHED_MAX:
+            yield from (_file_inside(copy, path, top)._replace(is_touched=True) for path in touched)
 
     def _without_old_files(
         self, since_ns: int, directory: bytes, entries: Iterable[os.DirEntry[bytes]]
@@ -374,6 +386,13 @@ def _is_reserved(path: bytes) -> bool:
 def is_disposable(name: bytes) -> bool:
     """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own."""
     return name in (b"__pycache__", LMDB_LOCK) or name.startswith(b".swarmcache-")
+
+
+def _may_hide_edit(status: os.stat_result, since_ns: int) -> bool:
+    """Whether a job may have edited a small file and then restored its mtime."""
+    is_own_file = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
+    is_small = status.st_size <= PACKED_FILE_MAX_BYTES
+    return is_own_file and is_small and status.st_nlink == 1 and _has_changed(status, since_ns)
 
 
 def _has_changed(status: os.stat_result, since_ns: int) -> bool:

@@ -1,7 +1,7 @@
 """Records the files that a job was given, where their times cannot tell them from its results.
 
-A *mark* is a checksum of a file's path, size and mtime. The fetcher stores the marks in the job's
-directory of links, and the agent reads them when the job has ended.
+A *mark* is a checksum of a file's path, inode, size and mtime. The fetcher stores the marks in
+the job's directory of links, and the agent reads them when the job has ended.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _FILE_NAME = b".swarmcache-marks"
 
 
 def mark_of(path: bytes, status: os.stat_result) -> int:
-    return hash((zlib.crc32(path), status.st_size, status.st_mtime_ns))
+    return hash((zlib.crc32(path), status.st_ino, status.st_size, status.st_mtime_ns))
 
 
 def add_marks(link_directory: bytes, files: Iterable[tuple[bytes, os.stat_result]]) -> None:

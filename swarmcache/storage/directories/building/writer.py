@@ -280,6 +280,13 @@ class Writer:
             files.correct_mode(path, status, entry)
             return False
 
+        # Only its content differs. A job that can write it may have restored the mtime.
+        if (
+            is_alike
+            and files.user.uid == os.geteuid()
+            and not self._disk.editor.is_link(files, path)
+        ):
+            self._disk.editor.keep_for_job(files, path)
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
         return False
 
