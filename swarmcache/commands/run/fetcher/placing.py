@@ -26,17 +26,17 @@ from functools import cached_property
 from itertools import islice
 
 from swarmcache.base.copies import user_directory_of
-from swarmcache.base.paths import is_below, is_within, with_ancestors
-from swarmcache.base.surroundings import HARD_LINK, LINKED, VIEW, WHOLE, Surroundings, first_names
-from swarmcache.base.views import behind_view, view_of
+from swarmcache.base.paths import is_within, with_ancestors
+from swarmcache.base.surroundings import HARD_LINK, VIEW, Surroundings
+from swarmcache.base.views import behind_view
 from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.reporter import Reporter
+from swarmcache.commands.run.fetcher.shared_paths import SharedPaths
 from swarmcache.commands.run.fetcher.view import View, entries_of
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace.settings import run_setting
-from swarmcache.commands.run.workspace.shared_links import SharedLinks
 from swarmcache.core.run.private_copies import is_small
 from swarmcache.errors import NotCached, SwarmcacheError
 from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind
@@ -77,7 +77,8 @@ class Placing:
         self._neighbours = neighbours.Neighbours(reporter.copies)
         self._last_paths: dict[bytes, bytes] = {}  # by directory: a file that has its neighbours
         self._shown_copies: set[bytes] = set()
-        self._shared_links = SharedLinks()
+        self._shared_paths = SharedPaths(order, reporter.copies)
+        self._record = Surroundings(order.directories)
 
     def place(self, job_input: JobInput) -> bytes:
         """Return the path for a cached input. Raises OSError, SwarmcacheError."""
@@ -87,8 +88,8 @@ class Placing:
         copies = _copies_of(job_input)
         is_in_view = self._give_private_copies(job_input, copies)
         if not is_in_view and self._needs_neighbours(job_input, copies):
-            if self._may_stay_shared(job_input, copies):
-                return self._surround_shared_path(job_input)
+            if self._shared_paths.may_have(job_input, copies):
+                return self._place_at_shared_path(job_input)
             self._give_hard_links(copies)
             is_in_view = True
         if not is_in_view:
@@ -109,10 +110,6 @@ class Placing:
             self._warn_of_linked_directory(job_input, view, path)
         return path
 
-    @cached_property
-    def _record(self) -> Surroundings:
-        return Surroundings(self._order.directories)
-
     def _record_view(self, view: View) -> None:
         self._record.add(VIEW, view.top)
         for path in view.hard_links - self._record.paths[HARD_LINK].keys():
@@ -126,70 +123,13 @@ class Placing:
             self._views[user_directory] = View(user_directory, self._order.directories)
         return self._views[user_directory]
 
-    # --- a file at its shared path ------------------------------------------------------------
-
-    def _may_stay_shared(self, job_input: JobInput, copies: list[bytes]) -> bool:
-        """Whether the links to a file's neighbours can be beside its shared copy."""
-        user_directory = user_directory_of(os.path.dirname(copies[0]))
-        original_directory = os.path.realpath(os.path.dirname(job_input.given.path)).rstrip(b"/")
-        directory = user_directory + original_directory
-        given_paths = map(os.fsencode, job_input.copies)
-        if any(os.path.dirname(path) != directory for path in (*given_paths, *copies)):
-            return False  # it is a link to another directory, or on several disks
-
-        if self._ends_with_job:
-            return True
-        has_directory = bool(self._directory_inputs_below(original_directory))
-        return has_directory and self._has_only_inputs(directory, user_directory)
-
-    @property
-    def _ends_with_job(self) -> bool:
-        order = self._order
-        return order.cache_users is CacheUsers.THIS_JOB and not order.options.keep_cache
-
-    def _directory_inputs_below(self, original_directory: bytes) -> list[bytes]:
-        """The real paths of the job's directories that lie beside a file, or below a neighbour."""
-        return [path for path in self._directory_sources if is_below(path, original_directory)]
-
-    @cached_property
-    def _directory_sources(self) -> list[bytes]:
-        paths = (given.path for given in self._order.options.inputs if given.kind is Kind.DATA)
-        return sorted(os.path.realpath(path) for path in paths if os.path.isdir(path))
-
-    def _has_only_inputs(self, directory: bytes, user_directory: bytes) -> bool:
-        """Whether a shared directory has only this job's copies, and links to originals."""
-        for name in first_names(directory):
-            path = os.path.join(directory, name)
-            original = path.removeprefix(user_directory)
-            if path in self._reporter.copies or original in self._directory_sources:
-                continue
-
-            if os.path.islink(path):
-                is_current = os.readlink(path) == original and os.path.lexists(original)
-            else:
-                is_current = os.path.isdir(path) and self._has_only_inputs(path, user_directory)
-            if not is_current:
-                return False
-        return True
-
-    def _surround_shared_path(self, job_input: JobInput) -> bytes:
-        """Link a file's neighbours beside its shared copy, and return that path."""
+    def _place_at_shared_path(self, job_input: JobInput) -> bytes:
         path = _shared_path(job_input)
-        user_directory = user_directory_of(os.path.dirname(path))
-        if not self._ends_with_job:
-            self._shared_links.join(user_directory)
-
-        whole = {user_directory + source for source in self._directory_sources}
-        whole.update(filter(os.path.isdir, self._reporter.copies))
         with self._announcing_links():
-            if not self._neighbours.link(path, path.removeprefix(user_directory), whole):
+            if not self._shared_paths.surround(path, self._neighbours, self._record):
                 self._reporter.warn(job_input, _TOO_MANY)
 
-        for directory in whole:
-            self._record.add(WHOLE, directory)
-        for directory in self._neighbours.directories:
-            if not view_of(directory):
-                self._record.add(LINKED, directory)
+        # At this report, the agent takes over the hold on the links.
         send(Cached(job_input.index, job_input.copies[0].copy_path, time.time_ns()))
         return path
 
@@ -317,7 +257,7 @@ class Placing:
     def _warn_of_linked_directory(self, job_input: JobInput, view: View, path: bytes) -> None:
         """Warn if a directory of the job is only a symbolic link beside the file at ``path``."""
         directory = os.path.dirname(path)
-        for source in self._directory_inputs_below(directory.removeprefix(view.top)):
+        for source in self._shared_paths.directories_below(directory.removeprefix(view.top)):
             if os.path.realpath(view.top + source) != view.top + source:
                 name = os.fsdecode(os.path.relpath(view.top + source, directory))
                 self._reporter.warn(job_input, _LINKED_DIRECTORY.format(name))
