@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -93,7 +94,7 @@ def test_a_copy_being_evicted_has_no_location_and_is_left_alone(
         remove_rows(replicas)  # type: ignore[arg-type]
 
     monkeypatch.setattr(cache.store, "remove_rows", look_first)
-    monkeypatch.setattr(cache.evictor, "_min_age_s", 0.0)
+    monkeypatch.setattr(cache.account, "limits", replace(cache.account.limits, min_age_s=0.0))
     cache.evictor.make_room(9000)
 
     assert seen == [None] and cache.take_damaged() == {}
