@@ -137,10 +137,13 @@ class Lookup:
             hits |= self._find(adopted, seen_s) if adopted else {}
             self._hit_bytes = sum(versions[index].size_bytes for index in hits)
 
+            # Only the reply to a single request tells the client that a copy was replaced.
+            user = self._connection.user
             missing = {
                 index: source
                 for index, source in sources.items()
                 if source.version.version_id in new and index not in hits
+                if not cache.trees.has_other_version(source.version, user)
             }
             return self._batches(missing) if missing and self._request.fetch else {}
         except Exception:

@@ -19,7 +19,7 @@ from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.records.record import CachedDirectory, Listing
 
 # The cached results of ``_links_of``.
-_links: WeakKeyDictionary[Listing, dict[bytes, list[bytes]]] = WeakKeyDictionary()
+_links: WeakKeyDictionary[Listing, dict[tuple[Kind, bytes], list[bytes]]] = WeakKeyDictionary()
 
 
 def redirect_links(
@@ -31,15 +31,27 @@ def redirect_links(
 
     Raises OSError, LocalError.
     """
-    for link in list(_dependents(disk, files, user, going)):
-        if done and is_within(link, done):
-            continue
+    links = _dependents(disk, files, user, going)
+    _redirect(disk, files, [link for link in links if not (done and is_within(link, done))])
+
+
+def redirect_twins(disk: Registry, files: UserFiles, path: bytes) -> None:
+    """``redirect_links`` for the further hard links of a file that gets a new version.
+
+    Their originals may still be the old one. Raises OSError, LocalError.
+    """
+    for cached in disk.covering(files.user, path):
+        _redirect(disk, files, _links_of(cached).get((Kind.HARD_LINK, path), []))
+
+
+def _redirect(disk: Registry, files: UserFiles, links: list[bytes]) -> None:
+    for link in links:
         with disk.replicas.lock:
             # Paths here are source paths, so a link whose text is its path leads to the original.
             if files.link_text(link) not in (None, link):
-                disk.owners.mark(user, link)
+                disk.owners.mark(files.user, link)
                 with files.new_symlink(link, LINK_MTIME_NS) as scratch:
-                    files.rename(scratch, link)
+                    disk.editor.replace(files, link, scratch)
 
 
 def _dependents(
@@ -49,7 +61,8 @@ def _dependents(
     replicas = set()
     for path in going:
         for cached in disk.covering(user, path):
-            yield from _links_of(cached).get(path, ())
+            for kind in (Kind.SYMLINK, Kind.HARD_LINK):
+                yield from _links_of(cached).get((kind, path), ())
         replicas.add(disk.editor.replica_at(path, files.status(path)))
 
     # A large file may be a link to a replica at another path.
@@ -63,8 +76,8 @@ def _dependents(
                     yield record.path_of(name)
 
 
-def _links_of(cached: CachedDirectory) -> dict[bytes, list[bytes]]:
-    """The paths of a copy's symbolic links, by the path that each leads to."""
+def _links_of(cached: CachedDirectory) -> dict[tuple[Kind, bytes], list[bytes]]:
+    """The paths of a copy's links, by their kind and the path that each leads to."""
     record, listing = cached.record, cached.listing
     if (links := _links.get(listing)) is None:
         links = {}
@@ -72,6 +85,9 @@ def _links_of(cached: CachedDirectory) -> dict[bytes, list[bytes]]:
             if entry.kind is Kind.SYMLINK:
                 path = record.path_of(entry.name)
                 target = os.path.normpath(os.path.join(os.path.dirname(path), entry.target))
-                links.setdefault(target, []).append(path)
+                links.setdefault((entry.kind, target), []).append(path)
+            elif entry.kind is Kind.HARD_LINK:
+                target = record.path_of(entry.target)
+                links.setdefault((entry.kind, target), []).append(record.path_of(entry.name))
         _links[listing] = links
     return links

@@ -17,7 +17,7 @@ from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.directories.checks import CopyCheck
-from swarmcache.storage.directories.dependents import redirect_links
+from swarmcache.storage.directories.dependents import redirect_links, redirect_twins
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.fs.user_tree import User
@@ -162,6 +162,9 @@ def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -
 
     if not all(seen and is_version(owner.entry_at(path), seen[0]) for owner in owners):
         disk.owners.mark(user, path)
+        with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
+            if disk.editor.is_link(files, path):  # the twins of other files are real hard links
+                redirect_twins(disk, files, path)
 
     # New files from ``cp`` are not held: a job's checkpoints would fill the cache.
     hosts = [cached for cached in copies if sees(cached, path)] if seen else owners

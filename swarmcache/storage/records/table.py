@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any
 
-from swarmcache.base.paths import with_ancestors
+from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.core.provenance import Provenance, State, provenance_of
 from swarmcache.storage.fs.disk_calls import Stamp
@@ -100,7 +100,10 @@ def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[State]
         # Only its index row can vouch for a replica, but a link may stand for one.
         is_replica = file.large and not record.is_writable(file.name)
         yield State(None if is_replica else file.size_bytes, file.mtime_ns)
-    elif entry.kind is Kind.SYMLINK:
+
+    if entry.kind is Kind.SYMLINK:
         yield State(link_text=entry.target)
+    elif entry.kind is Kind.HARD_LINK:  # the further name of a replica
+        yield State(link_text=os.path.relpath(record.path_of(entry.target), parent_of(path)))
 
     yield State(link_text=entry.real_path(record.root))  # it stands in during an update

@@ -254,6 +254,30 @@ def test_a_long_list_or_a_directory_leaves_no_outdated_index(
     assert [(directory / each.name).read_text() for each in (data, index)] == ["newer"] * 2
 
 
+def test_a_short_list_that_replaces_a_file_of_a_directory_checks_all_siblings(client, tmp_path):
+    data, other = write(tmp_path / "set/data", "old"), write(tmp_path / "set/other", "old")
+    os.link(data, tmp_path / "set/twin")
+    client.get(data.parent)
+    write(data, "newer")
+    write(other, "newer")
+
+    copy = get_list(client, [data, other])
+
+    assert (copy.parent / "twin").read_text() == "newer"
+
+
+def test_a_second_hard_link_does_not_follow_a_file_that_is_replaced(client, tmp_path):
+    data = write(tmp_path / "set/a/data", "x" * LARGE_BYTES)
+    (tmp_path / "set/b").mkdir()
+    os.link(data, tmp_path / "set/b/twin")
+    copy = Path(client.get(tmp_path / "set"))
+    write(tmp_path / "new", "newer").rename(data)
+
+    client.get(data)
+
+    assert (copy / "b/twin").stat().st_size == LARGE_BYTES
+
+
 @pytest.fixture
 def compared(monkeypatch):
     """The names of the sources that the check of siblings has opened."""

@@ -323,8 +323,7 @@ class Writer:
             self._link_from_within(entry)
             return
 
-        timed = self._listing.get(entry.target) if entry.kind is Kind.HARD_LINK else entry
-        mtime_ns = timed.mtime_ns if timed is not None and timed.kind in TIMED_LINKS else 0
+        mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
         with self._files.new_symlink(text, mtime_ns) as scratch:
             self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
 
