@@ -14,7 +14,7 @@ from functools import cached_property
 from glob import escape, glob
 
 from swarmcache.base.locations import OWN_DIRECTORY
-from swarmcache.base.views import behind_view
+from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.provenance import Provenance
 from swarmcache.errors import LocalError
 from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, Stamp
@@ -36,7 +36,8 @@ class RecordReader:
         cache, name = os.path.split(os.fsdecode(user_directory))
         self._top = user_directory
         self._user = User(os.geteuid(), name)
-        self._copies = CopyTable(daemon_uid=os.lstat(user_directory).st_uid)
+        self._daemon_uid = os.lstat(user_directory).st_uid
+        self._copies = CopyTable(self._daemon_uid)
         self._objects_path = f"{cache}/{OWN_DIRECTORY}/objects"
         self._objects: ObjectFiles | None = None
         self._resources = ExitStack()
@@ -62,8 +63,10 @@ class RecordReader:
         with suppress(OSError):
             link_text = os.readlink(path)
 
+        # Snapshots describe the shared paths, and not what a view has in their place.
+        copies = CopyTable(self._daemon_uid) if view_of(path) else self._copies
         with suppress(LocalError):
-            found = self._copies.provenance(
+            found = copies.provenance(
                 self._user, source, status, link_text, self._replica_at(source, status)
             )
             return found is Provenance.JOB
