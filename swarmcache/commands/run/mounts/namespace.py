@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import resource
 import select
 import signal
 from collections.abc import Callable, Iterable
@@ -19,10 +20,16 @@ from typing import NamedTuple, NoReturn
 from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
 from swarmcache.base.procfs import process_ids
 from swarmcache.commands.run import system_calls
-from swarmcache.commands.run.mounts import ssh
+from swarmcache.commands.run.mounts import nvidia, ssh
 from swarmcache.commands.run.processes import become_idle, die_with
 
 _UNMOUNT_MAX_S = 10.0
+_NVIDIA_MAX_S = 10.0  # well below --start-timeout. A slower helper goes on while the node copies
+# From Linux 5.14 on, these soft limits of its creator cap all processes in a user namespace.
+_CAPPED_LIMITS = (
+    *(resource.RLIMIT_NPROC, resource.RLIMIT_MEMLOCK),
+    *(resource.RLIMIT_SIGPENDING, resource.RLIMIT_MSGQUEUE),
+)
 
 Work = Callable[[], bytes | None]  # runs in a child process
 
@@ -66,6 +73,9 @@ def create(directory: str, stack: ExitStack) -> str:
     except OSError as error:
         return _cause(error)
 
+    with suppress(OSError), ExitStack() as child:
+        _fork(nvidia.create_devices, child, _NVIDIA_MAX_S)
+
     namespace = Namespace(directory, holder, namespace_of(holder))
     try:
         os.symlink(f"{holder} {namespace.name}", f"{directory}/{RECORD}")
@@ -104,7 +114,10 @@ def _cause(error: OSError) -> str:
     if error.errno == errno.ENOSPC:
         return "user namespaces are turned off (sysctl user.max_user_namespaces)"
     if error.errno in (errno.EPERM, errno.EACCES):
-        return "user namespaces are restricted, as by AppArmor or in a container"
+        return (
+            "user namespaces are restricted, as by AppArmor or in a container"
+            " (Ubuntu 24.04: sysctl kernel.apparmor_restrict_unprivileged_userns)"
+        )
     return f"cannot create a user namespace: {error.strerror}"
 
 
@@ -112,6 +125,9 @@ def _start_holder(stack: ExitStack) -> int:
     """Start an idle process in a new namespace, and return its id. Raises OSError."""
 
     def hold() -> None:
+        for kind in _CAPPED_LIMITS:
+            _, hard = resource.getrlimit(kind)
+            resource.setrlimit(kind, (hard, hard))
         system_calls.unshare()
         become_idle()
 
