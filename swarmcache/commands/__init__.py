@@ -4,10 +4,14 @@ This file holds the exit codes and error helpers of all commands. They live here
 hit imports this file anyway, and every further module slows it down.
 """
 
+from __future__ import annotations
+
 import os
 import sys
 
-from swarmcache.errors import ConfigError, SwarmcacheError
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from swarmcache.errors import SwarmcacheError
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -50,6 +54,8 @@ def report(text: str, *further_lines: str) -> None:
 
 def fail(error: SwarmcacheError) -> int:
     """Report the error that ended a command, and return the exit code for it."""
+    from swarmcache.errors import ConfigError  # a task's start does without this module
+
     report(str(error), *getattr(error, "__notes__", ()))
     return EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILED
 

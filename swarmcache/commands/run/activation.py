@@ -24,8 +24,10 @@ from swarmcache.errors import LocalError
 _SOURCE = """exec 9>&1 >&2; ulimit -Sn "$1"; swarmcache_scripts=("${@:2}"); set --
 for swarmcache_script in "${swarmcache_scripts[@]}"; do . "$swarmcache_script" 9>&-; done
 { printf '%s\\0' "$(umask)" "$(</proc/self/limits)"; /usr/bin/env -0; } >&9"""
+# The job's exported shell options. Many activation scripts would fail under its "set -eu".
+_OPTIONS = ("SHELLOPTS", "BASHOPTS")
 # Changes to these variables concern only the shell, and do not reach the job.
-_OF_THE_SHELL = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "PS1"})
+_OF_THE_SHELL = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "PS1", *_OPTIONS})
 _LIMITS = re.compile(rb"^Max \D+? (\d+|unlimited) +(\d+|unlimited)", re.MULTILINE)
 
 
@@ -132,7 +134,7 @@ def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
         with tempfile.TemporaryFile() as state:
             status = subprocess.call(
                 ["/bin/bash", "--norc", "-c", _SOURCE, "bash", str(descriptors_max), *scripts],
-                env=context.environ,
+                env={name: each for name, each in context.environ.items() if name not in _OPTIONS},
                 stdin=subprocess.DEVNULL,
                 stdout=state,
                 stderr=subprocess.DEVNULL if quiet else None,
@@ -153,7 +155,8 @@ def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
         number: (_limit(soft), _limit(hard))
         for number, (soft, hard) in enumerate(_LIMITS.findall(fields[1]))
     }
-    return Context(environ, {**context.limits, **limits}, int(fields[0], 8))
+    umask = int(fields[0], 8)
+    return context._replace(environ=environ, limits={**context.limits, **limits}, umask=umask)
 
 
 def _limit(text: bytes) -> int:

@@ -29,11 +29,15 @@ class Ending(NamedTuple):
 
 
 class Context(NamedTuple):
-    """What a process inherits. ``limits``, by resource, and ``umask`` replace those of ``run``."""
+    """What a process inherits. ``limits``, by resource, and ``umask`` replace those of ``run``.
+
+    ``ignored_signals``: those that ``subprocess`` would otherwise reset.
+    """
 
     environ: Mapping[str, str]
     limits: Mapping[int, tuple[int, int]]
     umask: int | None = None
+    ignored_signals: tuple[int, ...] = ()
 
 
 def run_job(
@@ -43,7 +47,10 @@ def run_job(
 
     The forwarded signals stay blocked afterwards, so that they cannot interrupt the cleanup.
     """
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the status
+    ignored = list(context.ignored_signals)
+    # An inherited SIG_IGN would discard the status.
+    if signal.signal(signal.SIGCHLD, signal.SIG_DFL) == signal.SIG_IGN:
+        ignored.append(signal.SIGCHLD)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
     parent = os.getpid()
 
@@ -53,6 +60,8 @@ def run_job(
             resource.setrlimit(kind, limits)
         if context.umask is not None:
             os.umask(context.umask)
+        for number in ignored:
+            signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def start(path: str, words: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -77,7 +77,9 @@ def activated_on_node(
             f" this host is not one of them: put srun or ssh in front of {program}"
         )
     limits = {kind: _allowed(kind, each) for kind, each in result.limits.items()}
-    return Context(_decoded(result.environ), {**context.limits, **limits}, result.umask)
+    return context._replace(
+        environ=_decoded(result.environ), limits={**context.limits, **limits}, umask=result.umask
+    )
 
 
 def start_activation(request: bytes, directory: bytes) -> None:

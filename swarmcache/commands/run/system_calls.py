@@ -15,7 +15,6 @@ _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_SLAVE = 1, 32, 4096, 16384, 1 << 19
 _MNT_DETACH = 2
 _IN_WRITES = 0x3C2  # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
-_SIGPIPE, _SIGXFSZ = 13, 25  # importing ``signal`` would take a third of a task's start
 
 
 def _check(result: int) -> int:
@@ -95,7 +94,6 @@ def watch_writes(inotify: int, directory: bytes) -> int:
         raise OSError(text) from error
 
 
-def restore_signals() -> None:
-    """Reset SIGPIPE and SIGXFSZ. Python ignores them, and an executed program would too."""
-    for number in (_SIGPIPE, _SIGXFSZ):
-        libc.signal(number, None)
+def reset_signal(number: int) -> None:
+    """Give a signal its default action, without the import of ``signal``."""
+    libc.signal(number, None)

@@ -1,10 +1,12 @@
 """On real Slurm, a job starts the same programs with `run --mount` as without it."""
 
 import re
+import shlex
 
 import pytest
 
 from swarmcache.core.run.srun import parse
+from tests.support.inheritance import CALLER, PROBE, differences
 from tests.support.run_site import site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -47,6 +49,22 @@ def test_tasks_run_the_program_that_slurm_would_find(site):
     plain = ["old", "new", "new", "old", "new", "new"]
     assert re.findall("ran (.*)", text) == plain + [f"{name} copy 1" for name in plain], text
     assert "ran old\n" in wait_for_text(site.shared / "child", "exit")
+
+
+@pytest.mark.parametrize("option", ["--data=NAME=", "--mount="])
+@pytest.mark.parametrize("way", ["{caller} {run} srun", "{run} {caller} srun"])
+def test_a_task_inherits_what_it_would_without_run(site, way, option):
+    file = site.box.put("inherited", b"data")
+    runs = {"plain": "", "cached": f"swarmcache run {option}{file} --"}
+    steps = (
+        f"{way.format(caller=shlex.join(CALLER), run=run)} {shlex.join(PROBE)} >{name}"
+        for name, run in runs.items()
+    )
+
+    _, output = site.submit("\n".join([*steps, "echo the end"]), f"--chdir={site.shared}")
+    wait_for_text(output, "the end\n")
+
+    assert differences(*((site.shared / name).read_bytes() for name in runs)) == {}
 
 
 def test_the_wrapper_knows_each_option_of_this_srun(site):

@@ -75,3 +75,18 @@ def test_outside_a_venv_the_entry_point_of_the_installer_runs(tmp_path):
     script = shutil.copy(PACKAGE_PARENT / "bin/swarmcache", tmp_path / "bin")
 
     assert subprocess.check_output([script, "get", "a b"]) == b"main get a b\n"
+
+
+def test_the_python_of_exec_has_no_preloaded_library_and_the_command_has(tmp_path, job_env):
+    """A library such as jemalloc starts a thread, which would keep Python out of the namespace."""
+    script = install(tmp_path / "venv")
+    python = tmp_path / "venv/bin/python"
+    python.unlink()
+    write_program(
+        python, f'#!/bin/sh\necho "$LD_PRELOAD,$LD_LIBRARY_PATH"; exec {sys.executable} "$@"'
+    )
+    job_env |= {"LD_PRELOAD": "libm.so.6", "LD_LIBRARY_PATH": "/module"}
+
+    printed = subprocess.check_output([script, "exec", "printenv", "LD_PRELOAD"], env=job_env)
+
+    assert printed.split() == [b",/module", b"libm.so.6"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from contextlib import ExitStack, suppress
 
 import msgspec
@@ -40,6 +40,7 @@ from swarmcache.commands.run.running_daemon import (
     refusal_to_encrypt,
     settings_require_encryption,
 )
+from swarmcache.commands.run.task.given import forget_given, read_given
 from swarmcache.commands.run.workspace.link_directories import (
     has_agents_links,
     make_links_for_command,
@@ -138,6 +139,7 @@ def _run(
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return EXIT_NOT_FOUND
+    context = _callers_context()
     plan, launchers = _prepare(hosts, options)
     if not launchers:  # the closing report is not worth a step or a login on each node
         plan.only_observes = True
@@ -165,7 +167,6 @@ def _run(
     swarm = Swarm(_coordinator(plan, start_timeout_s, times), launchers)
     closing = Closing(plan, swarm)
     ending = job.Ending(EXIT_FAILED)
-    context = job.Context(os.environ, {resource.RLIMIT_NOFILE: allow_descriptors()})
     with ExitStack() as stack:
         try:
             began_s = time.time()
@@ -190,6 +191,20 @@ def _run(
     if ending.status < 0:
         job.die_of(-ending.status)
     return ending.status or (EXIT_FAILED if swarm.state.lost_files else 0)
+
+
+def _callers_context() -> job.Context:
+    """What the command would inherit without ``run``. This process then raises its own limit."""
+    given = read_given()
+    forget_given()
+    _drop_other_jobs_socket(given.variables)
+    limits = {resource.RLIMIT_NOFILE: allow_descriptors()}
+    return job.Context(given.variables, limits, ignored_signals=given.ignored_signals)
+
+
+def _drop_other_jobs_socket(environ: MutableMapping[str, str]) -> None:
+    if not sockets_meant_by(environ.get("SWARMCACHE_SOCKET", ""), environ, os.geteuid()):
+        del environ["SWARMCACHE_SOCKET"]
 
 
 def _start(hosts: str | None, options: Options, start_timeout_s: float) -> int:
@@ -347,8 +362,7 @@ def _coordinator(
 def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
     """The plan and its launchers, of which there are none if there is nothing to do."""
     uid = os.geteuid()
-    if not sockets_meant_by(os.environ.get("SWARMCACHE_SOCKET", ""), os.environ, uid):
-        del os.environ["SWARMCACHE_SOCKET"]  # another job's
+    _drop_other_jobs_socket(os.environ)
     daemons = not _has_daemon()
     if daemons and settings_require_encryption():  # the other nodes may have other settings
         options = msgspec.structs.replace(options, encrypt=True)

@@ -2,6 +2,7 @@
 
     bin/srun            first in the job's PATH; has ``srun.py`` rewrite its arguments
     swarmcache-task     what Slurm then starts on each node; starts Python with ``__main__.py``
+    given.py            recovers the variables and signals that this script was started with
     enter.py            enters the namespace
     program.py          becomes the user's program
 

@@ -1,5 +1,6 @@
 # The wrapper of apptainer and singularity. With --writable they create no mount points in an image
 # that is a directory, and fail for want of one. So the binds of "run" that lack one are left out.
+. "${0%/*}/../pass_on.bash"
 . "${0%/*}/../real_program.bash"
 . "${0%/*}/../binds.bash"
 
@@ -33,4 +34,4 @@ for swarmcache_word; do
         break
     fi
 done
-exec "$swarmcache_real" "$@"
+swarmcache_exec "$swarmcache_real" "$@"

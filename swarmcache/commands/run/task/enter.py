@@ -12,7 +12,7 @@ from swarmcache.base.job_mounts import find_record, namespace_of
 from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.commands import report
 from swarmcache.commands.run import system_calls
-from swarmcache.commands.run.task.interpreter import job_variables
+from swarmcache.commands.run.task.given import read_given
 from swarmcache.commands.run.task.program import become
 from swarmcache.commands.run.task.swarms import only_swarm_on_node, swarm_named_in
 from swarmcache.core.run.programs import shell_candidates, task_candidates
@@ -27,41 +27,57 @@ _USERNS_VARIABLES = ("APPTAINER_USERNS", "SINGULARITY_USERNS")
 _INSIDE_ONLY_VARIABLE = "_SWARMCACHE_INSIDE_ONLY"
 
 
+def main(arguments: list[str]) -> int:
+    """For ``swarmcache-task``: become srun, a task of srun or the job's command."""
+    match arguments:
+        case ["srun", real_srun, *srun_arguments]:
+            from swarmcache.commands.run.task.srun import run_srun
+
+            return run_srun(real_srun, srun_arguments)
+        case ["task", swarm, callers_program, *command]:
+            return _run_task(swarm, callers_program, command)
+        case ["command", swarm, *command]:
+            return _run_command(swarm, command)
+    raise AssertionError(arguments)
+
+
 def prepare_exec(command: list[str]) -> Callable[[], int]:
     return lambda: _run_exec(command)
 
 
 def _run_exec(command: list[str]) -> int:
     """Become the command of ``swarmcache exec``."""
-    swarm = swarm_named_in(os.environ) or only_swarm_on_node(os.environ)
-    environ = _enter(swarm, command[0])
-    return become(command, shell_candidates(command[0], environ.get("PATH")), environ)
+    given = read_given()
+    swarm = swarm_named_in(given.variables) or only_swarm_on_node(given.variables)
+    _enter(swarm, command[0], given.variables)
+    return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
 
 
-def run_command(swarm: str, command: list[str]) -> int:
+def _run_command(swarm: str, command: list[str]) -> int:
     """Become the command of ``run --mount``, which may also be in the working directory."""
-    environ = _enter(swarm, command[0])
-    candidates = shell_candidates(command[0], environ.get("PATH", os.defpath) + ":.")
-    return become(command, candidates, environ)
+    given = read_given()
+    _enter(swarm, command[0], given.variables)
+    candidates = shell_candidates(command[0], given.variables.get("PATH", os.defpath) + ":.")
+    return become(command, candidates, given)
 
 
-def run_task(swarm: str, callers_program: str, command: list[str]) -> int:
+def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:
     """Become a task of srun."""
-    environ = _enter(swarm, command[0])
-    candidates = task_candidates(command[0], environ.get("PATH"), callers_program)
-    return become(command, candidates, environ, named_by_path=True)
+    given = read_given()
+    _enter(swarm, command[0], given.variables)
+    candidates = task_candidates(command[0], given.variables.get("PATH"), callers_program)
+    return become(command, candidates, given, named_by_path=True)
 
 
-def _enter(swarm: str, program: str) -> dict[str, str]:
-    """Enter the swarm's namespace, if it has one here. Returns the variables for the program."""
-    environ = job_variables()
+def _enter(swarm: str, program: str, environ: dict[str, str]) -> None:
+    """Enter the swarm's namespace, if it has one here, and add its variables to ``environ``."""
     if not swarm:
-        return environ
+        return
     environ[MOUNTS_VARIABLE] = swarm
 
     record = find_record(swarm)
     if record is None:
-        return environ
+        return
     _, holder, namespace = record
 
     try:
@@ -71,8 +87,8 @@ def _enter(swarm: str, program: str) -> dict[str, str]:
             f"--mount: {program} reads the originals on {os.uname().nodename}: cannot enter"
             f" the job's namespace: {error.strerror}"
         )
-        return environ
-    return environ | _container_variables(environ)
+        return
+    environ |= _container_variables(environ)
 
 
 def _join(holder: int, namespace: str) -> None:

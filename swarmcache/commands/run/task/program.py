@@ -7,10 +7,11 @@ import os
 
 from swarmcache.commands import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, report
 from swarmcache.commands.run import system_calls
+from swarmcache.commands.run.task.given import IGNORED_BY_PYTHON, Given
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
     from typing import TypeVar
 
     Started = TypeVar("Started")
@@ -23,7 +24,7 @@ _FIRST_LINE_MAX_BYTES = 128  # a binary's header has a NUL well before that
 def become(
     command: Sequence[str],
     candidates: Sequence[str],
-    environ: Mapping[str, str],
+    given: Given,
     *,
     named_by_path: bool = False,
 ) -> int:
@@ -34,9 +35,11 @@ def become(
 
     def execute(path: str, words: Sequence[str]) -> int:
         name = path if named_by_path else words[0]
-        os.execve(path, [name, *words[1:]], environ)  # noqa: S606
+        os.execve(path, [name, *words[1:]], given.variables)  # noqa: S606
 
-    system_calls.restore_signals()
+    for number in IGNORED_BY_PYTHON:
+        if number not in given.ignored_signals:
+            system_calls.reset_signal(number)
     try:
         return start_first(command, candidates, execute)
     except OSError as error:

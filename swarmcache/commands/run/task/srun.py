@@ -7,7 +7,8 @@ import shutil
 from collections.abc import Mapping, Sequence
 
 from swarmcache.commands import report
-from swarmcache.commands.run.task.interpreter import STARTER, job_variables, main_command
+from swarmcache.commands.run.task.given import read_given
+from swarmcache.commands.run.task.interpreter import STARTER, main_command
 from swarmcache.commands.run.task.program import become
 from swarmcache.commands.run.task.swarms import swarm_named_in
 from swarmcache.commands.run.task.wrappers import BINDS_VARIABLE
@@ -16,8 +17,8 @@ from swarmcache.core.run.srun import Component, UnknownOption, parse, unparse
 
 def run_srun(real_srun: str, arguments: Sequence[str]) -> int:
     """Become the real srun. Returns the exit code of a failure."""
-    environ = job_variables()
-    return become([real_srun, *rewritten(arguments, environ)], [real_srun], environ)
+    given = read_given()
+    return become([real_srun, *rewritten(arguments, given.variables)], [real_srun], given)
 
 
 def rewritten(arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:

@@ -1,6 +1,7 @@
 """Which program a job or task starts, and with which variables."""
 
 import os
+import shutil
 import subprocess
 import sys
 
@@ -8,6 +9,7 @@ import pytest
 
 from swarmcache.commands.run.task.interpreter import main_command
 from swarmcache.commands.run.task.wrappers import wrapper_variables
+from tests.support.inheritance import CALLER, PROBE, differences
 
 SWARM = f"swarmcache-{os.geteuid()}-job-7-abcd"
 
@@ -58,10 +60,26 @@ def test_python_gets_the_libraries_of_run_and_the_task_those_of_the_job(
     program(tmp_path / "srun", '#!/bin/sh\necho "$2"; exec "$@"')
     monkeypatch.setenv("LD_LIBRARY_PATH", "/module")
     environ = wrapper_variables({"PATH": f"{tmp_path}:{os.defpath}"})
-    environ |= {"SLURM_JOB_ID": "7", "_SWARMCACHE_MOUNTS": SWARM}
-    python = f'#!/bin/sh\n[ "$LD_LIBRARY_PATH" = /module ] && exec {sys.executable} "$@"'
+    environ |= {"SLURM_JOB_ID": "7", "_SWARMCACHE_MOUNTS": SWARM, "LD_PRELOAD": "libm.so.6"}
+    python = f'#!/bin/sh\n[ "$LD_LIBRARY_PATH$LD_PRELOAD" = /module ] && exec {sys.executable} "$@"'
     environ["_SWARMCACHE_PYTHON"] = program(tmp_path / "python", python)
 
     done = run(["srun", "printenv", "LD_LIBRARY_PATH"], **environ, **of_job)
 
     assert done.stdout.splitlines() == ["LD_LIBRARY_PATH=/module", *of_job.values()], done.stderr
+
+
+@pytest.mark.parametrize("name", ["srun", "sbatch", "apptainer"])
+def test_a_wrapper_passes_on_what_it_was_given(tmp_path, name):
+    for each in ("srun", "sbatch", "apptainer"):
+        (tmp_path / each).symlink_to(shutil.which(PROBE[0]))
+    plain = {"PATH": f"{tmp_path}:{os.defpath}", "PWD": os.getcwd(), "_SWARMCACHE_BINDS": "/a:/a"}
+    plain["LC_ALL"] = "C.UTF-8"
+    words = [*CALLER, name, *PROBE[1:]]
+
+    outputs = (
+        subprocess.run(words, env=environ, capture_output=True, check=False).stdout
+        for environ in (plain, plain | wrapper_variables(plain))
+    )
+
+    assert differences(*outputs) == {}
