@@ -151,7 +151,8 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
 
         assert len(re.findall(rf"^/var/tmp/.*{MODEL}$", job.output(), re.MULTILINE)) == 2
         assert served_bytes == sum(SIZES.values())
-        choices, summary = without_report(job.stderr).splitlines()
+        choices, order, summary = without_report(job.stderr).splitlines()
+        assert "sort your listings" in order
         assert choices.startswith("swarmcache: cache in /var/tmp (")
         assert summary.startswith("swarmcache: 2 nodes got 3.0 MiB from the file server")
         for node in ("n1", "n2"):

@@ -70,7 +70,7 @@ def test_a_job_without_swarmcache_gets_copies_of_all_its_inputs(tmp_path):
         tmp_path, *options, "--extract=IMAGES=images.tar", "python", "-c", JOB, "{D}", "{M}", "{X}"
     )
 
-    assert (done.returncode, without_report(done.stderr).count("\n")) == (0, 3), done.stderr
+    assert (done.returncode, without_report(done.stderr).count("\n")) == (0, 4), done.stderr
     seen = json.loads(done.stdout)
     assert list(map(os.path.basename, seen["arguments"])) == ["train.hdf", commit_of(model), "{X}"]
     assert seen["contents"] == ["rows", "pixels", "floats", "floats"]

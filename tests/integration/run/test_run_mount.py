@@ -138,7 +138,8 @@ def test_new_files_reach_the_source_and_other_writes_fail(tmp_path):
     done = run(tmp_path / "nfs/many", *options, "sh", "-c", script)
 
     assert done.stdout == "refused\n" * 5
-    assert done.stderr.count(f"cannot create files in {tmp_path}/nfs/many\n") == 1
+    (notice,) = (line for line in done.stderr.splitlines() if "sort your listings" in line)
+    assert notice.endswith(f"cannot create files in {tmp_path}/nfs/many")
     results = [(tmp_path / "nfs" / each).read_bytes() for each in ("new", "few/new", "few/a")]
     assert results == [b"1\n", b"2\n", before] and "saved" not in done.stderr
 
@@ -156,8 +157,19 @@ def test_a_venv_brings_its_base_python_and_lack_of_bytecode_is_reported(tmp_path
     relocated = run(tmp_path, f"--env={venv}", "echo", "nfs/project/.venv/bin/python")
 
     assert originals == {f"base/{packages}/unused.py"}
-    assert f"'{venv}' has no bytecode" in said and said.count("--mount") == 1
+    assert "--mount" not in said  # the package takes the job's bytecode
     assert "has no bytecode" in relocated.stderr and "--env: the command names" in relocated.stderr
+
+
+def test_a_package_that_is_mounted_whole_needs_bytecode_but_no_sorted_listing(tmp_path):
+    package = tmp_path / "nfs/venv/lib/python3.11/site-packages/large"
+    crowd(package)
+    put(package, "__init__.py")
+    (tmp_path / "nfs/venv/pyvenv.cfg").write_text("home = /usr/bin")
+
+    done = run(tmp_path, "--mount=nfs/venv", "true")
+
+    assert "has no bytecode for 1 of" in done.stderr and "sort" not in done.stderr
 
 
 def test_the_command_inherits_what_it_does_without_mounts(tmp_path):

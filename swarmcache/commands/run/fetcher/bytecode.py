@@ -1,25 +1,48 @@
-"""Notices a Python environment without bytecode, as uv installs it."""
+"""Notices Python modules without bytecode, as uv installs them."""
 
 from __future__ import annotations
 
-import glob
 import os
+from collections.abc import Iterable, Iterator
 
-# Where a job has run on the original, the packages that it imported are compiled, which suffices.
-_COMPILED_SHARE_MIN = 0.1
+from swarmcache.core.directories.layout import is_among_packages
+from swarmcache.protocol.layers import LAYER_NAME
+
+# Installers also leave a few modules that do not compile, such as templates and test data.
+_UNCOMPILED_SHARE_MAX = 0.1
 
 
-def lack_of_bytecode(copy: bytes, source: bytes) -> str:
-    """A warning if few packages in the copy of the environment ``source`` are compiled, or ""."""
+def lack_of_bytecode(copies: Iterable[bytes], environment: bytes) -> str:
+    """A warning if many installed modules in these directories are not compiled, or "".
+
+    ``copies``: the parts of an environment whose originals do not get the job's bytecode.
+    """
     if os.environ.get("PYTHONPYCACHEPREFIX"):
         return ""
 
-    packages = glob.glob(glob.escape(copy) + b"/lib/python*/site-packages/*/__init__.py")
-    compiled = sum(os.path.isdir(os.path.dirname(init) + b"/__pycache__") for init in packages)
-    if compiled >= _COMPILED_SHARE_MIN * len(packages):
+    modules: set[tuple[bytes, bytes]] = set()  # the directory and stem of each
+    compiled: set[tuple[bytes, bytes]] = set()
+    for directory, names in _directories_of_packages(copies):
+        for name in names:
+            if name.endswith(b".py"):
+                modules.add((directory, name.partition(b".")[0]))
+            elif name.endswith(b".pyc"):
+                compiled.add((directory.removesuffix(b"/__pycache__"), name.partition(b".")[0]))
+
+    uncompiled = len(modules - compiled)
+    if uncompiled <= _UNCOMPILED_SHARE_MAX * len(modules):
         return ""
 
     return (
-        f"{os.fsdecode(source)!r} has no bytecode, so jobs compile its modules again and again:"
-        " run 'uv sync --compile-bytecode' or 'python -m compileall' on it once"
+        f"{os.fsdecode(environment)!r} has no bytecode for {uncompiled:,} of its modules, so jobs"
+        " compile those that they import again and again: run 'uv sync --compile-bytecode' or"
+        " 'python -m compileall' on it once"
     )
+
+
+def _directories_of_packages(copies: Iterable[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
+    """Each with its files. ``--env`` gives a layer of links, which lies inside the real copy."""
+    for copy in copies:
+        for directory, _, names in os.walk(copy.partition(LAYER_NAME)[0]):
+            if is_among_packages(directory + b"/") and LAYER_NAME not in directory:
+                yield directory, names

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 from dataclasses import dataclass, field
 
 from swarmcache.client.answers import Answer
@@ -24,6 +25,7 @@ class JobInput:
     # Whether the job starts only once this input is cached.
     is_awaited: bool
     members: list[bytes] = field(default_factory=list)  # the files of a prefix
+    directory_mode: int = 0  # of the original, if that is a directory
     # Whether its copy has been searched for matches of ``--exclude`` and ``--writable``.
     is_searched: bool = False
     copies: list[Answer] = field(default_factory=list)  # of those ``paths`` that are cached
@@ -61,11 +63,12 @@ class JobInput:
             return ""
 
         try:
-            os.stat(path)
+            mode = os.stat(path).st_mode
         except OSError as error:
             hint = ": all nodes must see the Hub cache" if self.given.pinned else ""
             return reason_of(error) + hint
 
+        self.directory_mode = mode if stat.S_ISDIR(mode) else 0
         if self.given.kind is Kind.ENVIRONMENT and os.access(path, os.X_OK):
             return _problem_of_environment(path)
         return ""

@@ -16,6 +16,7 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.commands.run.exclusions import Exclusions
+from swarmcache.commands.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.linking import Linking
 from swarmcache.commands.run.fetcher.reporter import Reporter
@@ -47,6 +48,7 @@ class _Fetcher:
             requests=Requests(order, exclusions, agent_began_s),
             reporter=reporter,
             linking=Linking(order, reporter),
+            directories=CopiedDirectories(),
             post=self._events.put,
         )
 

@@ -23,6 +23,7 @@ from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.commands.run.fetcher import neighbours
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
+from swarmcache.commands.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.commands.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.commands.run.fetcher.public_modes import public_mode_warning
 from swarmcache.commands.run.fetcher.requests import Query
@@ -160,10 +161,6 @@ class Mounting:
                 tree = self._plan(root, complete, budget)
 
         self._table.add_tree(tree, is_library=is_library)
-        for prefix in self._sources.environments:
-            warning = is_within(prefix, root) and lack_of_bytecode(tree.copy_of(prefix), prefix)
-            if warning:
-                self._warn(warning)
 
     def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
         """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""
@@ -174,7 +171,7 @@ class Mounting:
 
     # --- mounting --------------------------------------------------------------------------------
 
-    def mount(self, namespace: Namespace) -> list[Mount]:
+    def mount(self, namespace: Namespace, directories: CopiedDirectories) -> list[Mount]:
         """Make the planned mounts, and return those that have succeeded. Raises OSError."""
         earlier_points = read_points(namespace.directory)
         planned = [mount for mount in self._table.mounts() if mount.point not in earlier_points]
@@ -195,7 +192,8 @@ class Mounting:
         self._report_originals(outcome, beyond_limit=planned[room:])
         self._report_shortages()
         self._report_recent_work()
-        self._report_mounts(outcome)
+        self._report_mounts(outcome, directories)
+        self._report_bytecode(outcome)
         return outcome.mounted
 
     def _report_originals(self, outcome: Outcome, beyond_limit: list[Mount]) -> None:
@@ -246,7 +244,7 @@ class Mounting:
                 kind="recent work",
             )
 
-    def _report_mounts(self, outcome: Outcome) -> None:
+    def _report_mounts(self, outcome: Outcome, directories: CopiedDirectories) -> None:
         if outcome.mounted:
             send(Mounted())
 
@@ -255,12 +253,24 @@ class Mounting:
         if exposed:
             send_problem(public_mode_warning("--mount", listed(sorted(exposed))))
 
-        crowded = self._table.crowded & points
-        if crowded:
-            send_problem(
-                "--mount: too many files to mount singly, so the job cannot create files in"
-                f" {listed(sorted(crowded))}"
-            )
+        for mount in outcome.mounted:
+            if mount.point in self._table.crowded:
+                directories.add_closed(mount.point)
+            if mount.point in self._table.data:
+                directories.add_data(mount.point, mount.copy, mount.mode)
+
+    def _report_bytecode(self, outcome: Outcome) -> None:
+        """Only what is mounted whole matters: elsewhere the first job stores its bytecode."""
+        wholes = [mount for mount in outcome.mounted if mount.is_whole]
+        for prefix in self._sources.environments:
+            copies = [mount.copy for mount in wholes if is_within(mount.point, prefix)]
+            copies += [
+                mount.copy + prefix.removeprefix(mount.point)
+                for mount in wholes
+                if is_below(prefix, mount.point)
+            ]
+            if warning := lack_of_bytecode(copies, prefix):
+                self._warn(warning)
 
 
 def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:

@@ -22,6 +22,7 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.client.answers import Answer
 from swarmcache.commands.run.exclusions import Exclusions
 from swarmcache.commands.run.fetcher.bytecode import lack_of_bytecode
+from swarmcache.commands.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.commands.run.fetcher.job_input import JobInput
 from swarmcache.commands.run.fetcher.linking import Linking
 from swarmcache.commands.run.fetcher.placing import has_neighbours
@@ -50,6 +51,7 @@ class Context:
     requests: Requests
     reporter: Reporter
     linking: Linking
+    directories: CopiedDirectories
     post: Callable[[rounds.Event[JobInput]], None]  # hands an event to the main thread
 
 
@@ -81,7 +83,7 @@ class Round:
     def _mount(self) -> list[Mount]:
         assert self._mounting is not None
         assert self._context.namespace is not None
-        return self._mounting.mount(self._context.namespace)
+        return self._mounting.mount(self._context.namespace, self._context.directories)
 
     def _link(self, job_input: JobInput) -> list[Link]:
         """Turn an input's link. Returns an entry for the watcher if the link can be turned back."""
@@ -91,11 +93,15 @@ class Round:
         self._context.linking.switch(job_input)
 
         copy = os.fsencode(job_input.copy)
+        if not job_input.given.is_environment and os.path.isdir(copy):
+            self._context.directories.add_data(job_input.given.path, copy, job_input.directory_mode)
+
         disk = user_directory_of(copy)
         return [Link(job_input.index, copy, disk)] if disk and job_input.is_exposed else []
 
     def close(self) -> rounds.RoundClosed:
         self._resources.close()
+        self._context.directories.report()
         return rounds.RoundClosed(len(self._reporter.warnings) > self._earlier_warnings)
 
     def _fetch_all(self, inputs: Sequence[JobInput]) -> None:
@@ -210,7 +216,7 @@ class Round:
         given = job_input.given
         link_directories = self._context.order.directories
         if given.is_environment:
-            warning = lack_of_bytecode(copy, given.path)
+            warning = lack_of_bytecode([copy], given.path)
             if warning:
                 self._reporter.warn(job_input, warning)
         elif given.kind is Kind.ARCHIVE and link_directories:

@@ -22,6 +22,7 @@ class Table:
     def __init__(self) -> None:
         self.roots: list[bytes] = []  # of all added trees
         self.crowded: set[bytes] = set()  # mounted whole, although the job may want to write there
+        self.data: set[bytes] = set()  # those of them that are not software
         self.exposing: set[bytes] = set()  # mounted whole, with private files that look public
         self.unmountable: list[bytes] = []  # they must be one mount, and cannot
         # Entries that are mounted onto themselves, so that no installer can move them.
@@ -95,6 +96,8 @@ class Table:
                 wholes.append(directory)
                 if not (directory.one_mount or tree in self._libraries):
                     self.crowded.add(real_path)
+                    if not tree.layout.is_software(directory.path):
+                        self.data.add(real_path)
 
         self.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())
