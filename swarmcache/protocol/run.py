@@ -34,12 +34,14 @@ class Input(msgspec.Struct, frozen=True):
     * ``path``: an absolute path, or an ``hf://`` name that is not yet resolved.
     * ``name``: the ``D`` of ``--data D=PATH``; empty for ``--prefetch`` and ``--mount``.
     * ``pinned``: for a resolved ``hf://`` name, the encoded ``Pinned`` of ``client/hub/jobs.py``.
+    * ``typed``: the path as the user has given it.
     """
 
     kind: Kind
     path: bytes
     name: str = ""
     pinned: bytes = b""
+    typed: bytes = b""
 
     @property
     def original(self) -> bytes | None:
@@ -109,6 +111,7 @@ class Options(msgspec.Struct):
     exclude: list[bytes] = []
     working_directory: bytes = b""  # to which the globs may be relative
     recent_work: list[bytes] = []  # entries of projects in which the coordinator has found changes
+    observe: bool = True  # the setting ``run.observe``
 
     def is_project(self, directory: bytes) -> bool:
         """Whether the mounted directory with this real path is treated as a project.

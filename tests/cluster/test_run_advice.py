@@ -9,19 +9,26 @@ import pytest
 
 from tests.integration.run.test_run_inputs import run
 from tests.integration.run.test_run_report import closing_lines, write
+from tests.support.closing_report import age
 from tests.support.hanging_disks import served_directory
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 TRAIN = """
-import glob, os
+import glob, os, time
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-open(os.path.join(ROOT, "models", "base"), "rb").read()
-for sample in glob.glob(ROOT + "/sets/train/*/*"):
-    open(sample, "rb").read()
+for epoch in range(4):  # on a busy machine, the observer may miss the first
+    open(os.path.join(ROOT, "models", "base"), "rb").read()
+    open(ROOT + "/results/last", "rb").read()
+    for sample in glob.glob(ROOT + "/sets/train/*/*"):
+        open(sample, "rb").read()
+    time.sleep(0 if os.environ.get("IS_FULL_JOB") else 1)
 for step in range(20):
     open(f"{ROOT}/results/{step}", "wb").write(bytes(100_000))
     open(f"{ROOT}/results/{step}", "rb").read()
+if os.environ.get("IS_FULL_JOB"):
+    open(ROOT + "/results/last", "w").write("saved")
+print("first version")
 """
 
 
@@ -34,7 +41,7 @@ def server(tmp_path):
 
 
 @pytest.mark.usefixtures("server")
-def test_the_advice_for_a_short_job_without_inputs_covers_what_it_reads(tmp_path):
+def test_the_advice_for_a_short_job_without_inputs_is_safe_to_paste(tmp_path):
     served = tmp_path / "served"
     write(served, *(f"sets/train/{number % 5}/{number}" for number in range(200)), "results/log")
     write(served, "models/base", "models/other", "sets/other/a", size_bytes=100_000)
@@ -42,14 +49,20 @@ def test_the_advice_for_a_short_job_without_inputs_covers_what_it_reads(tmp_path
     (served / "code/train.py").write_text(TRAIN)
     venv = [sys.executable, "-m", "venv", "--without-pip", "--copies", served / "venv"]
     subprocess.run(venv, check=True)
+    age(served)
+    write(served, "results/last", size_bytes=100_000)
     command = ["--", "nfs/venv/bin/python", "nfs/code/train.py"]
 
     (advice,) = closing_lines(run(tmp_path, *command), tmp_path)
     options = shlex.split(advice.partition("; add ")[2])
-    lines = closing_lines(run(tmp_path, *options, *command), tmp_path)
+    first = run(tmp_path, *options, *command, IS_FULL_JOB="1")
+    (tmp_path / "nfs/code/train.py").write_text(TRAIN.replace("first", "second"))
+    second = run(tmp_path, *options, *command, IS_FULL_JOB="1")
 
-    assert sorted(options[1::2]) == ["nfs/models/base", "nfs/sets/train", "nfs/venv"]
-    assert len(lines) == 4 and all(re.search(r": opened \d", line) for line in lines[1:]), lines
+    assert sorted(options[1::2]) == ["nfs/models/base", "nfs/sets/train"], advice
+    assert "nfs/results/last (changed recently" in advice and "nfs/venv (an environ" in advice
+    assert (first.stdout, second.stdout) == ("first version\n", "second version\n")
+    assert sum(bool(re.search(r": opened \d", it)) for it in closing_lines(second, tmp_path)) == 2
 
 
 def test_a_file_server_that_hangs_does_not_hold_up_the_job(tmp_path, server):

@@ -13,7 +13,6 @@ def comparable(output):
     output = re.sub(r"slurmstepd.*freezer\.state.*\n|swarmcache: copying to .*\n", "", output)
     output = re.sub(r"cache in /\S+ \(.* free\)", "cache in DIRECTORY", output)
     output = re.sub(r"waited [\d.]+ s", "waited TIME", output)
-    output = re.sub(r"swarmcache: /\S*/first-job/", "swarmcache: ", output)
     # Which task of the array reads from the file server depends on when Slurm starts each.
     output = re.sub(r"(?m)^task-.*", lambda line: re.sub(r"[\d.]+ \w*B", "SIZE", line[0]), output)
     return sorted(re.sub(r"[\w.-]+ read (?=\d)", "HOST read ", output).splitlines())

@@ -29,8 +29,8 @@ def parse_inputs(
     mount: Sequence[str] = (),
 ) -> list[Input]:
     """Turn the values of the options that name paths into inputs. Raises BadOption."""
-    inputs = [Input(Kind.DATA, _source(text, "--prefetch")) for text in prefetch]
-    inputs += [Input(Kind.MOUNT, _source(os.path.expanduser(text), "--mount")) for text in mount]
+    inputs = [_input(Kind.DATA, text, "--prefetch") for text in prefetch]
+    inputs += [_input(Kind.MOUNT, text, "--mount") for text in mount]
     for option, kind, texts in (("--data", Kind.DATA, data), ("--extract", Kind.ARCHIVE, extract)):
         for text in texts:
             name, equals, path = text.partition("=")
@@ -44,17 +44,19 @@ def parse_inputs(
                 raise BadOption(option, f"the name {name} is given twice")
             if not path:
                 raise BadOption(option, f"the path of {name} is empty")
-            # Only bash expands a tilde after "=".
-            inputs.append(Input(kind, _source(os.path.expanduser(path), option), name))
+            inputs.append(_input(kind, path, option, name))
     if len(env) > 1:
         raise BadOption("--env", "only one environment can be active")
     if any(is_hub_name(os.fsencode(text)) for text in env):
         raise BadOption("--env", "expected a directory or an archive, not an hf:// name")
-    return inputs + [Input(Kind.ENVIRONMENT, absolute(text, "--env"), ENVIRONMENT) for text in env]
+    return inputs + [_input(Kind.ENVIRONMENT, text, "--env", ENVIRONMENT) for text in env]
 
 
-def _source(text: str, option: str) -> bytes:
-    return os.fsencode(text) if is_hub_name(os.fsencode(text)) else absolute(text, option)
+def _input(kind: Kind, text: str, option: str, name: str = "") -> Input:
+    typed = os.fsencode(text)
+    if option not in ("--prefetch", "--env"):  # only bash expands a tilde after "="
+        text = os.path.expanduser(text)
+    return Input(kind, typed if is_hub_name(typed) else absolute(text, option), name, typed=typed)
 
 
 def absolute(text: str, option: str) -> bytes:

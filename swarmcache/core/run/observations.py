@@ -1,64 +1,63 @@
 """What a node has seen its job open, as it travels to the coordinator. Pure logic.
 
-Paths are real paths.
+Paths are real paths. The *weight* of a file is its size, but at least one block, so that many small
+files count too.
 """
 
 from __future__ import annotations
 
-import math
 import zlib
-from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 import msgspec
 
-# Enough to tell a few chosen files from a directory that is read.
-NAMES_MAX = 16
-# The sizes in one class differ by 4 % at most, which bounds the error in the bytes of a union.
-_CLASSES_PER_DOUBLING = 16
-
-
-class Opened(msgspec.Struct):
-    """Which of the listed files of an input were opened.
-
-    The files are ordered by size. Nodes with the same ``digest`` have listed the same ones.
-    """
-
-    digest: int
-    size_classes: list[tuple[int, int]]  # runs of files of like size: their number and bytes
-    bitmap: bytes  # little-endian, with a bit for each file
-    size_bytes: int  # of the opened ones
+BLOCK_BYTES = 4096
+# Less than this, such as a script and its settings, is not worth naming.
+WEIGHT_MIN_BYTES = 64 << 10
+# A directory can stand for its entries once the job has read in this many of them.
+ENTRIES_MIN = 4
 
 
 class InputUse(msgspec.Struct):
-    """The use of one input's copy on one node."""
+    """The use of one input's copy on one node.
+
+    Nodes with the same ``digest`` have listed the same files: all of them, or a sample.
+    """
 
     index: int
     files: int  # in the copy
-    opened: Opened
-    is_sampled: bool = False  # only some of the files are listed
-    is_partial: bool = False  # the input has further files, which are not cached
+    listed_files: int
+    digest: int
+    bitmap: bytes  # little-endian, with a bit for each listed file that was opened
     has_gaps: bool = False  # opens of the listed files may have been missed
-    has_other_uses: bool = False  # the job can have used it without opening a listed file
+
+
+class Extent(msgspec.Struct):
+    """What a mount of a path would copy. ``is_recent``: the user has recently changed some."""
+
+    weight_bytes: int
+    is_recent: bool = False
 
 
 class DirectoryReads(msgspec.Struct):
     """The files that the job has opened in one directory of a file server, and has not written."""
 
     path: bytes
-    sizes: dict[bytes, int]  # of up to ``NAMES_MAX`` names; 0 if unknown
+    files: int
+    measured_files: int
+    measured_bytes: int  # their weight
 
 
 class ServerReads(msgspec.Struct):
     """What the job has used on file servers."""
 
     directories: list[DirectoryReads] = []
+    files: dict[bytes, Extent] = {}  # a few large ones of each directory
+    trees: dict[bytes, Extent] = {}  # directories that are measured completely, or recent
     environments: list[bytes] = []  # and libraries of Pythons; each is cached as a whole
     base_pythons: list[bytes] = []  # the prefixes that a mount of these environments covers
-    written: list[bytes] = []
-    subdirectories: dict[bytes, int] = {}  # their number, in the directories that were listed
-    mount_points: list[bytes] = []
-    home: bytes = b""
+    written: list[bytes] = []  # a directory stands for its files too
+    read_max_bytes: int = 0  # from all file systems together
 
 
 class Observation(msgspec.Struct):
@@ -67,29 +66,15 @@ class Observation(msgspec.Struct):
     uses: list[InputUse] = []
     reads: ServerReads = msgspec.field(default_factory=ServerReads)
     input_paths: list[bytes] = []
-    had_late_copies: bool = False
+    can_mount: bool = True
 
 
-def opened_of(sizes: Mapping[int, int], opened_keys: Collection[int]) -> Opened:
-    """Describe the opened files. A key is a number that stands for the same file on all nodes."""
-    # By size, and then by key, so that each file has the same bit on all nodes.
-    keys = sorted(sorted(sizes), key=sizes.__getitem__)
-    digits = "".join("1" if key in opened_keys else "0" for key in reversed(keys))
-    bitmap = int(digits or "0", 2).to_bytes(-(-len(keys) // 8), "little")
-
-    counts: Counter[int] = Counter()
-    class_bytes: Counter[int] = Counter()
-    for size_bytes, count in sorted(Counter(sizes.values()).items()):
-        size_class = int(math.log2(size_bytes + 1) * _CLASSES_PER_DOUBLING)
-        counts[size_class] += count
-        class_bytes[size_class] += count * size_bytes
-
-    return Opened(
-        digest=zlib.crc32(msgspec.msgpack.encode(keys)),
-        size_classes=[(count, class_bytes[size_class]) for size_class, count in counts.items()],
-        bitmap=bitmap,
-        size_bytes=sum(sizes[key] for key in opened_keys),
-    )
+def bitmap_of(keys: Collection[int], opened_keys: Collection[int]) -> tuple[int, bytes]:
+    """The digest and bitmap of a use. A key stands for the same file on all nodes."""
+    ordered = sorted(keys)
+    digits = "".join("1" if key in opened_keys else "0" for key in ordered)
+    bitmap = int(digits or "0", 2).to_bytes(-(-len(ordered) // 8), "little")
+    return zlib.crc32(msgspec.msgpack.encode(ordered)), bitmap
 
 
 def encode(observation: Observation) -> bytes:

@@ -30,13 +30,11 @@ class Outcome:
     """What the coordinator has learnt of a job.
 
     ``has_gaps``: an observer has begun after the command, or the job has lost copies.
-    ``started_early``: a node was not ready when the command started.
     """
 
     nodes: int
     observations: list[observations.Observation]
     has_gaps: bool = False
-    started_early: bool = False
 
 
 class Observers:
@@ -46,14 +44,15 @@ class Observers:
         self._nodes = 0
         self._awaited: set[NodeId] = set()
         self._awaited_until_s = 0.0
-        self._started_early = self._is_disturbed = False
+        self._has_gaps = False
         self._parts: dict[NodeId, list[bytes]] = defaultdict(list)
 
     def ask(
         self, due: CommandDue, ready: Mapping[NodeId, str], nodes: int, now_s: float
     ) -> messages.Observe:
         """The request for all nodes. ``ready``: the names of those to wait for."""
-        self._nodes, self._started_early = nodes, len(ready) < nodes
+        self._nodes = nodes
+        self._has_gaps |= len(ready) < nodes
         self._awaited, self._awaited_until_s = set(ready), now_s + START_MAX_S
         explorers = list(ready.values())[:_EXPLORERS_MAX]
         return messages.Observe(due.command[:_WORDS_MAX], due.search_path, explorers)
@@ -67,7 +66,7 @@ class Observers:
             case messages.Observing() | messages.Exited() if now_s < self._awaited_until_s:
                 self._awaited.discard(node)
             case messages.Disturbed():
-                self._is_disturbed = True
+                self._has_gaps = True
             case messages.Observed():
                 self._parts[node].append(line.part)
 
@@ -76,6 +75,5 @@ class Observers:
         return Outcome(
             nodes=self._nodes,
             observations=[result for result in results if result is not None],
-            has_gaps=bool(self._awaited) or self._started_early or self._is_disturbed,
-            started_early=self._started_early,
+            has_gaps=bool(self._awaited) or self._has_gaps,
         )

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from testbed.slurm import UID
-from tests.support.closing_report import without_report
+from tests.support.closing_report import age, without_report
 from tests.support.run_site import site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -60,6 +60,7 @@ def test_the_report_unites_what_the_tasks_of_all_nodes_have_opened(site):
     for name in ("shards/node1", "shards/node2", "shards/spare", "unused", "forgotten"):
         site.box.put(name, os.urandom(1 << 20))
     export = site.box.export
+    age(export / "forgotten")
     task = f"srun sh -c 'cksum {export}/shards/$(hostname) {export}/forgotten'"
     script = f"swarmcache run --mount {export}/shards --mount {export}/unused -- {task}"
 
@@ -68,9 +69,9 @@ def test_the_report_unites_what_the_tasks_of_all_nodes_have_opened(site):
 
     lines = [line for line in output.read_text().splitlines() if "freezer.state" not in line]
     assert [line.replace(f"{export}/", "") for line in lines[-4:-1]] == [
-        "swarmcache: shards: opened 2 of 3 files (2.0 of 3.0 MiB)",
-        "swarmcache: unused: never opened; drop this --mount",
-        "swarmcache: also read from the file server: forgotten (2 nodes); add --mount forgotten",
+        "swarmcache: shards: opened 2 of 3 files",
+        "swarmcache: unused: no cached file was seen to be opened",
+        "swarmcache: also read from the file server: forgotten; add --mount forgotten",
     ]
 
 

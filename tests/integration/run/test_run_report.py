@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.integration.run.test_run_inputs import run
+from tests.integration.run.test_run_inputs import node, pack, run  # noqa: F401
 
 pytestmark = pytest.mark.slow
 
@@ -52,12 +52,34 @@ def test_each_kind_of_input_is_reported_with_what_the_job_has_opened(tmp_path):
     waited, *lines = closing_lines(done, tmp_path)
     assert waited.startswith("the job waited ")
     assert sorted(lines) == [
-        "files/first: opened 1 of 1 file (1.0 of 1.0 KiB)",
-        "some: no cached file was seen to be opened",
-        "tree: opened 1 of 2 files (1.0 of 2.0 KiB)",
-        "unused, files/second: never opened; drop these --mount options",
-        "used: opened 2 of 3 files (2.0 of 3.0 KiB)",
+        "files/first: opened 1 of 1 file",
+        "tree: opened 1 of 2 files",
+        "unused, some, files/second: no cached file was seen to be opened",
+        "used: opened 2 of 3 files",
     ]
+    assert str(tmp_path) not in done.stderr.partition("the job waited")[2]
+
+
+def test_a_setting_turns_the_observer_off(tmp_path, node):  # noqa: F811
+    write(tmp_path, "file")
+    off = {"SWARMCACHE_RUN__OBSERVE": "false"}
+
+    own = run(tmp_path, "--data=F=file", "cksum", "{F}", **off)
+    bare = run(tmp_path, "echo", "done", socket=node.socket, **off)
+
+    assert "1 node got 1.0 KiB" in own.stderr and closing_lines(own, tmp_path) == []
+    assert (bare.returncode, bare.stdout, bare.stderr) == (0, "done\n", "")
+
+
+@pytest.mark.parametrize(
+    ("options", "count"),
+    [(["--data=A=a", "--data=B=b"], 1), (["--extract=I=images.tar"], 1), (["--data=F=a/1"], 0)],
+)
+def test_a_job_with_copied_directories_is_told_once_to_sort_listings(tmp_path, options, count):
+    write(tmp_path, "a/1", "b/1")
+    pack(tmp_path)
+
+    assert run(tmp_path, *options, "true").stderr.count("sort your listings") == count
 
 
 def test_the_buffers_of_the_transfers_are_gone_when_the_command_starts(tmp_path):

@@ -147,7 +147,9 @@ class Node:
         if self.server is not None:
             send_notice(self._directories.own)
 
-        if self._order is not None:  # otherwise the daemon is still starting
+        if not self._plan.options.observe:
+            send(messages.Observing())
+        elif self._order is not None:  # otherwise the daemon is still starting
             copies = list(map(self._announcement_of, self.fetcher.copies))
             caches = self._own_caches or self._caches
             self._observer = ObserverProcess(self._plan.name, self._order, request, copies, caches)

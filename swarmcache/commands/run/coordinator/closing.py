@@ -13,10 +13,18 @@ from contextlib import suppress
 from swarmcache.commands.run.coordinator import BEGAN_S
 from swarmcache.commands.run.coordinator.swarm import Swarm
 from swarmcache.commands.run.job import Ending
+from swarmcache.commands.run.workspace.settings import run_setting
 from swarmcache.core.run import handover
-from swarmcache.core.run.advice import Surroundings
 from swarmcache.core.run.closing_report import closing_report
+from swarmcache.errors import ConfigError
 from swarmcache.protocol.run import Plan
+
+
+def is_observed() -> bool:
+    """The setting ``run.observe``."""
+    with suppress(ConfigError):  # the agents report it
+        return run_setting("observe", os.environ) is not False
+    return True
 
 
 class Closing:
@@ -39,16 +47,5 @@ class Closing:
         # Without common links the job has got the original paths.
         outcome.has_gaps |= not handover.common_directories(state.inputs)
 
-        surroundings = Surroundings(self._plan.working_directory, _output_files())
         succeeded = ending.status == 0 and not ending.terminated
-        return closing_report(
-            self._plan, outcome, surroundings, self._waited_s, succeeded=succeeded
-        )
-
-
-def _output_files() -> list[bytes]:
-    paths = []
-    for fd in (1, 2):
-        with suppress(OSError):
-            paths.append(os.readlink(b"/proc/self/fd/%d" % fd))
-    return paths
+        return closing_report(self._plan, outcome, self._waited_s, succeeded=succeeded)

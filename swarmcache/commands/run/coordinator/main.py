@@ -23,7 +23,7 @@ from swarmcache.client import prefetched
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_FOUND, BadOption, report
 from swarmcache.commands.run import job
 from swarmcache.commands.run.coordinator import BEGAN_S, background, slurm
-from swarmcache.commands.run.coordinator.closing import Closing
+from swarmcache.commands.run.coordinator.closing import Closing, is_observed
 from swarmcache.commands.run.coordinator.containers import bind_variables
 from swarmcache.commands.run.coordinator.hosts import find_launchers
 from swarmcache.commands.run.coordinator.invocation import activated_here, invocation, is_missing
@@ -84,7 +84,7 @@ def prepare_run(
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
-    options.no_wait = no_wait
+    options.no_wait, options.observe = no_wait, is_observed()
     if exclude and not mount:
         raise BadOption("--exclude", "needs --mount")
     if "" in (exclude or ()):
@@ -141,7 +141,8 @@ def _run(
         return EXIT_NOT_FOUND
     context = _callers_context()
     plan, launchers = _prepare(hosts, options)
-    if not launchers:  # the closing report is not worth a step or a login on each node
+    # The closing report is not worth a step or a login on each node.
+    if not launchers and options.observe:
         plan.only_observes = True
         launchers = [local_launcher({**os.environ, HELPER_VARIABLE: "1"})]
     if not _encrypts_if_asked(plan):

@@ -39,6 +39,9 @@ class RecentWork:
             if os.access(working_directory, os.W_OK):
                 self._uids.add(os.stat(working_directory).st_uid)
 
+    def is_change(self, status: os.stat_result) -> bool:
+        return status.st_mtime_ns >= self._since_ns and status.st_uid in self._uids
+
     def at_source(self, root: bytes, named: Collection[bytes]) -> Iterator[bytes]:
         """The entries in which a short search finds a change, apart from the ``named`` ones."""
         names = _names_in(root, _LISTED_MAX)
@@ -72,8 +75,7 @@ class RecentWork:
                 continue
 
             children = [path + b"/" + name for name in sorted(names - {GIT})]
-            is_changed = status.st_mtime_ns >= self._since_ns and status.st_uid in self._uids
-            if is_changed and not _holds_environments(children):
+            if self.is_change(status) and not _holds_environments(children):
                 return True
             pending += children
         return False

@@ -26,14 +26,12 @@ from swarmcache.commands.run.observer.inotify import (
 )
 from swarmcache.commands.run.observer.inventory import Inventory
 from swarmcache.commands.run.watch.journal import Journal
-from swarmcache.commands.run.workspace import links
 from swarmcache.core.run.observations import InputUse
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol.run import Cached, Fetch, Input, Kind, Mount
 
 # Of all inputs together. A listed file takes about 150 bytes, and a bit in the node's result.
 LISTED_MAX = 100_000
-_MEASURED_AT_ONCE = 2000  # about 10 ms
 
 
 class Copies:
@@ -43,15 +41,12 @@ class Copies:
         self._inputs = order.options.inputs
         self.input_paths = [os.path.realpath(given.path) for given in self._inputs]
         self.mount_points: set[bytes] = set()
-        self.had_late_copies = False
         self._journal = Journal(order.directories) if order.directories else None
         self._inventories = [Inventory(inotify) for _ in self._inputs]
         self._is_watching = False
 
         self._mounted_by_path: dict[bytes, set[int]] = defaultdict(set)  # the inputs' indexes
         self._patterns: list[tuple[bytes, int]] = []
-        self._mounted_sources: set[bytes] = set()
-        self._roots: dict[bytes, bytes] = {}  # of the mounts: each copy, by its original
         self._added: set[tuple[int, bytes]] = set()
 
         self._inotify = inotify
@@ -60,12 +55,9 @@ class Copies:
         self._unwatched: set[int] = set()
 
         for index, given in enumerate(self._inputs):
-            inventory = self._inventories[index]
-            inventory.has_gaps = not order.options.awaits(given)
+            self._inventories[index].has_gaps = not order.options.awaits(given)
             if given.kind is Kind.MOUNT:
                 self._expect_mounts(index, given)
-            else:
-                inventory.has_other_uses = not _is_reached_by_link(order, given)
 
     def _expect_mounts(self, index: int, given: Input) -> None:
         """Note the paths or patterns by which mounts are later attributed to this input."""
@@ -87,27 +79,21 @@ class Copies:
                 changed.update(self._add_mount(mount))
 
         for index in changed if self._is_watching else ():
-            self._inventories[index].has_gaps = self.had_late_copies = True
+            self._inventories[index].has_gaps = True
         if changed:
             self._update_events()
         self._is_watching = True
 
     def _add_copy(self, copy: Cached) -> Iterator[int]:
-        """List a linked copy and yield its input's index.
-
-        For a mount, only note the copy's root.
-        """
+        """List a linked copy and yield its input's index. Mounts come from the journal."""
         disk = user_directory_of(os.path.dirname(behind_view(copy.path)))
-        if self._inputs[copy.index].kind is Kind.MOUNT:  # the index is that of any mount
-            self._roots[copy.path.removeprefix(disk)] = copy.path
-        elif disk:
+        if disk and self._inputs[copy.index].kind is not Kind.MOUNT:
             self._list(copy.index, os.path.realpath(copy.path), disk)
             yield copy.index
 
     def _add_mount(self, mount: Mount) -> set[int]:
         """List a mount's files for each input that covers it, and return those inputs' indexes."""
         self.mount_points.add(mount.point)
-        self._mounted_sources.add(mount.source)
 
         indexes = {index for pattern, index in self._patterns if fnmatchcase(mount.source, pattern)}
         for above in with_ancestors(mount.source):
@@ -116,7 +102,6 @@ class Copies:
         for index in indexes:
             if mount.is_whole:
                 self._list(index, mount.copy, mount.disk)
-                self._inventories[index].has_other_uses |= bool(mount.originals)
             else:
                 self._inventories[index].add_file(mount.copy, mount.disk)
         return indexes
@@ -138,12 +123,6 @@ class Copies:
 
         for inventory in self._inventories:
             self._unopened.update(inventory.take_new_events())
-
-    def measure_some(self) -> None:
-        """Find a few sizes, so that neither the start nor the end of the job waits for all."""
-        files_left = _MEASURED_AT_ONCE
-        for inventory in self._inventories:
-            files_left -= inventory.measure(files_left)
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -169,31 +148,10 @@ class Copies:
 
     def uses(self) -> list[InputUse]:
         """The result for each input that has a copy."""
-        with_opens = self._watches_with_opens()
-        uses = []
-        for index, inventory in enumerate(self._inventories):
-            if not inventory.events:
-                continue
-
-            # The job may have opened files that are outside the sample, or that it has added.
-            own_watches = inventory.watches if inventory.is_sampled else inventory.tree_watches
-            inventory.has_other_uses |= not with_opens.isdisjoint(own_watches)
+        for inventory in self._inventories:
             inventory.has_gaps |= OVERFLOW in self._heads
-            if self._inputs[index].kind is Kind.MOUNT:
-                self._note_unmounted(inventory, self.input_paths[index])
-            uses.append(inventory.use(index, self._unopened))
-        return uses
-
-    def _note_unmounted(self, inventory: Inventory, path: bytes) -> None:
-        """Flag an inventory if parts of its input are not mounted, and so not observed."""
-        above = next((each for each in with_ancestors(path) if each in self._roots), None)
-        if above is None:  # as for a pattern, of which any part may be missing
-            inventory.has_other_uses = True
-            return
-
-        disk = self._roots[above].removesuffix(above)
-        if os.path.isdir(disk + path) and not os.path.islink(disk + path):
-            inventory.note_unmounted(disk + path, disk, self._mounted_sources)
+        inventories = enumerate(self._inventories)
+        return [it.use(index, self._unopened) for index, it in inventories if it.events]
 
 
 def _members_of(path: bytes) -> list[bytes]:
@@ -204,11 +162,3 @@ def _members_of(path: bytes) -> list[bytes]:
         with suppress(SwarmcacheError):
             return read_if_bundle(path, None) or [path]
     return [os.path.normpath(path)]
-
-
-def _is_reached_by_link(order: Fetch, given: Input) -> bool:
-    """Whether the job has a path for an input, which leads to a copy."""
-    if not (given.name and order.directories):
-        return False
-    real_path = os.path.realpath(links.path_for_job(order.directories[0], given))
-    return bool(user_directory_of(os.path.dirname(real_path)))

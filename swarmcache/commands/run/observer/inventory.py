@@ -12,9 +12,8 @@ from itertools import compress
 
 from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view
-from swarmcache.commands.run.observer.inotify import IN_OPEN, Inotify, name_in, open_event, watch_of
-from swarmcache.core.run.mount_policy import GIT
-from swarmcache.core.run.observations import InputUse, opened_of
+from swarmcache.commands.run.observer.inotify import IN_OPEN, Inotify, open_event
+from swarmcache.core.run.observations import InputUse, bitmap_of
 
 _OWN_PREFIX = b".swarmcache-"
 
@@ -24,27 +23,19 @@ class Inventory:
 
     It reads only the cache's disk. The parameter ``disk`` is the user's directory there.
 
-    ``is_partial``: the input has further files, which are not cached. ``has_gaps``: opens may have
-    been missed. ``has_other_uses``: the job can use the input without opening a listed file.
+    ``has_gaps``: opens may have been missed.
     """
 
     def __init__(self, inotify: Inotify) -> None:
-        self.is_partial = self.has_gaps = self.has_other_uses = False
+        self.has_gaps = False
         self.events: list[bytes] = []
         self.watches: set[int] = set()
-        self.tree_watches: set[int] = set()  # of directories that are in the input altogether
         self._inotify = inotify
         self._numbers: dict[bytes, int] = {}  # by directory: its watch, or else a negative number
-        self._directories: dict[int, bytes] = {}  # the reverse
         self._keys = array("Q")  # in the order of ``events``
-        self._sizes = array("Q")  # likewise, as far as they are measured
         self._taken = 0  # the number of events that ``take_new_events`` has returned
         self._files = 0
         self._stride = 1  # one in this many files is listed
-
-    @property
-    def is_sampled(self) -> bool:
-        return self._stride > 1
 
     def add_files(self, directory: bytes, names: Iterable[bytes], disk: bytes) -> None:
         """Watch a directory, and list those of the named files that fall into the sample."""
@@ -78,21 +69,6 @@ class Inventory:
             while len(self.events) + len(names) // self._stride > listed_max:
                 self.thin()
             self.add_files(directory, names, disk)
-            self.tree_watches.add(self._numbers[directory])
-
-    def note_unmounted(self, root: bytes, disk: bytes, mounted: AbstractSet[bytes]) -> None:
-        """Look for entries that stay originals. ``mounted``: the sources of the job's mounts."""
-        pending = [root]
-        while pending and root.removeprefix(disk) not in mounted and not self.is_partial:
-            for entry in self._entries_of(pending.pop()):
-                if entry.path.removeprefix(disk) in mounted:
-                    continue
-                if entry.is_dir(follow_symlinks=False):
-                    pending.append(entry.path)
-                elif entry.is_symlink():
-                    self._note_link(entry.path, root, disk)
-                elif _size_of(entry.path):
-                    self.has_other_uses = True
 
     def _entries_of(self, directory: bytes) -> Iterable[os.DirEntry[bytes]]:
         try:
@@ -104,23 +80,11 @@ class Inventory:
             self.has_gaps = True
 
     def _add_link(self, link: bytes, root: bytes, disk: bytes) -> None:
-        """List a link's target if that is a cached file outside the tree; else note the link."""
+        """List a link's target if that is a cached file outside the tree."""
         target = _target_of(link)
         is_outside = is_within(target, disk) and not is_within(target, root)
         if is_outside and not os.path.islink(target) and os.path.isfile(target):
             self.add_file(target, disk)
-        else:
-            self._note_link(link, root, disk)
-
-    def _note_link(self, link: bytes, root: bytes, disk: bytes) -> None:
-        """Flag a link out of the tree, behind which the job's opens are not seen."""
-        target = _target_of(link)
-        if link.endswith(b"/" + GIT) or is_within(target, root):
-            return
-
-        self.has_other_uses = True
-        if target == behind_view(link).removeprefix(disk):  # it stands for an uncached entry
-            self.is_partial = True
 
     def _watch(self, directory: bytes) -> int:
         """The number of a directory's watch. If it cannot have one, a number that no open has."""
@@ -133,7 +97,7 @@ class Inventory:
             number = -1 - len(self._numbers)
         else:
             self.watches.add(number)
-        self._numbers[directory], self._directories[number] = number, directory
+        self._numbers[directory] = number
         return number
 
     def take_new_events(self) -> list[bytes]:
@@ -148,40 +112,18 @@ class Inventory:
         self._taken = sum(kept[: self._taken])
         self.events = list(compress(self.events, kept))
         self._keys = array("Q", compress(self._keys, kept))
-        self._sizes = array("Q", compress(self._sizes, kept))
-
-    def measure(self, files_max: int) -> int:
-        """Find the sizes of further files, and return how many."""
-        events = self.events[len(self._sizes) : len(self._sizes) + files_max]
-        for event in events:
-            self._sizes.append(_size_of(self._directories[watch_of(event)] + b"/" + name_in(event)))
-        return len(events)
 
     def use(self, index: int, unopened: AbstractSet[bytes]) -> InputUse:
         """The result, given the events that have not occurred."""
-        self.measure(len(self.events))
-        sizes = dict(zip(self._keys, self._sizes, strict=True))  # a file may have two names
+        keys = set(self._keys)  # a file may have two names
         opened_keys = set(compress(self._keys, (event not in unopened for event in self.events)))
-        return InputUse(
-            index=index,
-            files=self._files if self.is_sampled else len(sizes),
-            opened=opened_of(sizes, opened_keys),
-            is_sampled=self.is_sampled,
-            is_partial=self.is_partial,
-            has_gaps=self.has_gaps,
-            has_other_uses=self.has_other_uses,
-        )
+        files = self._files if self._stride > 1 else len(keys)
+        return InputUse(index, files, len(keys), *bitmap_of(keys, opened_keys), self.has_gaps)
 
 
 def _key_of(original: bytes) -> int:
     """A 64-bit hash of an original's path, which identifies the file on all nodes."""
     return zlib.crc32(original) << 32 | zlib.crc32(original[::-1])
-
-
-def _size_of(path: bytes) -> int:
-    with suppress(OSError):
-        return os.lstat(path).st_size
-    return 0
 
 
 def _target_of(link: bytes) -> bytes:

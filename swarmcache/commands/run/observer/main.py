@@ -1,8 +1,8 @@
 """The observer's loop, which notes the files that a job opens, for the closing report.
 
 ``agent/observer_process.py`` forks it. ``Copies`` counts the opens in the cache, and ``Originals``
-those on file servers. The ``Sampler`` finds open files in /proc, and the ``Scout`` finds
-directories of file servers to watch.
+those on file servers. The ``Sampler`` finds open files in /proc, the ``Scout`` finds directories of
+file servers to watch, and the ``Surveyor`` measures what was opened there.
 
 It sends ``Observing`` once its watches are set, and reads late copies as ``Cached`` from stdin.
 After ``Stop`` it sends its result as ``Observed``.
@@ -16,12 +16,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from swarmcache.commands.run.mounts import namespace
 from swarmcache.commands.run.observer.copies import Copies
 from swarmcache.commands.run.observer.inotify import Inotify, heads_of
 from swarmcache.commands.run.observer.originals import Originals
 from swarmcache.commands.run.observer.own_reads import FetchedFiles, is_swarmcache
 from swarmcache.commands.run.observer.sampling import Program, Sampler
 from swarmcache.commands.run.observer.scout import Scout
+from swarmcache.commands.run.observer.surveyor import Surveyor
 from swarmcache.commands.run.reports import parts_of, send
 from swarmcache.core.run import observations
 from swarmcache.core.run.observer_limits import Pace
@@ -37,8 +39,8 @@ from swarmcache.protocol.run import (
 )
 from swarmcache.runtime.heap import trim_heap
 
-# How long the command waits for the scout's first guesses, and the result for its last tasks.
-_GUESSING_MAX_S, _FINISHING_MAX_S = 0.2, 0.05
+# How long the command waits for the scout's first guesses, and the result for the last tasks.
+_GUESSING_MAX_S, _FINISHING_MAX_S = 0.2, 0.5
 
 
 class Assignment(NamedTuple):
@@ -60,14 +62,18 @@ class Observer:
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment = assignment
+        order, explores = assignment.order, assignment.explores
+        # The trial forks, so it comes before the threads.
+        self._can_mount = bool(namespace.find(order.directories)) or not namespace.obstacle()
         self._sampler = Sampler(assignment.swarm)
         self._inotify = Inotify()
-        self._copies = Copies(assignment.order, self._inotify)
+        self._copies = Copies(order, self._inotify)
         self._copies.add(assignment.copies)
         self._inotify.take_events()  # those of its own listings
 
-        self._scout = Scout(self._inotify, explores=assignment.explores)
-        self._originals = Originals(self._scout, self._copies.mount_points)
+        self._scout = Scout(self._inotify, explores=explores)
+        self._surveyor = Surveyor(self._scout, order.options.working_directory, explores=explores)
+        self._originals = Originals(self._scout, self._surveyor, self._copies.mount_points)
         self._received = b""
 
     def run(self) -> None:
@@ -83,7 +89,9 @@ class Observer:
         self._follow_job()
 
         self._take_events()
+        end_s = time.monotonic() + _FINISHING_MAX_S
         self._scout.wait(_FINISHING_MAX_S, for_guesses=False)
+        self._surveyor.wait(end_s - time.monotonic())
         for part in parts_of(observations.encode(self._result())):
             send(Observed(part))
 
@@ -98,7 +106,6 @@ class Observer:
                 pace.note_sample(_cpu_time_s(self._sample), now_s)
             if pace.take_tidying(now_s):
                 self._copies.unwatch_finished()
-            self._copies.measure_some()
 
     def _read_late_copies(self, wait_max_s: float) -> bool:
         """Wait for input, and watch the copies that it announces. False once the job has ended."""
@@ -125,11 +132,12 @@ class Observer:
                 self._originals.note_sample(found)
 
     def _result(self) -> observations.Observation:
+        fetched = FetchedFiles(self._assignment.caches)
         return observations.Observation(
             uses=self._copies.uses(),
-            reads=self._originals.result(FetchedFiles(self._assignment.caches)),
+            reads=self._originals.result(fetched, self._sampler.read_max_bytes),
             input_paths=self._copies.input_paths,
-            had_late_copies=self._copies.had_late_copies,
+            can_mount=self._can_mount,
         )
 
 

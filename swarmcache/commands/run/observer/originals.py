@@ -6,20 +6,22 @@ which name no process. The *head* of an event is its watch and its mask.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Container
 from collections.abc import Set as AbstractSet
+from itertools import filterfalse
 
-from swarmcache.base.paths import with_ancestors
+from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.commands.run.observer import inotify
 from swarmcache.commands.run.observer.inotify import HEAD, IN_ISDIR, IN_OPEN
 from swarmcache.commands.run.observer.own_reads import is_own
 from swarmcache.commands.run.observer.sampling import OpenFile
 from swarmcache.commands.run.observer.scout import Scout
-from swarmcache.core.run.observations import NAMES_MAX, DirectoryReads, ServerReads
+from swarmcache.commands.run.observer.surveyor import Surveyor
+from swarmcache.core.run.advice import FINDINGS_MAX
+from swarmcache.core.run.observations import WEIGHT_MIN_BYTES, DirectoryReads, ServerReads
 
-_DIRECTORIES_MAX = 512  # with reads, and again with writes
-_MEASURED_PER_DIRECTORY = 4
+_DIRECTORIES_MAX, _FILES_MAX, _WRITTEN_MAX = 1024, 20_000, 1024
+_FOLLOWED_PER_DIRECTORY = 16
 _BYTECODE = b"/__pycache__"
 
 
@@ -29,13 +31,16 @@ class Originals:
     ``mount_points``: those of the job's copies, which may grow.
     """
 
-    def __init__(self, scout: Scout, mount_points: AbstractSet[bytes]) -> None:
+    def __init__(self, scout: Scout, surveyor: Surveyor, mount_points: AbstractSet[bytes]) -> None:
         self._scout = scout
+        self._surveyor = surveyor
         self._mount_points = mount_points
-        self._opened: dict[bytes, set[bytes]] = {}  # the names, by directory
-        self._written: dict[bytes, set[bytes]] = {}
+        self._opened: dict[bytes, set[bytes]] = {}  # the paths, by directory
+        self._opened_count = 0
+        self._written: set[bytes] = set()  # beyond the limit, a directory stands for its files
         self._sampled_directories: set[bytes] = set()
         self._needless_heads: set[bytes] = set()  # of events that can tell nothing new
+        self._known_opens: set[bytes] = set()  # the events that each further epoch repeats
 
     def note_sample(self, file: OpenFile) -> None:
         """Record a file that the job has open, if it is on a file server and not mounted over."""
@@ -58,7 +63,7 @@ class Originals:
         wanted = {
             head for head in heads - self._needless_heads if inotify.watch_of(head) in watched
         }
-        for event in events if wanted else ():
+        for event in filterfalse(self._known_opens.__contains__, events) if wanted else ():
             head = event[: HEAD.size]
             if head in wanted and not self._note_event(event):
                 wanted.remove(head)
@@ -77,6 +82,7 @@ class Originals:
             self._scout.own_opens.remove(path)  # the next one is the job's
             return True
         if not mask & IN_ISDIR:
+            self._known_opens.add(event)
             return self._note_open(path, is_certain=False)
 
         if not name.startswith(b"."):
@@ -84,77 +90,60 @@ class Originals:
         return True
 
     def _note_open(self, path: bytes, *, is_certain: bool) -> bool:
-        """Record an open, and have the scout follow it. False if its directory takes no more."""
-        directory, _, name = path.rpartition(b"/")
+        """Record an open, and have it followed. False if its directory takes no more."""
+        directory = parent_of(path)
+        is_new = directory not in self._opened
+        if self._opened_count >= _FILES_MAX or (is_new and len(self._opened) >= _DIRECTORIES_MAX):
+            return False
         if self._scout.is_in_environment(directory):
             return False
 
-        names = _names_in(self._opened, directory)
-        if names is None:
-            return False
         if is_certain:
             self._sampled_directories.add(directory)
-        # Some may turn out to be written.
-        if len(names) >= 2 * NAMES_MAX:
-            return False
-
-        if name not in names:
-            names.add(name)
+        paths = self._opened.setdefault(directory, set())
+        if path not in paths and path not in self._written:
+            paths.add(path)
+            self._opened_count += 1
             self._scout.follow_directory(directory)
-            if is_certain or len(names) <= NAMES_MAX:
-                is_urgent = is_certain or len(names) <= _MEASURED_PER_DIRECTORY
-                self._scout.follow_file(path, is_urgent=is_urgent)
+            self._surveyor.follow_file(path)
+            if is_certain or len(paths) <= _FOLLOWED_PER_DIRECTORY:
+                self._scout.follow_file(path)
         return True
 
     def _note_write(self, path: bytes) -> bool:
-        """Record a write. Returns False if its directory has no room for more names."""
-        directory, _, name = path.rpartition(b"/")
+        """Record a write. Returns whether further ones in its directory matter."""
         if _BYTECODE in path:  # Python does without it where it cannot write
             return True
 
-        names = _names_in(self._written, directory)
-        if names is None:  # the directories above it must still not be advised
-            names = self._written.setdefault(os.path.dirname(directory), set())
-            name = os.path.basename(directory)
-        if len(names) >= 2 * NAMES_MAX:
-            return False
-        names.add(name)
-        return True
+        has_room = len(self._written) < _WRITTEN_MAX
+        self._written.add(path if has_room else parent_of(path))
+        return has_room
 
-    def result(self, fetched: Container[bytes]) -> ServerReads:
+    def result(self, fetched: Container[bytes], read_max_bytes: int) -> ServerReads:
         """Sum up what the job has read and written.
 
         ``fetched``: the files that swarmcache has read itself, as for ``get``.
         """
-        scout = self._scout
-        sizes_by_directory: dict[bytes, dict[bytes, int]] = {}
-        for directory, names in self._opened.items():
-            written = self._written.get(directory, set())
-            if len(written) >= 2 * NAMES_MAX:  # any other file there may be written too
+        reads = ServerReads(
+            trees=self._surveyor.trees.copy(),
+            environments=sorted(self._scout.environments.copy()),
+            base_pythons=sorted(self._scout.base_pythons.copy()),
+            written=sorted(self._written),
+            read_max_bytes=read_max_bytes,
+        )
+        extents = self._surveyor.files
+        for directory, opened in self._opened.items():
+            paths = opened - self._written - self._scout.directories
+            if directory not in self._sampled_directories:
+                paths = {path for path in paths if path not in fetched}
+            if not paths or directory in self._written:
                 continue
 
-            is_certain = directory in self._sampled_directories
-            for name in sorted(names - written)[:NAMES_MAX]:
-                path = directory + b"/" + name
-                if path not in scout.directories and (is_certain or path not in fetched):
-                    sizes = sizes_by_directory.setdefault(directory.removesuffix(_BYTECODE), {})
-                    sizes[name] = scout.sizes.get(path, 0)
-
-        environments = sorted(scout.environments.copy())
-        points = set(map(scout.server_mount_of, [*sizes_by_directory, *environments]))
-        return ServerReads(
-            directories=[DirectoryReads(*each) for each in sizes_by_directory.items()],
-            environments=environments,
-            base_pythons=sorted(scout.base_pythons.copy()),
-            written=[it + b"/" + name for it, names in self._written.items() for name in names],
-            subdirectories=scout.subdirectories.copy(),
-            mount_points=sorted(filter(None, points)),
-            home=scout.home,
-        )
-
-
-def _names_in(names: dict[bytes, set[bytes]], directory: bytes) -> set[bytes] | None:
-    """The names so far; None if there is no room for another directory."""
-    if directory not in names and len(names) >= _DIRECTORIES_MAX:
-        return None
-    return names.setdefault(directory, set())
+            weights = {path: extents[path].weight_bytes for path in paths if path in extents}
+            reads.directories.append(
+                DirectoryReads(directory, len(paths), len(weights), sum(weights.values()))
+            )
+            large = sorted(path for path in weights if weights[path] >= WEIGHT_MIN_BYTES)
+            # One more than the report names shows that there are too many.
+            reads.files |= {path: extents[path] for path in large[: FINDINGS_MAX + 1]}
+        return reads

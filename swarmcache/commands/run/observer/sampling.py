@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,6 +19,8 @@ from swarmcache.commands.run.processes import HELPER_VARIABLE
 _UNDECIDED_S = 2.0
 _SEARCH_PAUSE_MAX_S = 2.0
 _MAPS_PAUSE_MIN_S, _MAPS_PAUSE_MAX_S = 0.03, 20.0  # it doubles, since a process may have thousands
+# The files that a process reads after its last sample, or without ever being sampled.
+_UNSEEN_BYTES = 16 << 20
 _DELETED = b" (deleted)"
 
 
@@ -47,6 +50,7 @@ class _Member:
     command_line: bytes = b""
     is_swarmcache: bool = False
     sees_mounts: bool = False
+    read_bytes: int = 0
     maps_at_s: float = 0.0
     maps_pause_s: float = _MAPS_PAUSE_MIN_S
     open_paths: set[bytes] = field(default_factory=set)  # at the last sample
@@ -63,6 +67,7 @@ class Sampler:
         self._undecided = set(self._first_seen_s)  # the command may not have waited
         self._last_pid = b""
         self._search_at_s = 0.0
+        self.read_max_bytes = _UNSEEN_BYTES  # by all processes, from any file system
 
     def sample(self, now_s: float) -> Iterator[Program | OpenFile]:
         """What is new since the last sample."""
@@ -115,6 +120,10 @@ class Sampler:
 
         yield from _newly_opened(f"/proc/{pid}", member)
 
+        further_bytes = max(0, _bytes_read_by(pid) - member.read_bytes)
+        member.read_bytes += further_bytes
+        self.read_max_bytes += further_bytes
+
         if now_s >= member.maps_at_s:
             member.maps_at_s = now_s + member.maps_pause_s
             member.maps_pause_s = min(2 * member.maps_pause_s, _MAPS_PAUSE_MAX_S)
@@ -150,6 +159,15 @@ def _newly_opened(process: str, member: _Member) -> Iterator[OpenFile]:
             is_written = procfs.is_open_for_writing(fd, process)
             if os.readlink(f"{process}/fd/{fd}".encode()) == path:  # or the number was reused
                 yield OpenFile(path, is_written, member.sees_mounts)
+
+
+def _bytes_read_by(pid: int) -> int:
+    """What a process and its finished children have read, and its resident mapped pages."""
+    with suppress(OSError), open(f"/proc/{pid}/io", "rb", 0) as io:
+        with open(f"/proc/{pid}/statm", "rb", 0) as statm:
+            mapped_bytes = int(statm.read(256).split()[2]) * mmap.PAGESIZE
+        return mapped_bytes + int(io.read(256).split()[1])  # rchar
+    return 0
 
 
 def _is_file_name(path: bytes) -> bool:

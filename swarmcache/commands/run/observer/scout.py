@@ -5,7 +5,7 @@ the scout begins at the paths that the job names, in its arguments, variables an
 the files that it was seen to open. A watch only gives evidence: naming a path does not count as
 reading it.
 
-All accesses to file servers during the job are made by its thread, which may hang.
+Its thread accesses file servers, and may hang.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import os
 import queue
 import re
 import shutil
-import stat
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -38,8 +37,7 @@ _BUDGETS = {
     "listings": 64,
     "guessed watches": 256,
     "watches": 768,
-    "sizes": 256,
-    "further sizes": 64,
+    "files": 256,
     "prefixes": 32,
 }
 _ENTRIES_MAX = 1000  # of one listing
@@ -69,14 +67,11 @@ class Scout:
 
     def __init__(self, watcher: inotify.Inotify, *, explores: bool) -> None:
         self.watched: dict[int, bytes] = {}
-        self.sizes: dict[bytes, int] = {}
-        self.directories: set[bytes] = set()  # among the paths that were measured
-        self.subdirectories: dict[bytes, int] = {}
+        self.directories: set[bytes] = set()  # among the paths that the job has opened
         self.environments: set[bytes] = set()
         self.base_pythons: set[bytes] = set()
         # The paths that the scout has opened itself, whose next event is not the job's.
         self.own_opens: set[bytes] = set()
-        self.home = os.path.expanduser(b"~")
 
         self._inotify = watcher
         self._explores = explores
@@ -86,7 +81,7 @@ class Scout:
         self._order = itertools.count()
         self._tasks: queue.PriorityQueue[tuple[int, int, Callable[[], object]]]
         self._tasks = queue.PriorityQueue()
-        self._later(0, self._resolve_own_paths)
+        self._later(0, own_places)  # before any watch, so that no other thread waits for it
         threading.Thread(target=self._work, daemon=True).start()
 
     def server_mount_of(self, path: bytes) -> bytes | None:
@@ -107,9 +102,9 @@ class Scout:
         if self._spend("directories", directory):
             self._later(0, partial(self._examine_directory, directory))
 
-    def follow_file(self, path: bytes, *, is_urgent: bool) -> None:
-        """Measure a file that the job has opened. Urgent files have a budget of their own."""
-        if self._spend("sizes" if is_urgent else "further sizes", path):
+    def follow_file(self, path: bytes) -> None:
+        """The job has opened this path."""
+        if self._spend("files", path):
             self._later(0, partial(self._examine_file, path))
 
     def wait(self, wait_max_s: float, *, for_guesses: bool) -> None:
@@ -137,10 +132,6 @@ class Scout:
             _, _, task = self._tasks.get()
             with suppress(OSError, ValueError, SourceUnreadable):
                 task()
-
-    def _resolve_own_paths(self) -> None:
-        own_places()  # before any watch, so that no other thread waits for it
-        self.home = os.path.realpath(self.home)
 
     def _examine_program(self, program: Program) -> None:
         """Note a program's Python environment, and guess paths from its words and variables."""
@@ -175,15 +166,11 @@ class Scout:
             self._later(1, partial(self._explore, parent, _DEPTH_MAX))
 
     def _examine_file(self, path: bytes) -> None:
-        """Measure an opened path, and follow it if it is a directory, a venv or a script."""
-        status = os.lstat(path)
-        if stat.S_ISDIR(status.st_mode):
+        """Follow an opened path if it is a directory, a venv or a script."""
+        if os.path.isdir(path):
             self.directories.add(path)
             self.follow_directory(path)
-            return
-
-        self.sizes[path] = status.st_size
-        if path.endswith(b"/pyvenv.cfg"):
+        elif path.endswith(b"/pyvenv.cfg"):
             self._note_environment(os.path.dirname(path) + b"/bin")
         elif _SCRIPT.search(path) and not self.is_in_environment(path):
             self._read_script(path, os.path.dirname(path))
@@ -259,7 +246,6 @@ class Scout:
 
         visible = [entry for entry in entries if not entry.name.startswith((b".", b"__pycache__"))]
         children = [entry.path for entry in visible if entry.is_dir(follow_symlinks=False)]
-        self.subdirectories[directory] = len(children)
         for child in sorted(children)[: _BUDGETS["guessed watches"] // 8]:
             self._later(remoteness + 1, partial(self._explore, child, remoteness + 1))
 
@@ -268,7 +254,7 @@ class Scout:
         if not (self._explores and os.path.isfile(path) and self._spend("scripts", path)):
             return
 
-        if path not in self.sizes:  # the job itself has not opened it
+        if ("files", path) not in self._done:  # the job itself has not opened it
             self.own_opens.add(path)
         with open(path, "rb", 0) as file:
             text = file.read(_SCRIPT_MAX_BYTES)

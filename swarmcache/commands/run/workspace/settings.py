@@ -1,4 +1,4 @@
-"""Reads the ``[run]`` settings on a node."""
+"""Reads the ``[run]`` settings."""
 
 from __future__ import annotations
 

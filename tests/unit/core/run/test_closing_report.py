@@ -1,17 +1,22 @@
 """What the closing report of `run` concludes from the observations of its nodes."""
 
-from fnmatch import fnmatchcase
-from random import Random
-
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from swarmcache.base.paths import is_within
+from swarmcache.base.paths import is_within, parent_of
 from swarmcache.core.run import observations
-from swarmcache.core.run.advice import Surroundings, findings
+from swarmcache.core.run.advice import WIDE_JOB_NODES, Verdict, findings
 from swarmcache.core.run.closing_report import closing_report
 from swarmcache.core.run.events import CommandDue
-from swarmcache.core.run.observations import DirectoryReads, InputUse, Observation, ServerReads
+from swarmcache.core.run.observations import (
+    DirectoryReads,
+    Extent,
+    InputUse,
+    Observation,
+    ServerReads,
+)
 from swarmcache.core.run.observer_limits import (
     EVENTS_RESERVE_S,
     EVENTS_SHARE,
@@ -19,183 +24,155 @@ from swarmcache.core.run.observer_limits import (
     watch_allowance,
 )
 from swarmcache.core.run.observers import START_MAX_S, Observers, Outcome
-from swarmcache.core.run.usage import united
 from swarmcache.protocol import run as messages
 
 MIB = 1 << 20
-SIZES = dict.fromkeys(range(4), MIB)
-SURROUNDINGS = Surroundings(b"/nfs/home/project", [b"/nfs/logs/job.out"])
 
 
-def use(opened, index=0, sizes=SIZES, **flags):
-    return InputUse(index, len(sizes), observations.opened_of(sizes, set(opened)), **flags)
+def use(opened, index=0, files=4, **flags):
+    return InputUse(index, files, files, *observations.bitmap_of(range(files), opened), **flags)
 
 
 def report(*of_nodes, inputs=1, nodes=None, succeeded=True, has_gaps=False, **options):
-    given = [messages.Input(messages.Kind.MOUNT, b"/nfs/in%d" % number) for number in range(inputs)]
-    options = messages.Options(given, None, False, None, **options)
+    mounts = [
+        messages.Input(messages.Kind.MOUNT, b"/nfs/in%d" % number, typed=b"in%d" % number)
+        for number in range(inputs)
+    ]
+    options = messages.Options(mounts, None, False, None, **options)
     plan = messages.Plan("name", "job", b"", options, False, [], None, 1)
     for observation in of_nodes:
-        observation.input_paths = [each.path for each in given]
+        observation.input_paths = [each.path for each in mounts]
     outcome = Outcome(nodes or len(of_nodes), list(of_nodes), has_gaps)
-    return closing_report(plan, outcome, SURROUNDINGS, 12.3, succeeded=succeeded)
+    return closing_report(plan, outcome, 12.3, succeeded=succeeded)
 
 
-def reads(directories, **fields):
-    listed = [DirectoryReads(*each) for each in directories.items()]
-    return ServerReads(listed, mount_points=[b"/nfs"], home=b"/nfs/home", **fields)
+def reads(*paths, weight_bytes=MIB, recent=(), read_max_bytes=1 << 50, **fields):
+    """A node has read these files, which are equally large."""
+    parents = [parent_of(path) for path in paths]
+    counts = {parent: parents.count(parent) for parent in parents}
+    directories = [DirectoryReads(it, n, n, n * weight_bytes) for it, n in counts.items()]
+    files = {path: Extent(weight_bytes, path in recent) for path in paths if weight_bytes >= MIB}
+    return ServerReads(directories, files, read_max_bytes=read_max_bytes, **fields)
 
 
-def samples(count=16, suffix=b".jpg"):
-    return {b"%d%s" % (number, suffix): 0 for number in range(count)}
+def numbered(pattern, count):
+    return [pattern % number for number in range(count)]
 
 
-def advised(*of_nodes):
-    found = findings(of_nodes, SURROUNDINGS, lambda _: False)
-    return [finding.path for finding in found if finding.is_mountable]
+def verdicts(*of_nodes):
+    return {path: verdict for verdict, path in findings(of_nodes, lambda _: False)}
 
 
 def test_the_report_has_the_wait_the_union_of_the_opens_and_the_advice():
-    other = reads({b"/nfs/my models": {b"base": MIB, b"settings": 10}})
+    other = reads(
+        b"/nfs/my models/base", b"/nfs/out/last", b"/nfs/in0/x", recent=[b"/nfs/out/last"]
+    )
     first = Observation([use([0, 1]), use([], 1)], other)
     second = Observation([use([1, 2]), use([], 1)], other)
 
     assert report(first, second, inputs=2) == [
         "the job waited 12 s for its copies",
-        "/nfs/in0: opened 3 of 4 files (3.0 of 4.0 MiB)",
-        "/nfs/in1: never opened; drop this --mount",
-        "also read from the file server: /nfs/my models/base (2 nodes);"
-        " add --mount '/nfs/my models/base'",
+        "in0: opened 3 of 4 files",
+        "in1: no cached file was seen to be opened",
+        "also read from the file server: /nfs/my models/base, /nfs/out/last (changed recently, so a"
+        " job may write there); add --mount '/nfs/my models/base'",
     ]
 
 
 @pytest.mark.parametrize(
     "lines",
     [
-        report(Observation([use([], has_gaps=True)])),
-        report(Observation([use([], has_other_uses=True)])),
-        report(Observation([use([], is_partial=True)])),
-        report(Observation([use([])]), nodes=2),
-        report(Observation([use([])]), has_gaps=True),
-        report(Observation([use([])]), Observation([use([], sizes={1: 1})])),
-        report(Observation([use([])], reads({b"/nfs/in0/below": samples()}))),
+        report(Observation([use([0], has_gaps=True)])),
+        report(Observation([use([0])]), nodes=2),
+        report(Observation([use([0])]), has_gaps=True),
+        report(Observation([use([0])]), share="name"),
+        report(Observation([use([0])]), Observation([use([0], files=2)])),
     ],
 )
-def test_an_input_is_not_called_unused_if_a_use_can_have_been_missed(lines):
-    assert lines[1:] == ["/nfs/in0: no cached file was seen to be opened"]
+def test_a_count_that_may_be_wrong_says_so(lines):
+    assert lines[1:] == ["in0: opened about 1 of 4 files"]
 
 
-def test_a_command_that_has_failed_is_no_reason_to_drop_a_mount():
-    assert report(Observation([use([])]), succeeded=False)[1] == "/nfs/in0: never opened"
+def test_the_count_of_a_sample_is_scaled_up():
+    sampled = msgspec.structs.replace(use([0]), files=4000)
 
-
-def test_uncertain_counts_say_in_which_direction():
-    assert "opened at least 1 of" in report(Observation([use([0])]), nodes=2)[1]
-    assert "opened at most 1 of" in report(Observation([use([0])]), share="name")[1]
-    sampled = msgspec.structs.replace(use([0]), files=4000, is_sampled=True)
-    assert report(Observation([sampled]))[1] == "/nfs/in0: opened about 1,000 of 4,000 files"
+    assert report(Observation([sampled]))[1] == "in0: opened about 1,000 of 4,000 files"
 
 
 def test_hundreds_of_inputs_take_a_few_lines():
-    uses = [use(range(index % 2), index) for index in range(500)]
+    uses = [use(range(index % 2), index, files=index + 1) for index in range(500)]
 
     lines = report(Observation(uses), inputs=500)
 
-    assert len(lines) == 6
-    assert lines[4] == "247 other inputs: opened 247 of 988 files (247.0 of 988.0 MiB)"
-    assert lines[5].endswith("and 247 more: never opened; drop these --mount options")
+    assert len(lines) == 6 and lines[1] == "in499: opened 1 of 500 files"
+    assert lines[5].endswith("and 246 more: no cached file was seen to be opened")
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_a_union_has_the_exact_number_of_files_and_nearly_their_bytes(seed):
-    rng = Random(seed)
-    sizes = {rng.getrandbits(64): int(2 ** rng.uniform(8, 34)) for _ in range(rng.randint(1, 200))}
-    opened = [rng.sample(sorted(sizes), rng.randint(0, len(sizes))) for _ in range(3)]
-    listings = [dict(rng.sample(sorted(sizes.items()), len(sizes))) for _ in opened]
-    uses = [use(keys, sizes=listing) for keys, listing in zip(opened, listings, strict=True)]
+def test_a_directory_is_offered_if_the_nodes_together_have_read_half_of_it():
+    node = reads(*numbered(b"/nfs/set/%d/a", 10), trees={b"/nfs/set": Extent(40 * MIB)})
 
-    usage = united(uses, nodes=3)
-
-    union = set().union(*opened)
-    assert (usage.opened_files, usage.size_bytes) == (len(union), sum(sizes.values()))
-    assert usage.opened_bytes == pytest.approx(sum(map(sizes.get, union)), rel=0.045)
+    assert verdicts(node) == {b"/nfs/set": Verdict.LITTLE_READ}
+    assert verdicts(node, node) == {b"/nfs/set": Verdict.OFFERED}
 
 
-def test_the_advice_is_the_narrowest_path_that_covers_the_reads():
-    classes = {b"/nfs/sets/train/%d" % number: samples(2) for number in range(5)}
-    few_of_many = {b"/nfs/all/%d" % number: samples() for number in range(4)}
-    listed = {b"/nfs/sets/train": 6, b"/nfs/all": 100}
+def test_a_directory_of_unknown_size_is_not_offered():
+    node = reads(*numbered(b"/nfs/set/%d/meta", 20), weight_bytes=4096)
 
-    assert advised(reads(classes, subdirectories=listed)) == [b"/nfs/sets/train"]
-    assert advised(reads(few_of_many, subdirectories=listed)) == sorted(few_of_many)
-    assert advised(reads({b"/nfs/home": samples()})) == [b"/nfs/home/*.jpg"]
-    assert advised(reads({b"/nfs/logs": samples()})) == [b"/nfs/logs/*.jpg"]
-    assert advised(reads({b"/nfs/runs": {b"1.pt": MIB}}, written=[b"/nfs/runs/2.pt"])) == []
+    assert verdicts(node) == {b"/nfs/set": Verdict.UNMEASURED}
 
 
-@pytest.mark.parametrize("written", [b"/nfs/out/step-10", b"/nfs/out/step-10/a.pt"])
-@pytest.mark.parametrize("names", [[b"a.pt"], [b"a.pt", b"b.pt", b"c.pt", b"d.pt", b"e.pt"]])
-def test_the_checkpoint_that_a_job_resumes_from_is_named_but_not_advised(written, names):
-    all_written = [written.replace(b"a.pt", name) for name in names]
-    of_node = reads({b"/nfs/out/step-9": dict.fromkeys(names, MIB)}, written=all_written)
+def test_a_large_file_of_which_little_can_have_been_read_is_not_offered():
+    node = reads(b"/nfs/huge", weight_bytes=1 << 40, read_max_bytes=50 * MIB)
 
-    (finding,) = findings([of_node], SURROUNDINGS, lambda _: False)
-
-    assert is_within(finding.path, b"/nfs/out/step-9") and not finding.is_mountable
+    assert verdicts(node) == {b"/nfs/huge": Verdict.LITTLE_READ}
 
 
-def test_a_result_with_the_suffix_of_the_inputs_does_not_hide_them():
-    parts = {b"part-1%d.npy" % number: MIB for number in range(6)}
-    written = [b"/nfs/data/result.npy"]
-    assert advised(reads({b"/nfs/data": parts}, written=written)) == [b"/nfs/data/part-*.npy"]
+def test_a_recent_project_does_not_hide_the_data_in_it():
+    trees = {b"/nfs/p": Extent(0, is_recent=True), b"/nfs/p/data": Extent(20 * MIB)}
+    node = reads(*numbered(b"/nfs/p/data/%d", 20), trees=trees)
+    node.directories.append(DirectoryReads(b"/nfs/p", 5, 5, 5 * 4096))
 
-    (line,) = report(Observation([], reads({b"/nfs/data": {b"X.npy": MIB}}, written=written)))
-    assert line.endswith("server: /nfs/data/X.npy; mount only what the job never writes")
-
-
-def test_a_job_that_has_failed_gets_no_options_to_add():
-    observation = Observation([], reads({b"/nfs/out": {b"last.pt": MIB}}))
-
-    (line,) = report(observation, succeeded=False)
-
-    assert "/nfs/out/last.pt" in line and "--mount" not in line
+    assert verdicts(node) == {b"/nfs/p/data": Verdict.OFFERED}
 
 
-def test_a_venv_stands_for_its_files_and_its_base_python():
-    directories = {b"/nfs/venv/lib/x": samples(), b"/nfs/python/lib": {b"libpython.so": MIB}}
-    environments = [b"/nfs/venv", b"/nfs/python/lib/python3.11"]
-
-    of_node = reads(directories, environments=environments, base_pythons=[b"/nfs/python"])
-
-    assert advised(of_node) == [b"/nfs/venv"]
+def test_a_few_small_files_are_not_worth_a_line():
+    assert verdicts(reads(*numbered(b"/nfs/code/%d.py", 5), weight_bytes=4096)) == {}
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_no_advice_covers_a_written_file_a_log_or_the_home(seed):
-    rng = Random(seed)
-    tops = [b"/nfs", b"/nfs/home", b"/nfs/logs", b"/nfs/a", b"/nfs/a/b", b"/nfs/home/project"]
+def test_a_venv_stands_for_its_base_python_and_is_offered_only_to_a_wide_job():
+    node = reads(
+        b"/nfs/venv/lib/x",
+        b"/nfs/python/lib/libpython.so",
+        environments=[b"/nfs/venv", b"/nfs/python/lib/python3.11"],
+        base_pythons=[b"/nfs/python"],
+    )
 
-    def directory():
-        return rng.choice(tops) + rng.choice([b"", b"/%d" % rng.randrange(30)])
+    assert verdicts(*[node] * (WIDE_JOB_NODES - 1)) == {b"/nfs/venv": Verdict.NARROW_JOB}
+    assert verdicts(*[node] * WIDE_JOB_NODES) == {b"/nfs/venv": Verdict.OFFERED}
 
-    def node():
-        files = {
-            directory(): samples(rng.choice([1, 16]), rng.choice([b".a", b".out"]))
-            for _ in range(99)
-        }
-        written = [directory() + rng.choice([b"/1.a", b"/new"]) for _ in range(rng.randrange(3))]
-        return reads(files, written=written)
 
-    nodes = [node(), node()]
-    kept = [b"/nfs/home", *SURROUNDINGS.logs, *(path for each in nodes for path in each.written)]
-    paths = advised(*nodes)
+def test_no_mount_is_offered_after_a_failure_or_if_a_node_allows_none():
+    able, unable = (Observation([], reads(b"/nfs/a"), can_mount=it) for it in (True, False))
 
-    assert paths
-    for path in paths:
-        matches = [
-            it for it in kept if it.count(b"/") == path.count(b"/") and fnmatchcase(it, path)
-        ]
-        assert not matches and not any(is_within(each, path) for each in kept)
+    assert report(able, succeeded=False) == ["also read from the file server: /nfs/a"]
+    (line,) = report(able, unable)
+    assert "--data" in line and "--mount" not in line
+
+
+PATHS = st.lists(st.sampled_from([b"/a", b"/b", b"/c", b"/d"]), min_size=1, max_size=3).map(
+    lambda names: b"/nfs" + b"".join(names) + b"/file"
+)
+
+
+@given(st.sets(PATHS, min_size=1), st.sets(PATHS, max_size=2), st.sets(PATHS, max_size=2))
+def test_nothing_is_offered_in_which_any_node_has_seen_a_change(paths, written, recent):
+    trees = dict.fromkeys([b"/nfs", b"/nfs/a", b"/nfs/a/b"], Extent(MIB))
+    nodes = [reads(*paths, trees=trees), reads(*recent, recent=recent, written=list(written))]
+
+    offered = [path for path, verdict in verdicts(*nodes).items() if verdict is Verdict.OFFERED]
+
+    assert offered or written or recent
+    assert not any(is_within(changed, path) for changed in written | recent for path in offered)
 
 
 def test_the_command_waits_briefly_for_observers_and_a_late_one_leaves_gaps():

@@ -7,7 +7,7 @@ import pytest
 
 from swarmcache.commands.run.observer import copies, inotify
 from swarmcache.commands.run.watch.journal import Journal
-from swarmcache.core.run.usage import united
+from swarmcache.core.run.closing_report import united
 from swarmcache.protocol.run import Fetch, Input, Kind, Mount, Options
 
 
@@ -40,7 +40,7 @@ def test_names_of_any_length_and_with_any_bytes_are_counted(tmp_path):
 
     usage = usage_after(tmp_path, names, names[::2] * 2)
 
-    assert (usage.opened_files, usage.files, usage.may_be_more) == (128, 255, False)
+    assert (usage.opened_files, usage.files, usage.is_exact) == (128, 255, True)
 
 
 def test_a_large_input_is_sampled(tmp_path, monkeypatch):
@@ -49,7 +49,7 @@ def test_a_large_input_is_sampled(tmp_path, monkeypatch):
 
     usage = usage_after(tmp_path, names, names[:300])
 
-    assert usage.is_sampled and usage.files == 600 and 240 < usage.opened_files < 360
+    assert not usage.is_exact and usage.files == 600 and 240 < usage.opened_files < 360
 
 
 def test_an_overflow_of_the_queue_leaves_a_gap(tmp_path):
@@ -59,7 +59,7 @@ def test_an_overflow_of_the_queue_leaves_a_gap(tmp_path):
 
     usage = usage_after(tmp_path, "abc", "ab" * (queued_max // 2 + 1) + "c")
 
-    assert (usage.opened_files, usage.may_be_more) == (2, True)
+    assert (usage.opened_files, usage.is_exact) == (2, False)
 
 
 def test_a_user_without_watches_to_spare_gets_none_and_a_gap(tmp_path, monkeypatch):
@@ -67,4 +67,4 @@ def test_a_user_without_watches_to_spare_gets_none_and_a_gap(tmp_path, monkeypat
 
     usage = usage_after(tmp_path, "a", "a")
 
-    assert (usage.opened_files, usage.may_be_more) == (0, True)
+    assert (usage.opened_files, usage.is_exact) == (0, False)
