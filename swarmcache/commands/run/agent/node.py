@@ -291,10 +291,10 @@ class Node:
             unsaved.release(saved)
             self._remove_from_kept_cache([file.path for file in saved])
 
-        plan, environ = self._plan, self._environ
-        if not save_added_files(
-            plan, files, environ, on_saved, unsaved.release, self._watch_daemon
-        ):
+        has_saved_all = save_added_files(
+            self._plan, files, self._environ, on_saved, unsaved.release, self._watch_daemon
+        )
+        if not has_saved_all:
             is_alone = self._cache_users is CacheUsers.THIS_JOB
             unsaved.report(files, self._own_caches if is_alone else [])
 

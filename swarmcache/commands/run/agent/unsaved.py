@@ -27,28 +27,37 @@ class Unsaved:
 
     def __init__(self, run_name: str, places: Mapping[bytes, bytes]) -> None:
         """``places``: for each directory that ends with the job, one on its disk that lasts."""
-        self._name = os.fsencode(f"swarmcache-unsaved-{run_name}")
+        self._prefix = os.fsencode(f"swarmcache-unsaved-{run_name}-")
         self._places = places
+        self._tops: dict[bytes, bytes] = {}  # by the start of their paths
         self._links: dict[AddedFile, tuple[bytes, bytes]] = {}  # the top directory, and the link
+        self._kept_caches: dict[bytes, bytes] = {}
 
     def keep(self, files: Sequence[AddedFile], on_progress: Callable[[], object]) -> None:
         """Link the files, as far as the disk allows."""
         for file in files:
             on_progress()
-            top = self.directory_for(file.path)
-            link = os.path.join(top, file.saved_as)
             with suppress(OSError):
-                os.makedirs(top, 0o700, exist_ok=True)
+                top = self._top_for(file.path)
+                link = os.path.join(top, file.saved_as)
                 os.makedirs(os.path.dirname(link), exist_ok=True)
                 os.link(file.path, link, follow_symlinks=False)
                 self._links[file] = (top, link)
 
-    def directory_for(self, path: bytes) -> bytes:
-        """The lasting directory on the disk of a path."""
+    def _top_for(self, path: bytes) -> bytes:
+        """The job's lasting directory on the disk of a path. Raises OSError."""
+        start = self._start_for(path)
+        if start not in self._tops:
+            top = _unguessable(start)
+            os.mkdir(top, 0o700)
+            self._tops[start] = top
+        return self._tops[start]
+
+    def _start_for(self, path: bytes) -> bytes:
         for ending, place in self._places.items():
             if is_within(path, ending):
-                return os.path.join(place, self._name)
-        return os.path.join(user_directory_of(os.path.dirname(path)), b"." + self._name)
+                return os.path.join(place, self._prefix)
+        return os.path.join(user_directory_of(os.path.dirname(path)), b"." + self._prefix)
 
     def release(self, files: Sequence[AddedFile]) -> None:
         """Remove the links of files that are saved or need no saving. A fork may call it."""
@@ -81,11 +90,15 @@ class Unsaved:
 
     def _keep_whole(self, path: bytes, own_caches: Sequence[bytes]) -> bytes:
         """Move the cache with a path out of the clean-up's way. Returns where, or empty."""
-        for cache in own_caches:
-            kept = self.directory_for(cache) + b".cache"
+        cache = next((cache for cache in own_caches if is_within(path, cache)), b"")
+        if cache and cache not in self._kept_caches:
             with suppress(OSError):
-                if is_within(path, cache):
-                    if not os.path.lexists(kept):
-                        os.rename(cache, kept)
-                    return kept
-        return b""
+                kept = _unguessable(self._start_for(cache))
+                os.rename(cache, kept)
+                self._kept_caches[cache] = kept
+        return self._kept_caches.get(cache, b"")
+
+
+def _unguessable(start: bytes) -> bytes:
+    """A path that no other user can have prepared, in a place such as /tmp."""
+    return start + os.urandom(4).hex().encode()

@@ -54,6 +54,14 @@ def test_nothing_stays_once_all_is_saved(cache, tmp_path):
     assert os.listdir(tmp_path) == ["job"]
 
 
+def test_the_files_are_kept_in_a_new_private_directory(cache, tmp_path):
+    for _ in range(2):
+        Unsaved("7", {bytes(cache): bytes(tmp_path)}).keep([added(cache, "a")], lambda: None)
+
+    modes = [path.stat().st_mode & 0o777 for path in tmp_path.glob("swarmcache-unsaved-7*")]
+    assert modes == [0o700, 0o700]
+
+
 def test_on_a_full_disk_the_whole_cache_stays(cache, tmp_path, capfd, monkeypatch):
     def no_space(*_):
         raise OSError(errno.ENOSPC, "full")
