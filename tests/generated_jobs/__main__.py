@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.generated_jobs import releases
 from tests.generated_jobs.campaign import Campaign
 from tests.generated_jobs.differences import ROWS
-from tests.generated_jobs.generator import generate
+from tests.generated_jobs.generator import SEEDS_FOR_ALL_PAIRS, generate
 from tests.generated_jobs.node import OWN_PROGRAMS
 
 PROGRESS_JOBS = 100
@@ -37,6 +37,12 @@ def parse_arguments():
         choices=releases.COMMITS,
         help="the releases to compare with (default: all, or none with --against)",
     )
+    add(
+        "--compared",
+        type=int,
+        default=SEEDS_FOR_ALL_PAIRS,
+        help="how many of the jobs also run on the releases (default: one for each pair of ways)",
+    )
     add("--no-shrink", action="store_true", help="do not shrink the first job of each failure")
     add("--show", action="store_true", help="print the jobs instead of running them")
     return parser.parse_args()
@@ -47,17 +53,17 @@ def start_worker(programs, earlier):
     multiprocessing.util.Finalize(None, _worker["campaign"].close, exitpriority=0)
 
 
-def run_seed(seed):
-    return _worker["campaign"].run(seed)
+def run_seed(seed, with_releases):
+    return _worker["campaign"].run(seed, with_releases)
 
 
 def shrink_report(report):
     return _worker["campaign"].shrink(report)
 
 
-def run_all(pool, seeds):
+def run_all(pool, seeds, compared):
     reports = []
-    for report in pool.map(run_seed, seeds):
+    for report in pool.map(run_seed, seeds, (index < compared for index in range(len(seeds)))):
         reports.append(report)
         if report.fault:
             print(f"seed {report.seed}: {report.fault.kind}: {report.fault.text}", flush=True)
@@ -118,7 +124,7 @@ def main():
     context = multiprocessing.get_context("fork")
     workers = min(arguments.workers, len(seeds))
     with ProcessPoolExecutor(workers, context, start_worker, (programs, earlier)) as pool:
-        reports = run_all(pool, seeds)
+        reports = run_all(pool, seeds, arguments.compared)
         failures = defaultdict(list)
         for report in filter(lambda report: report.fault, reports):
             failures[report.fault.kind].append(report)

@@ -34,7 +34,7 @@ class Campaign(contextlib.ExitStack):
         self._earlier = {name: self.enter_context(Node(path)) for name, path in earlier.items()}
         self._can_mount = self._node.can_mount()
 
-    def run(self, seed):
+    def run(self, seed, with_releases):
         report = Report(seed, generate(seed))
         mounts = any(way.kind in ways.MOUNTS for way in report.job.ways)
         if not releases.supports(self._node, report.job) or (mounts and not self._can_mount):
@@ -44,7 +44,8 @@ class Campaign(contextlib.ExitStack):
         try:
             result = compare(self._node, report.job)
             report.rows, report.unsaved = {row for row, _ in result.allowed}, result.unsaved
-            report.fault = result.fault or self._regression(report.job, result, self._earlier)
+            earlier = self._earlier if with_releases else {}
+            report.fault = result.fault or self._regression(report.job, result, earlier)
         except Exception:
             report.fault = Fault("the test itself fails", traceback.format_exc(), 0)
         return report

@@ -64,12 +64,14 @@ def modes(difference, history):
 def mounted_files(difference, history):
     # The files of a permanent daemon have no write permission, which Linux checks first.
     errors = ["EROFS", "EBUSY", *["EACCES"] * (history.job.daemon in PERMANENT_DAEMONS)]
-    return (
-        difference.aspect == "error"
-        and difference.seen in errors
-        and history.is_mounted(difference.name)
-        and history.original(difference.name) not in ABSENT
-    )
+    if difference.aspect != "error" or difference.seen not in errors:
+        return False
+
+    # The links of an environment are protected from installers.
+    venvs = [entry.name for entry in history.job.tree if entry.kind == "venv"]
+    if os.path.islink(f"{history.cached}/{difference.name}") and difference.seen == "EBUSY":
+        return bool(history.mounts()) and any(is_within(difference.name, each) for each in venvs)
+    return history.is_mounted(difference.name) and history.original(difference.name) not in ABSENT
 
 
 def directories_mounted_whole(difference, history):
@@ -83,7 +85,7 @@ def directories_mounted_whole(difference, history):
 def read_only_copies(difference, history):
     if difference.aspect != "error" or not _is_in_cache(difference.place, history):
         return False
-    if history.original(difference.name) == "missing" and not is_within(difference.name, UNPACKED):
+    if not _is_from_server(difference.name, history):
         return False
 
     if difference.seen == "EPERM":  # Only its owner may replace a file in a sticky directory.
@@ -228,6 +230,14 @@ def _is_in_cache(place, history):
 
 def _may_be_copy(difference, history):
     return _is_in_cache(difference.place, history) or history.is_mounted(difference.name)
+
+
+def _is_from_server(name, history):
+    """Whether a name is or leads to an entry that the job has not created."""
+    if is_within(name, UNPACKED):
+        return True
+    has_moved = any(each.action == "move" or not each.place for each in history.changes_of(name))
+    return has_moved or any(history.original(each) != "missing" for each in history.routes(name))
 
 
 def _is_large(name, history):

@@ -26,6 +26,7 @@ PAIRS = list(itertools.product(ways.KINDS, repeat=2))
 # Jobs without `run` cost a fraction of the others, so every second seed takes one of these.
 PAIRS_OF_COMMANDS = list(itertools.product(ways.COMMANDS, repeat=2))
 PAIRS_WITH_RUN = [pair for pair in PAIRS if pair not in PAIRS_OF_COMMANDS]
+SEEDS_FOR_ALL_PAIRS = 2 * len(PAIRS_WITH_RUN)
 # Shares no factor with the number of pairs, and makes neighbouring seeds differ in both ways.
 STRIDE = 47
 

@@ -23,7 +23,7 @@ from tests.generated_jobs.jobs import DAEMONS_OF_ROOT
 from tests.generated_jobs.trees import PYTHON
 
 OWN_PROGRAMS = Path(sys.executable).parent
-PATIENCE_S = 110
+PATIENCE_S = 110  # below the timeout of a test
 # A new daemon with an empty cache costs less than a command that cleans up after each job.
 JOBS_PER_DAEMON = 100
 # Below the usual limit of 65,536 ids in a container, and above those of accounts.

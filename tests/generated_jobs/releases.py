@@ -8,6 +8,7 @@ import sys
 from testbed.box import REPOSITORY
 from tests.generated_jobs import ways
 from tests.generated_jobs.comparison import Fault
+from tests.generated_jobs.jobs import is_within
 
 COMMITS = {"0.4.0": "f1e68dba", "0.5.0": "80994125", "0.6.0": "a6357d0a"}
 
@@ -48,20 +49,25 @@ def comparable(job, result):
 
 def regression(job, now, then, release):
     """A fault for the first outcome that was plain with a release and is not now, or None."""
-    differed = {(each.step, each.name, each.aspect) for _, each in then.allowed}
-    hidden = {(each.step, each.name) for _, each in then.allowed}
     # After a step that only one of the two runs has made, their models differ.
     end = min(now.done ^ then.done, default=len(job.steps))
     if then.fault:
         end = min(end, then.fault.step - 1)
 
     for row, difference in comparable(job, now):
-        step, name = difference.step, difference.name
-        if step > end or step not in then.done or difference.place.way.place in then.originals:
-            continue
-        if (step, name, difference.aspect) in differed or (step, name, "content") in differed:
-            continue
-        if not any(step == other and name.startswith(f"{above}/") for other, above in hidden):
+        if difference.step <= end and _was_plain(difference, then):
             kind = f"plain with {release}: {row.lower()}, through {difference.place.way.kind}"
-            return Fault(kind, str(difference), step)
+            return Fault(kind, str(difference), difference.step)
     return None
+
+
+def _was_plain(difference, then):
+    """Contents are compared entry by entry, and anything else only if the whole step was plain."""
+    # An original is plain, but is no copy.
+    if difference.step not in then.done or difference.place.way.place in then.originals:
+        return False
+
+    differed = [each for _, each in then.allowed if each.step == difference.step]
+    if difference.aspect == "content":
+        return not any(is_within(difference.name, each.name) for each in differed)
+    return not differed

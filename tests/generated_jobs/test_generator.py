@@ -5,7 +5,7 @@ import re
 from testbed.box import REPOSITORY
 from tests.generated_jobs.comparison import Fault
 from tests.generated_jobs.differences import ROWS
-from tests.generated_jobs.generator import PAIRS, PAIRS_WITH_RUN, generate, pair_of
+from tests.generated_jobs.generator import PAIRS, SEEDS_FOR_ALL_PAIRS, generate, pair_of
 from tests.generated_jobs.shrinking import shrink
 
 
@@ -18,7 +18,7 @@ def test_the_manual_lists_exactly_the_differences_that_the_test_allows():
 
 
 def test_consecutive_seeds_cover_every_ordered_pair_of_ways():
-    seeds = range(12_345, 12_345 + 2 * len(PAIRS_WITH_RUN))
+    seeds = range(12_345, 12_345 + SEEDS_FOR_ALL_PAIRS)
 
     assert set(map(pair_of, seeds)) == set(PAIRS)
 
