@@ -13,6 +13,7 @@ from pathlib import Path
 
 from tests.generated_jobs import releases
 from tests.generated_jobs.campaign import Campaign
+from tests.generated_jobs.comparison import COMMAND_FAILS
 from tests.generated_jobs.differences import ROWS
 from tests.generated_jobs.generator import SEEDS_FOR_ALL_PAIRS, generate
 from tests.generated_jobs.node import OWN_PROGRAMS
@@ -67,6 +68,8 @@ def run_all(pool, seeds, compared):
         reports.append(report)
         if report.fault:
             print(f"seed {report.seed}: {report.fault.kind}: {report.fault.text}", flush=True)
+        if report.fault and report.fault.kind == COMMAND_FAILS:  # It may not fail again.
+            print(textwrap.indent(report.fault.said, "  | "), end="", flush=True)
         if len(reports) % PROGRESS_JOBS == 0:
             print(f"{len(reports)} of {len(seeds)} jobs", flush=True)
     return reports

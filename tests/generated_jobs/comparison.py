@@ -22,7 +22,7 @@ from tests.generated_jobs.node import Ended
 from tests.generated_jobs.worlds import Place, Worlds
 
 LOOKS = ("read", "stat", "resolve", "walk", "python", "copy", "cp")
-CHANGES = ("write", "append", "replace", "mkdir", "symlink", "move", "remove")
+COMMAND_FAILS = "a command fails"
 # A venv works if its Python takes it for its prefix, and finds the package there.
 PYTHON_CODE = "import sys, package; print(sys.prefix != sys.base_prefix)"
 
@@ -84,9 +84,7 @@ class Comparison:
         except Faulty as faulty:
             self._result.fault = Fault(*faulty.args, self._number, self._worlds.said)
         except Ended as ended:
-            self._result.fault = Fault(
-                "a command fails", str(ended), self._number, self._worlds.said
-            )
+            self._result.fault = Fault(COMMAND_FAILS, str(ended), self._number, self._worlds.said)
 
         self._result.originals = self._history.originals
         self._result.unsaved = self._ending.unsaved

@@ -53,6 +53,8 @@ def modes(difference, history):
     plain, seen = int(difference.plain, 8), int(difference.seen, 8)
     unpacked = is_within(difference.name, UNPACKED)
     if difference.action == "cp" and not unpacked:
+        if any(change.in_copy for change in history.changes_of(difference.name)):
+            return seen == _mode_of_original(difference.name, history)
         return seen == plain & 0o700 and _is_mounted_whole(difference.name, history)
 
     public = 0o555 if plain & 0o111 else 0o444
@@ -240,6 +242,12 @@ def _is_from_server(name, history):
     return has_moved or any(history.original(each) != "missing" for each in history.routes(name))
 
 
+def _mode_of_original(name, history):
+    """The mode that `swarmcache cp` gives to a file from the cache."""
+    path = f"{history.cached}/{name}"
+    return os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o600
+
+
 def _is_large(name, history):
     path = f"{history.cached}/{name}"
     return os.path.isfile(path) and os.path.getsize(path) > MIB
@@ -285,6 +293,9 @@ def _is_private(way, history):
 
 
 def _input_directories(history):
+    """The directories that are cached before the command starts."""
+    if any(request.way.kind == "no-wait" for request in history.inputs()):
+        return []
     return [
         request.way.names[0]
         for request in history.inputs()
@@ -294,11 +305,11 @@ def _input_directories(history):
 
 def _is_other_copy(name, place, history):
     """Whether a name beside a place is in a copy that `..` must reach."""
-    if place.way.kind in ways.ENVIRONMENTS or place.way.kind == "no-wait":
+    if place.way.kind in ways.ENVIRONMENTS:
         return False
     if history.job.daemon != "own" and place.way.kind in ways.SAVED:
         return False
-    if history.involves_links(name):
+    if history.involves_links(name) or any(way.kind == "no-wait" for way in history.job.ways):
         return False
 
     return any(

@@ -80,6 +80,10 @@ class Process:
         try:
             return self._popen.wait(PATIENCE_S)
         except subprocess.TimeoutExpired:
+            listing = ["ps", "-o", "pid,stat,wchan:20,args", "--sid", str(self._popen.pid)]
+            with open(self._log, "a") as log, contextlib.suppress(FileNotFoundError):
+                print(f"killed after {PATIENCE_S} s, with these processes:", file=log, flush=True)
+                subprocess.run(listing, stdout=log, check=False)
             os.killpg(self._popen.pid, signal.SIGKILL)
             return self._popen.wait()
 
