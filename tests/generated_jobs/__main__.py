@@ -4,6 +4,7 @@ import argparse
 import multiprocessing
 import multiprocessing.util
 import os
+import signal
 import sys
 import textwrap
 import time
@@ -52,6 +53,13 @@ def parse_arguments():
 def start_worker(programs, earlier):
     _worker["campaign"] = Campaign(programs, earlier)
     multiprocessing.util.Finalize(None, _worker["campaign"].close, exitpriority=0)
+
+    def stop(number, _):
+        """The daemons have sessions of their own, so the signal does not reach them."""
+        _worker["campaign"].close()
+        os._exit(128 + number)
+
+    signal.signal(signal.SIGTERM, stop)
 
 
 def run_seed(seed, with_releases):

@@ -122,6 +122,7 @@ class PermanentDaemon:
             uid=self._uid,
             variables=self._node.variables(self._directory, self.socket),
             cwd="/",
+            stdout=subprocess.DEVNULL,
         )
         self._running.append(server)
         return server.wait_until_ready()
