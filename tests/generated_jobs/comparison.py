@@ -93,13 +93,13 @@ class Comparison:
     def _carry_out(self, step):
         """Return whether the step has run in both worlds."""
         if step.action == "start":
-            self._start(step.ways)
+            self._start(self._possible(step.ways))
         elif step.action.startswith("source-"):
             return self._change(step, step.action.removeprefix("source-"), None)
         elif self._worlds.command is None:
             return False
         elif step.action in ("request", "other-job"):
-            self._request(step.ways, step.action == "request")
+            self._request(self._possible(step.ways), step.action == "request")
         elif step.action in ("evict", "restart"):
             self._disturb_daemon(step.action)
         elif step.place not in self._places:
@@ -111,6 +111,15 @@ class Comparison:
         return True
 
     # --- ways in ----------------------------------------------------------------------------------
+
+    def _possible(self, requested):
+        """The ways whose originals no earlier step has removed."""
+        root = self._worlds.cached
+        return [
+            way
+            for way in requested
+            if all((root / name).exists() for name in ways.requested_names(way))
+        ]
 
     def _start(self, inputs):
         self._end_command()
