@@ -5,7 +5,7 @@ from collections import Counter
 
 from tests.generated_jobs import ways
 from tests.generated_jobs.interpreter import describe, walk
-from tests.generated_jobs.jobs import SERVER
+from tests.generated_jobs.jobs import DAEMONS_OF_RUN, SERVER
 
 MISSING = {"content": "missing", "link": False}
 
@@ -13,7 +13,8 @@ MISSING = {"content": "missing", "link": False}
 class Ending:
     """Follows the changes of a job, and checks the file server and the saved files against them.
 
-    `run` promises to save only what a job writes through --data and --extract. ``unsaved`` counts
+    `run` saves what a job writes through --data and --extract, and with a daemon of its own also
+    through `get`. ``unsaved`` counts
     the other writes that are found nowhere but in the cache, by the way and the kind of change.
     """
 
@@ -53,11 +54,23 @@ class Ending:
                 continue
 
             kind = change.place.way.kind
-            if kind in ways.SAVED or not change.in_copy:
+            if self._is_saved(change) or not change.in_copy:
                 text = f"step {change.step}, {change.action} of {change.spelled}: it is not saved"
                 yield f"a lost {change.action} through {kind}", text
             else:
                 self.unsaved[kind] += 1
+
+    def _is_saved(self, change):
+        kind, history = change.place.way.kind, self._history
+        if kind in ways.SAVED:
+            return True
+        if history.job.daemon not in DAEMONS_OF_RUN or kind in (*ways.ENVIRONMENTS, "get-extract"):
+            return False
+
+        # `forget` discards a copy with all that was added, and an environment is not saved.
+        is_forgotten = any(step.action == "evict" for step in history.job.steps[change.step :])
+        environments = [each for each in history.inputs() if each.way.kind == "env"]
+        return not is_forgotten and not any(each.covers(change.name) for each in environments)
 
     def _kept_words(self):
         """What the plain tree still has of the job's writes."""

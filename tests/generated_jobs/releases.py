@@ -11,6 +11,7 @@ from tests.generated_jobs.comparison import Fault
 from tests.generated_jobs.jobs import is_within
 
 COMMITS = {"0.4.0": "f1e68dba", "0.5.0": "80994125", "0.6.0": "a6357d0a"}
+_ROWS_OF_DIRECTORIES = ("Some links differ", "A later request resets an edit")
 
 
 def build(release):
@@ -44,6 +45,9 @@ def comparable(job, result):
     """The allowed differences of a run that a release may have been free of."""
     if any(way.kind == "no-wait" for way in job.ways):
         return []  # Whether a step meets the original or the copy is a race.
+    if any(way.kind == "all-or-nothing" for way in job.ways):
+        # Up to 0.6.0 it had rules of its own for a directory, which broke other jobs' copies.
+        return [each for each in result.allowed if each[0] not in _ROWS_OF_DIRECTORIES]
     return result.allowed
 
 

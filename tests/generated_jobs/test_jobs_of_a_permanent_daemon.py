@@ -7,6 +7,6 @@ from tests.generated_jobs.generator import first_seeds, generate
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 
-@pytest.mark.parametrize("seed", first_seeds(["permanent"], 20))
+@pytest.mark.parametrize("seed", first_seeds(["permanent"], 30))
 def test_a_job_gets_the_plain_result(check, seed):
     check(generate(seed), seed)

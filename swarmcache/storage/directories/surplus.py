@@ -211,7 +211,7 @@ class Surveyor:
             return bool(owners and status.st_mode & stat.S_ISVTX)
 
         editor = self._disk.editor
-        if not editor.is_of_job(self._files, path, status) or self._cached.owns(path):
+        if not editor.is_of_job(self._files, path, status):
             return True
         # A job may have created it after the source lost it.
         if editor.is_work_file(self._files, path, status):

@@ -72,6 +72,15 @@ def test_results_in_the_copies_of_get_are_saved(tmp_path):
     assert saved_below(tmp_path) == dict.fromkeys(names, "1"), done.stderr
 
 
+def test_an_index_beside_a_copy_of_get_stays_in_a_kept_cache(tmp_path):
+    write(tmp_path, {"d/ref": "r"})
+    task = "ref=$(swarmcache get --strict d/ref); cat $ref.index || printf built > $ref.index"
+
+    outputs = [run(tmp_path, "--keep-cache", "sh", "-c", task).stdout for _ in range(2)]
+
+    assert outputs == ["", "built"] and len(list(tmp_path.glob("swarmcache-saved-*"))) == 1
+
+
 def test_a_permanent_daemon_keeps_a_replaced_result_only_while_a_job_may_save_it(node, tmp_path):
     write(tmp_path, {"d/a": "a"})
     task = "printf mine > {D}/out; printf theirs > d/out; swarmcache get --strict d"

@@ -27,7 +27,7 @@ from swarmcache.commands.run.agent.watcher_process import WatcherProcess
 from swarmcache.commands.run.reports import clean_up_pulse, send, send_problem
 from swarmcache.commands.run.running_daemon import UNCOVERED, has_permanent_daemon
 from swarmcache.commands.run.workspace import leftovers, links
-from swarmcache.commands.run.workspace.added_files import AddedFile, Copy, Search
+from swarmcache.commands.run.workspace.added_files import AddedFile, Copy, Search, Zone, is_rescued
 from swarmcache.commands.run.workspace.command_notice import send_notice
 from swarmcache.commands.run.workspace.directories import Directories, cache_bases, make_directories
 from swarmcache.commands.run.workspace.link_directories import make_links
@@ -289,7 +289,7 @@ class Node:
 
         def on_saved(saved: list[AddedFile]) -> None:
             unsaved.release(saved)
-            self._remove_from_kept_cache([file.path for file in saved])
+            self._remove_from_kept_cache([file.path for file in saved if not _may_stay(file)])
 
         has_saved_all = save_added_files(
             self._plan, files, self._environ, on_saved, unsaved.release, self._watch_daemon
@@ -304,6 +304,13 @@ class Node:
             self._shared.remove_in_the_end(shared_names_of(paths))
         elif self._plan.daemons and self._plan.options.keep_cache:
             leftovers.remove_files(shared_names_of(paths))
+
+
+def _may_stay(file: AddedFile) -> bool:
+    """Whether the next job finds a file in a kept cache: a new one beside a copy of ``get``."""
+    return (
+        file.zone is Zone.ELSEWHERE and not is_rescued(file) and not os.path.lexists(file.original)
+    )
 
 
 def _keep_open(path: bytes) -> None:

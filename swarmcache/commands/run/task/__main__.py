@@ -15,7 +15,8 @@ if __name__ == "__main__":
     # Execute the archive's reader by its path. An import would also read the packages above it.
     file = f"{package_parent}/swarmcache/base/code_archive.py"
     reader: dict = {"__name__": "code_archive", "__file__": file}  # type: ignore[type-arg]
-    exec(SourceFileLoader("code_archive", file).get_code("code_archive") or "", reader)  # noqa: S102
+    code = SourceFileLoader("code_archive", file).get_code("code_archive")
+    exec(code or "", reader)  # noqa: S102
     reader["use"](reader["TASK"])
 
     from swarmcache.commands.run.task.enter import main

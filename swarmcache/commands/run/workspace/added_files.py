@@ -97,22 +97,21 @@ class Search:
         self._resources = ExitStack()
 
         # Copies by path. ``_roots`` are those outside views, ``_named`` the data and archives among
-        # them to which the job has links, and ``_given`` all such copies that it can reach.
+        # them to which the job has links, and ``_given`` all that it can reach from those.
         self._in_views = {copy.path: copy for copy in copies if view_of(copy.path)}
         self._roots = {copy.path: copy for copy in copies if not view_of(copy.path)}
-        searched = [
-            copy
-            for copy in copies
-            if copy.path in self._roots and copy.input.kind in (Kind.DATA, Kind.ARCHIVE)
-        ]
-        self._unsearched = self._roots.keys() - {copy.path for copy in searched}
-        self._named = {copy.path: copy for copy in searched if copy.input.is_linked}
+        shared = [copy for copy in copies if copy.path in self._roots]
+        data = [copy for copy in shared if copy.input.kind in (Kind.DATA, Kind.ARCHIVE)]
+        self._unsearched = self._roots.keys() - {copy.path for copy in data}
+        self._named = {copy.path: copy for copy in data if copy.input.is_linked}
 
-        # The job reaches the copy of a ``--prefetch`` path if that lies beside one of its own.
+        # What a job installs into an environment beside its data is no result.
         parents = tuple({os.path.dirname(path) + b"/" for path in self._named})
+        around = {above for path in self._named for above in with_ancestors(path)}
         self._given = dict(self._named)
-        for copy in searched:
-            if copy.path.startswith(parents):
+        for copy in shared:
+            is_beside = copy.path.startswith(parents) and not copy.input.is_environment
+            if is_beside or copy.path in around:
                 self._given.setdefault(copy.path, copy)
 
     def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
@@ -319,6 +318,11 @@ def _file_beside(copies: Iterable[Copy], path: bytes, top: bytes) -> AddedFile:
     name = os.path.relpath(path, os.path.dirname(closest.path))
     original = path.removeprefix(top)
     return AddedFile(path, closest.input.option, Zone.BESIDE, name, _BY_PATH + original, original)
+
+
+def is_rescued(file: AddedFile) -> bool:
+    """Whether a request has replaced or removed a file."""
+    return is_below(file.saved_as, _REPLACED)
 
 
 def is_same_file(first: bytes, second: bytes) -> bool:
