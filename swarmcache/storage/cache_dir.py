@@ -373,6 +373,8 @@ class CacheDir:
                 return removal
             self.index.unpin(version_id, None if user is None else user.uid)
             if user is None or removal is Removal.GONE:
+                for linked in self.index.links(version_id):
+                    self.editor.rescue_edit(replica, linked)
                 self.store.drop(replica)
             else:
                 self.editor.unlink(replica, user)

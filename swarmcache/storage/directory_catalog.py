@@ -159,6 +159,8 @@ class Selected:
             cached.busy = True
         try:
             with disk.gate.visit():
+                if record.scope is Scope.DIRECTORY:
+                    disk.editor.rescue_all(record.user, self.path)
                 if self.part:
                     ids = self.directory.evictor.directories.remove_parts([cached], [self.path])
                 else:

@@ -5,7 +5,7 @@ first asks whose the entry is (``core/provenance.py``), and keeps the index in s
 
 Invariant: a request never destroys what a job has written. That either stays, or is *rescued*: it
 gets a name below ``REPLACED_DIRECTORY``, from where ``run`` saves it. Only ``erase`` discards it,
-for the removal of a whole copy.
+when a copy is evicted or removed.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.core.provenance import Provenance
 from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.protocol.layers import LAYER_NAME
 from swarmcache.storage.directories.asides import Asides
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, unlink_if_there
@@ -30,6 +31,8 @@ from swarmcache.storage.layout.object_files import object_name
 from swarmcache.storage.records.record import Record
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import Seen, UserLinks
+
+_NOT_SAVED = (b"/__pycache__", b"/" + LAYER_NAME)
 
 
 class TreeEditor:
@@ -107,6 +110,15 @@ class TreeEditor:
         if is_wanted and self.is_of_job(files, path, files.status(path)):
             self.keep_for_job(files, path)
 
+    def rescue_all(self, user: User, top: bytes) -> None:
+        """Before a command removes a copy: rescue the results that ``run`` has yet to save."""
+        if not self.is_for_run:
+            return
+        with disk_errors("keep the files of a job"), self.files(user) as files:
+            below = files.walk(top, lambda path: not path.endswith(_NOT_SAVED))
+            for path in itertools.chain([top], (path for path, _ in below)):
+                self._rescue(files, path)
+
     def keep_for_job(self, files: UserFiles, path: bytes) -> None:
         """Rescue an entry, whatever the records say of it."""
         first = rescued_path(path)
@@ -169,13 +181,16 @@ class TreeEditor:
 
     def unlink(self, replica: Replica, user: User, *, outdated: bool = False) -> None:
         """Remove one user's link. ``outdated``: if it was the last, make the replica evictable."""
-        if self.is_for_run:  # the job may have edited the replica
+        self.rescue_edit(replica, user)
+        with self.links.unlinking([replica], user, outdated=outdated):
+            self._replicas.tree.unlink(user, replica.path, replica.stamp.inode)
+
+    def rescue_edit(self, replica: Replica, user: User) -> None:
+        """Before a user's link goes: rescue the replica if a job of ``run`` has edited it."""
+        if self.is_for_run:
             with disk_errors("keep an edited copy"), self.files(user) as files:
                 if self.is_link(files, replica.path):
                     self._rescue(files, replica.path)
-
-        with self.links.unlinking([replica], user, outdated=outdated):
-            self._replicas.tree.unlink(user, replica.path, replica.stamp.inode)
 
     def clear_scratch(self) -> None:
         """Remove the scratch links that a disk error in ``link`` has left."""

@@ -56,6 +56,12 @@ class RecordReader:
     def close(self) -> None:
         self._resources.close()
 
+    def lists(self, path: bytes) -> bool:
+        """Whether a snapshot has an entry for a path in the user's directory."""
+        with suppress(LocalError):
+            return (self._user, path.removeprefix(self._top)) in self._copies
+        return True
+
     def is_of_job(self, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed the file or link at a path in the user's directory."""
         source = behind_view(path).removeprefix(self._top)

@@ -96,7 +96,9 @@ class ReplicaStore:
         if stamp and changed and since_ns is not None and stamp.ctime_ns >= since_ns:
             self._leave_to_job(version_id)
             return None
-        log.warning(
+        # There, it is also normal that the job renames a copy or changes its mode.
+        log.log(
+            logging.WARNING if changed or since_ns is None else logging.INFO,
             "the copy of %s was modified (%s, expected %s); quarantined",
             os.fsdecode(replica.path),
             stamp,

@@ -161,6 +161,17 @@ def test_a_venv_brings_its_base_python_and_lack_of_bytecode_is_reported(tmp_path
     assert "has no bytecode" in relocated.stderr and "--env: the command names" in relocated.stderr
 
 
+def test_a_job_can_replace_what_a_compiler_has_cached_in_a_package(tmp_path):
+    package = tmp_path / "nfs/venv/lib/python3.11/site-packages/toy"
+    put(package, "__init__.py", "__pycache__/__init__.pyc", "__pycache__/function.nbi")
+    (tmp_path / "nfs/venv/pyvenv.cfg").write_text("home = /usr/bin")
+    script = f"cd {package}/__pycache__; printf new >new; mv new function.nbi"
+
+    done = run(tmp_path, "--mount=nfs/venv", "sh", "-c", script)
+
+    assert (package / "__pycache__/function.nbi").read_bytes() == b"new", done.stderr
+
+
 def test_a_package_that_is_mounted_whole_needs_bytecode_but_no_sorted_listing(tmp_path):
     package = tmp_path / "nfs/venv/lib/python3.11/site-packages/large"
     crowd(package)

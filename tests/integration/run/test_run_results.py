@@ -81,6 +81,38 @@ def test_an_index_beside_a_copy_of_get_stays_in_a_kept_cache(tmp_path):
     assert outputs == ["", "built"] and len(list(tmp_path.glob("swarmcache-saved-*"))) == 1
 
 
+def test_rm_of_a_finished_copy_keeps_the_results_in_it(tmp_path):
+    write(tmp_path, {"d/a": "a", "d/sub/b": "b", "large": LARGE})
+    task = "printf 1 | tee {D}/a {D}/sub/result $(swarmcache get large); swarmcache rm d large"
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task)
+
+    names = [f"replaced-copies{tmp_path}/{name}" for name in ("d/a", "d/sub/result", "large")]
+    assert saved_below(tmp_path) == dict.fromkeys(names, "1"), done.stderr
+
+
+def test_a_kept_cache_keeps_no_directory_that_a_job_has_made_or_renamed(tmp_path):
+    write(tmp_path, {"d/images/deep/a": "a"})
+    (tmp_path / "d/empty").mkdir()
+    task = """set -e; cd {D}; echo *; mv images train; mkdir out out/logs ../results
+        touch out/model empty/file"""
+
+    for _ in range(2):
+        done = run(tmp_path, "--keep-cache", "--data=D=d", "sh", "-c", task)
+
+        assert (done.returncode, done.stdout) == (0, "empty images\n"), done.stderr
+
+
+def test_results_around_the_members_of_a_bundle_are_saved(node, tmp_path):
+    write(tmp_path, {"d/ref": "r", "e/sub/a": "a", "all.bundle": "d/ref\ne\n"})
+    task = "set -- $(cat {L}); printf 1 | tee $1.index $2/sub/result"
+
+    done = run(tmp_path, "--data=L=all.bundle", "sh", "-c", task, socket=node.socket)
+
+    names = [f"by-path{tmp_path}/{name}" for name in ("d/ref.index", "e/sub/result")]
+    assert saved_below(tmp_path) == dict.fromkeys(names, "1"), done.stderr
+
+
 def test_a_permanent_daemon_keeps_a_replaced_result_only_while_a_job_may_save_it(node, tmp_path):
     write(tmp_path, {"d/a": "a"})
     task = "printf mine > {D}/out; printf theirs > d/out; swarmcache get --strict d"

@@ -27,6 +27,7 @@ from swarmcache.commands.run.agent.watcher_process import WatcherProcess
 from swarmcache.commands.run.reports import clean_up_pulse, send, send_problem
 from swarmcache.commands.run.running_daemon import UNCOVERED, has_permanent_daemon
 from swarmcache.commands.run.workspace import leftovers, links
+from swarmcache.commands.run.workspace.added_directories import added_directories
 from swarmcache.commands.run.workspace.added_files import AddedFile, Copy, Search, Zone, is_rescued
 from swarmcache.commands.run.workspace.command_notice import send_notice
 from swarmcache.commands.run.workspace.directories import Directories, cache_bases, make_directories
@@ -272,16 +273,17 @@ class Node:
         copies = self.fetcher.copies
         own_cache = self._own_caches[0] if self._own_caches else b""
         files = Search(copies, self._links, own_cache, self._began_ns).files(clean_up_pulse())
-        if files:
-            self._save(files)
+        has_saved_all = self._save(files) if files else True
+        if has_saved_all and self._plan.daemons and self._plan.options.keep_cache:
+            self._remove_from_kept_cache(added_directories(copies, clean_up_pulse()))
 
         if self._shared is not None and self._shared.had_other_members():
             report_shared_changes(copies, files)
         if self._cache_users is CacheUsers.ALL_JOBS:
             leave_for_later_jobs(files)
 
-    def _save(self, files: list[AddedFile]) -> None:
-        """Save the job's files. Those that cannot be saved stay on the node."""
+    def _save(self, files: list[AddedFile]) -> bool:
+        """Save the job's files, and return whether all are saved. The others stay on the node."""
         ending = {links: os.path.dirname(links) for links in self._links}
         ending |= {cache: os.path.dirname(os.path.dirname(cache)) for cache in self._own_caches}
         unsaved = Unsaved(run_name(self._plan), ending)
@@ -297,6 +299,7 @@ class Node:
         if not has_saved_all:
             is_alone = self._cache_users is CacheUsers.THIS_JOB
             unsaved.report(files, self._own_caches if is_alone else [])
+        return has_saved_all
 
     def _remove_from_kept_cache(self, paths: list[bytes]) -> None:
         """Remove saved files from a cache in which they would outlive their originals."""

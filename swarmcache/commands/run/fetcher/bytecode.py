@@ -35,8 +35,7 @@ def lack_of_bytecode(copies: Iterable[bytes], environment: bytes) -> str:
 
     return (
         f"{os.fsdecode(environment)!r} has no bytecode for {uncompiled:,} of its modules, so jobs"
-        " compile those that they import again and again: run 'uv sync --compile-bytecode' or"
-        " 'python -m compileall' on it once"
+        " compile those that they import again and again: run 'python -m compileall' on it once"
     )
 
 

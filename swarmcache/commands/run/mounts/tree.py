@@ -88,7 +88,8 @@ class Tree:
         written = self._originals - self.noexec_programs
         for path, entry in self.entries():
             is_inside = path in parents or os.path.dirname(path) in parents
-            if is_inside and entry.kind is not Kind.ORIGINAL and path not in written:
+            is_left = path in written or _is_compiler_cache(path)
+            if is_inside and entry.kind is not Kind.ORIGINAL and not is_left:
                 yield path, entry
 
     def judge(self, project: Project) -> None:
@@ -207,7 +208,7 @@ class Tree:
             parent, _, name = path.rpartition(b"/")
             if parent not in parents or entry.kind not in _FILE_KINDS:
                 continue
-            if name in _PROJECT_FILES or path in self._originals:
+            if name in _PROJECT_FILES or path in self._originals or _is_compiler_cache(path):
                 continue
 
             if path not in self._linked_files:
@@ -232,6 +233,14 @@ class Tree:
             if is_in_whole and path not in self._originals and not is_within(target, self._copy):
                 mounts.append(file_mount(target.removeprefix(self._disk), target))
         return mounts
+
+
+def _is_compiler_cache(path: bytes) -> bool:
+    """Whether a file is in ``__pycache__`` but no bytecode, as numba's index is.
+
+    Such a program fails if it cannot replace its file, where Python just goes on.
+    """
+    return os.path.dirname(path).endswith(b"/__pycache__") and not path.endswith(b".pyc")
 
 
 def file_mount(path: bytes, copy: bytes) -> Mount:

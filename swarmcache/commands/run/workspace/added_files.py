@@ -20,6 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of
+from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.paths import is_below, with_ancestors
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
@@ -38,6 +39,7 @@ _PROGRESS_ENTRIES = 32  # under a second even if each costs a seek
 _TOUCHED_MAX = 100
 # Beside the directories of the inputs among the saved files. No input can have these names.
 _BY_PATH = b"by-path"
+_BUNDLES = b"/" + RESULTS_DIRECTORY.encode()
 _REPLACED = b"replaced-copies"
 
 # Given a directory and its entries, returns those that a walk is to examine.
@@ -158,6 +160,8 @@ class Search:
             for copy in self._given.values():
                 top = user_directory_of(os.path.dirname(copy.path))
                 yield from self._replaced(top, copy.path.removeprefix(top))
+                if is_below(copy.path, top + _BUNDLES):
+                    yield from self._around_members(copy)
             return
 
         with suppress(OSError):
@@ -225,6 +229,27 @@ class Search:
             for path, status in self._walk(directory, is_used):
                 if self._is_new(path, status, since_ns):
                     yield _file_beside(self._named.values(), path, top)
+
+    def _around_members(self, bundle: Copy) -> Iterator[AddedFile]:
+        """What is new in the directories that a bundle of copies lists, and beside its files."""
+        members: list[bytes] = []
+        with suppress(OSError), open(bundle.path, "rb") as file:
+            members = file.read().splitlines()
+
+        # A member that is not cached has its original's path, whose server may hang.
+        top = user_directory_of(os.path.dirname(bundle.path))
+        cached = [member for member in members if is_below(member, top)]
+        whole = {member for member in cached if os.path.isdir(member)}
+
+        def enter(path: bytes) -> bool:
+            is_listed = not whole.isdisjoint(with_ancestors(path))
+            return is_listed or not os.lstat(path).st_mode & stat.S_ISVTX
+
+        for directory in sorted(set(map(os.path.dirname, cached))):
+            for path, status in self._walk(directory, enter):
+                if self._is_new(path, status, bundle.since_ns):
+                    name = path.removeprefix(top)
+                    yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
 
     def _among_links(self) -> Iterator[AddedFile]:
         """The files in the directories of links, where a job may write by shortening a path."""

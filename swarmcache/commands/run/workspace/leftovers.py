@@ -86,9 +86,13 @@ def remove(claimed: Sequence[Path], on_progress: Callable[[], None] = lambda: No
 
 
 def remove_files(paths: Iterable[bytes]) -> None:
+    """Remove files, links and empty directories, as far as possible."""
     for path in paths:
         with suppress(OSError):
-            os.unlink(path)
+            try:
+                os.unlink(path)
+            except IsADirectoryError:
+                os.rmdir(path)
 
 
 def names_of_swarms(parent: Path, uid: int) -> list[str]:
