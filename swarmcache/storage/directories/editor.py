@@ -173,7 +173,11 @@ class TreeEditor:
         status = files.status(replica.path)
         if status is None or Stamp.of(status).inode == replica.stamp.inode:
             return []
-        if not (stat.S_ISLNK(status.st_mode) or self.is_replaceable(files, replica.path, status)):
+        # On the file server, too, the later of two writes would stay.
+        is_listed = stat.S_ISREG(status.st_mode) and (files.user, replica.path) in self._copies
+        is_overwritten = is_listed and replica.stamp.mtime_ns > status.st_ctime_ns
+        is_link = stat.S_ISLNK(status.st_mode)
+        if not (is_link or is_overwritten or self.is_replaceable(files, replica.path, status)):
             return []
 
         self._rescue(files, replica.path)

@@ -48,6 +48,18 @@ def test_an_edit_that_keeps_size_and_mtime_is_saved(place, tmp_path):
     assert saved_below(tmp_path) == {f"{top}/small": "Old", f"{top}/large": LARGE.upper()}, done
 
 
+def test_get_of_a_file_resets_an_edit_only_if_the_source_was_written_later(tmp_path):
+    write(tmp_path / "d", {"earlier": "old", "later": "old"})
+    task = """printf source > d/earlier; sleep 0.05; printf mine | tee {D}/earlier {D}/later >&2
+        sleep 0.05; printf source > d/later; swarmcache get d/earlier d/later >&2; cat {D}/*"""
+
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task)
+
+    assert done.stdout == "minesource"
+    names = ["D/earlier", f"replaced-copies{tmp_path}/d/later"]
+    assert saved_below(tmp_path) == dict.fromkeys(names, "mine")
+
+
 def test_an_update_of_unchanged_copies_saves_nothing(tmp_path):
     write(tmp_path / "d", {"small": "1", "large": LARGE, "gone/a": "1", "other/a": "1"})
     os.link(tmp_path / "d/large", tmp_path / "d/twin")
