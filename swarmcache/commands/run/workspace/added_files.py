@@ -262,10 +262,17 @@ class Search:
     def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
         """What the job has written anywhere else in a user's directory, as in a copy of ``get``."""
         skipped = {*self._given, *self._unsearched}
+        has_other_copies = False
         for path, status in self._walk(top, lambda path: path not in skipped):
+            has_other_copies |= path not in self._roots
             if self._is_new(path, status, self._began_ns):
                 name = path[len(top) :]
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
+
+        # A mount is read-only, but the job can reach its copy from beside another one.
+        for copy in self._roots.values() if has_other_copies else ():
+            if copy.input.kind is Kind.MOUNT and copy.path not in self._given:
+                yield from self._inside(copy)
 
     def _replaced(self, top: bytes, source: bytes) -> Iterator[AddedFile]:
         """The job's entries that requests have replaced or removed, at or below a source's path."""
