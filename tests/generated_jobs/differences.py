@@ -141,7 +141,15 @@ def links(difference, history):
     is_single = _is_large(real, history) or any(each in requested for each in (real, *twins))
     if difference.aspect == "content":
         edits = [each for twin in twins for each in history.changes_of(twin) if each.in_copy]
-        return is_single and any(_shows(difference, edit) for edit in edits)
+        if is_single and any(_shows(difference, edit) for edit in edits):
+            return True
+
+        # A copy of a link's target that the job has renamed is its own file, and is not renewed.
+        changes = history.changes_of(name)
+        is_renamed = any((each.action, each.name) == ("move", name) for each in changes)
+        is_copy = is_copy_of_target or bool(twins) or len(history.route(name, history.cached)) == 1
+        was_link = bool(passed or twins)
+        return is_renamed and was_link and is_copy and _is_former(difference, changes, history)
 
     return difference.aspect in ("link", "resolved") and (
         place.way.kind in ways.ENVIRONMENTS

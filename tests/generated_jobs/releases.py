@@ -8,10 +8,10 @@ import sys
 from testbed.box import REPOSITORY
 from tests.generated_jobs import ways
 from tests.generated_jobs.comparison import Fault
+from tests.generated_jobs.contradictions import is_contradicted
 from tests.generated_jobs.jobs import is_within
 
 COMMITS = {"0.4.0": "f1e68dba", "0.5.0": "80994125", "0.6.0": "a6357d0a"}
-_ROWS_OF_DIRECTORIES = ("Some links differ", "A later request resets an edit")
 
 
 def build(release):
@@ -45,9 +45,6 @@ def comparable(job, result):
     """The allowed differences of a run that a release may have been free of."""
     if any(way.kind == "no-wait" for way in job.ways):
         return []  # Whether a step meets the original or the copy is a race.
-    if any(way.kind == "all-or-nothing" for way in job.ways):
-        # Up to 0.6.0 it had rules of its own for a directory, which broke other jobs' copies.
-        return [each for each in result.allowed if each[0] not in _ROWS_OF_DIRECTORIES]
     return result.allowed
 
 
@@ -59,7 +56,8 @@ def regression(job, now, then, release):
         end = min(end, then.fault.step - 1)
 
     for row, difference in comparable(job, now):
-        if difference.step <= end and _was_plain(difference, then):
+        is_lost = difference.step <= end and _was_plain(difference, then)
+        if is_lost and not is_contradicted(release, job, row, difference):
             kind = f"plain with {release}: {row.lower()}, through {difference.place.way.kind}"
             return Fault(kind, str(difference), difference.step)
     return None
