@@ -28,11 +28,11 @@ def user_directory_of(directory: bytes) -> bytes:
     return directory
 
 
-def is_user_directory(directory: bytes) -> bool:
+def is_user_directory(directory: bytes, root_uid: int = 0) -> bool:
     """Whether this is ``<cache.dir>/<user>``. Another user cannot make a directory look like it.
 
     Such a directory is sticky and closed to others. It has the same owner as the daemon's directory
-    beside it: root, or this user.
+    beside it: root, or this user. ``root_uid``: how root appears in the caller's user namespace.
     """
     try:
         status = os.lstat(directory)
@@ -41,4 +41,4 @@ def is_user_directory(directory: bytes) -> bool:
         own = os.lstat(os.path.join(os.path.dirname(directory), os.fsencode(OWN_DIRECTORY)))
     except OSError:
         return False
-    return own.st_uid == status.st_uid and own.st_uid in (0, os.geteuid())
+    return own.st_uid == status.st_uid and own.st_uid in (0, root_uid, os.geteuid())

@@ -27,7 +27,7 @@ SHARE_NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.+-]{0,99}"  # of ``--share``; it 
 NO_JOB = "none"
 # In the environment of a job with ``run --mount``: the name of its swarm.
 MOUNTS_VARIABLE = "_SWARMCACHE_MOUNTS"
-# In the environment of a job with ``run --data``: its directory of links; see ``surroundings.py``.
+# In the environment of a job of ``run``: its directory of links (see ``surroundings.py``).
 DATA_VARIABLE = "_SWARMCACHE_DATA"
 CONFIG_FILE_MAX_BYTES = 1 << 20
 # In a cache directory: the daemon's own files. Every other reserved name begins like this.

@@ -19,6 +19,7 @@ VIEW = b"V"  # a view of the job (``views.py``)
 HARD_LINK = b"H"  # a file in a view that is a hard link to the shared copy
 LINKED = b"L"  # a directory outside the views that has links to its uncached entries
 WHOLE = b"W"  # the copy of a directory, which needs no such links
+REQUESTED = b"R"  # only the path "/": the job itself has requested a copy
 
 # Each node lists a directory to link its entries, which takes an NFS call for about 200 names.
 LISTED_MAX = 20_000

@@ -20,6 +20,7 @@ from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.base.surroundings import (
     HARD_LINK,
     LINKED,
+    REQUESTED,
     VIEW,
     WHOLE,
     Surroundings,
@@ -48,6 +49,9 @@ class Follower:
     def follow(self, answer: Answer) -> None:
         """Update the surroundings for a cached path. A failure becomes its ``reason``."""
         copy = answer.copy_path
+        with suppress(OSError):  # a container may not see the record
+            self._record.add(REQUESTED, b"/")
+
         try:
             for view in self._paths[VIEW]:
                 _show(view, copy)

@@ -39,10 +39,8 @@ class Modes:
     def of(self, real_path: bytes, status: os.stat_result) -> tuple[int, str]:
         """Return the mode for the copy of a file or directory, and a note or ""."""
         mode, is_directory = stat.S_IMODE(status.st_mode), stat.S_ISDIR(status.st_mode)
-        if real_path in self._mounted:
-            return self._mounted[real_path], ""
-        if self._mounted and _is_below_any(real_path, self._mounted):
-            return mode & stat.S_IRWXU | stat.S_IWUSR, _HIDDEN
+        if mounted := self._of_mounted(real_path, mode):
+            return mounted
 
         top = self._top(real_path if is_directory else os.path.dirname(real_path))
         if not top:
@@ -51,6 +49,8 @@ class Modes:
         is_sticky = is_directory and bool(mode & stat.S_ISVTX)
         if original.startswith(b"/" + os.fsencode(OWN_DIRECTORY)):  # such as an unpacked archive
             return 0o755 if is_sticky else mode, ""
+        if mounted := self._of_mounted(original, mode):  # its status would be that of a copy
+            return mounted
         with suppress(OSError):
             original_status = os.stat(original)
             if stat.S_IFMT(original_status.st_mode) == stat.S_IFMT(status.st_mode):
@@ -60,6 +60,14 @@ class Modes:
         if is_sticky or not (is_directory or self._is_of_job(top, real_path, status)):
             return mode & stat.S_IRWXU | stat.S_IWUSR, PRIVATE
         return mode, ""
+
+    def _of_mounted(self, path: bytes, mode: int) -> tuple[int, str] | None:
+        """The result of ``of`` if ``run --mount`` hides the original at a path."""
+        if path in self._mounted:
+            return self._mounted[path], ""
+        if self._mounted and _is_below_any(path, self._mounted):
+            return mode & stat.S_IRWXU | stat.S_IWUSR, _HIDDEN
+        return None
 
     def _is_of_job(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has written a file in this user's directory of a cache."""
@@ -84,8 +92,10 @@ class Modes:
             unknown.append(directory)
             directory = os.path.dirname(directory)
         top = self._tops.get(directory, b"")
+        # In the namespace of ``run --mount``, all other users have one uid, that of root too.
+        root_uid = os.stat("/proc").st_uid if unknown and self._mounted else 0
         for path in reversed(unknown):
-            top = self._tops[path] = top or (path if is_user_directory(path) else b"")
+            top = self._tops[path] = top or (path if is_user_directory(path, root_uid) else b"")
         return top
 
 

@@ -54,7 +54,7 @@ def invocation(
 
         job_environ |= variables(command, inputs, directory, job_environ)
     job_environ |= {**own, **_own_command(job_environ)}
-    if directory and any(given.name and given.kind is Kind.DATA for given in inputs):
+    if directory and any(given.kind in (Kind.DATA, Kind.MOUNT) for given in inputs):
         job_environ[DATA_VARIABLE] = os.fsdecode(directory)
     # A node with neither links nor a cache may lack the programs that the wrappers start.
     has_wrappers = bool(directory) or BINDS_VARIABLE in own

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of
 from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.paths import is_below, with_ancestors
+from swarmcache.base.surroundings import REQUESTED, Surroundings
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
@@ -262,15 +263,14 @@ class Search:
     def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
         """What the job has written anywhere else in a user's directory, as in a copy of ``get``."""
         skipped = {*self._given, *self._unsearched}
-        has_other_copies = False
         for path, status in self._walk(top, lambda path: path not in skipped):
-            has_other_copies |= path not in self._roots
             if self._is_new(path, status, self._began_ns):
                 name = path[len(top) :]
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
 
-        # A mount is read-only, but the job can reach its copy from beside another one.
-        for copy in self._roots.values() if has_other_copies else ():
+        # A mount is read-only, but a path from ``get`` may lead into its copy.
+        has_requested = bool(Surroundings(self._links).paths[REQUESTED])
+        for copy in self._roots.values() if has_requested else ():
             if copy.input.kind is Kind.MOUNT and copy.path not in self._given:
                 yield from self._inside(copy)
 
