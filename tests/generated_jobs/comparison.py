@@ -297,7 +297,10 @@ class Comparison:
         if not plain.is_file():
             return True
         has_same_links = not cached.is_file() or plain.stat().st_nlink == cached.stat().st_nlink
-        return has_same_links and bool(plain.stat().st_mode & 0o200)
+        files = [path for path in (plain, cached) if path.is_file()]
+        is_edited = any(change.in_copy for change in self._history.changes_of(name))
+        modes = [path.stat().st_mode for path in (files if is_edited else [plain])]
+        return has_same_links and all(mode & 0o200 for mode in modes)
 
     def _state(self, name):
         return self._plain_content(name), self._history.route(name, self._history.plain)[-1]

@@ -116,7 +116,9 @@ def neighbours(difference, history):
     if difference.aspect == "link" and not difference.seen:
         return False
     is_input = any(is_within(name, each) for each in _input_directories(history))
-    return difference.aspect in ("link", "resolved") and not (is_input and place.is_file)
+    is_apart = history.job.daemon == "shared" and _is_private(place.way, history)
+    is_real = is_input and place.is_file and not is_apart
+    return difference.aspect in ("link", "resolved") and not is_real
 
 
 def links(difference, history):
@@ -144,12 +146,12 @@ def links(difference, history):
         if is_single and any(_shows(difference, edit) for edit in edits):
             return True
 
-        # A copy of a link's target that the job has renamed is its own file, and is not renewed.
-        changes = history.changes_of(name)
-        is_renamed = any((each.action, each.name) == ("move", name) for each in changes)
-        is_copy = is_copy_of_target or bool(twins) or len(history.route(name, history.cached)) == 1
+        # A link that the job has renamed in the copy is its own file, and is no longer renewed.
+        moved = {each.name for each in history.changes if each.action == "move" and each.in_copy}
+        is_renamed = not moved.isdisjoint([*passed, real])
         was_link = bool(passed or twins)
-        return is_renamed and was_link and is_copy and _is_former(difference, changes, history)
+        earlier = [each.before for each in history.changes]
+        return is_renamed and was_link and difference.seen in earlier
 
     return difference.aspect in ("link", "resolved") and (
         place.way.kind in ways.ENVIRONMENTS
@@ -159,7 +161,9 @@ def links(difference, history):
 
 
 def outdated_siblings(difference, history):
-    if difference.aspect not in ("link", "resolved") or not _is_in_cache(difference.place, history):
+    has_lost_original = (difference.seen, difference.plain) == ("dangling", "missing")
+    is_link = difference.aspect in ("link", "resolved") or has_lost_original
+    if not is_link or not _is_in_cache(difference.place, history):
         return False
 
     return any(
@@ -169,7 +173,7 @@ def outdated_siblings(difference, history):
 
 
 def later_changes(difference, history):
-    if difference.aspect != "content" or not _may_be_copy(difference, history):
+    if difference.aspect not in ("content", "link") or not _may_be_copy(difference, history):
         return False
 
     since = _current_since(difference, history)
@@ -178,6 +182,11 @@ def later_changes(difference, history):
         for change in history.changes_of(difference.name)
         if not change.in_copy and change.step > since and not _is_own(change, difference)
     ]
+    if difference.aspect == "link":
+        return difference.seen and any(each.led_to != each.name for each in changes)
+    # The edit of a copy hides from the model what the original had.
+    if any(each.in_copy for each in history.changes_of(difference.name)) and changes:
+        changes = history.changes_of(difference.name)
     return _is_former(difference, changes, history)
 
 
@@ -207,7 +216,7 @@ def reset_edits(difference, history):
         for change in changes
         if change.in_copy
         and history.original(change.name) != "missing"
-        and (is_outdated or any(each.covers(change.name) for each in history.after(change.step)))
+        and (is_outdated or any(_may_reset(each, change) for each in history.requests))
     ]
     return _is_unchanged(difference, edits, history)
 
@@ -232,6 +241,12 @@ ROWS = {
 def row_for(difference, history):
     """The first row that allows a difference, or None."""
     return next((row for row, allows in ROWS.items() if allows(difference, history)), None)
+
+
+def _may_reset(request, change):
+    """--no-wait makes its request while the job runs."""
+    is_later = request.step > change.step or request.way.kind == "no-wait"
+    return is_later and request.covers(change.name)
 
 
 def _is_in_cache(place, history):
@@ -382,6 +397,7 @@ def _is_checked_after(change, history):
     """Whether a later request is for a sibling of what has changed, or of a link to it."""
     links = [entry.name for entry in history.job.tree if entry.kind == "link"]
     names = [change.name, *(link for link in links if change.name in history.routes(link))]
+    names += [each.name for each in history.changes if each.led_to == change.name]  # former links
     return any(
         request.step > change.step and parent_of(name) in map(parent_of, request.reach)
         for request in history.requests

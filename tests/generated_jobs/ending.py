@@ -5,7 +5,7 @@ from collections import Counter
 
 from tests.generated_jobs import ways
 from tests.generated_jobs.interpreter import describe, walk
-from tests.generated_jobs.jobs import DAEMONS_OF_RUN, SERVER
+from tests.generated_jobs.jobs import DAEMONS_OF_RUN, SERVER, is_within
 
 MISSING = {"content": "missing", "link": False}
 
@@ -62,15 +62,17 @@ class Ending:
 
     def _is_saved(self, change):
         kind, history = change.place.way.kind, self._history
+        if any(each.covers(change.name) for each in history.inputs() if each.way.kind == "env"):
+            return False
+        if _hides_itself(change, history) or _is_undone_through_link(change, history):
+            return False
         if kind in ways.SAVED:
             return True
         if history.job.daemon not in DAEMONS_OF_RUN or kind in (*ways.ENVIRONMENTS, "get-extract"):
             return False
 
-        # `forget` discards a copy with all that was added, and an environment is not saved.
-        is_forgotten = any(step.action == "evict" for step in history.job.steps[change.step :])
-        environments = [each for each in history.inputs() if each.way.kind == "env"]
-        return not is_forgotten and not any(each.covers(change.name) for each in environments)
+        # `forget` discards a copy with all that was added.
+        return not any(step.action == "evict" for step in history.job.steps[change.step :])
 
     def _kept_words(self):
         """What the plain tree still has of the job's writes."""
@@ -80,6 +82,28 @@ class Ending:
     def _entries_on_server(self):
         entries = walk(f"{self._history.cached}/{SERVER}")
         return {SERVER + name: _without_target(entry) for name, entry in entries.items() if name}
+
+
+def _hides_itself(change, history):
+    """Whether an edit outside the inputs has kept the size and mtime, which the manual excepts."""
+    how = history.job.steps[change.step].how
+    sizes = [int(change.before.split()[0])] if " bytes: " in change.before else []
+    has_same_size = "same-size" in how or sizes == [len(f"# new-{change.step}\n")]
+    is_in_input = any(
+        is_within(change.name, each.way.names[0])
+        for each in history.inputs()
+        if each.way.kind in ways.SAVED
+    )
+    return "same-mtime" in how and has_same_size and not is_in_input
+
+
+def _is_undone_through_link(change, history):
+    """Whether the job has replaced its own write, at a name that is linked only in one world."""
+    names = {change.spelled, *history.twins(change.name)} - {change.name}
+    return any(
+        each.step > change.step and each.in_copy and each.spelled in names
+        for each in history.changes
+    )
 
 
 def _entry(path):

@@ -70,9 +70,6 @@ class History:
         """The requests that the options of the current `run` have made."""
         return [request for request in self.requests if request.step == self.started]
 
-    def after(self, step):
-        return [request for request in self.requests if request.step > step]
-
     def mounts(self):
         return [request for request in self.inputs() if request.way.kind in ways.MOUNTS]
 
