@@ -12,13 +12,8 @@ from contextlib import suppress
 from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.reports import clean_up_pulse, send_problem
-from swarmcache.commands.run.workspace.added_files import (
-    CACHE_TAG,
-    AddedFile,
-    Copy,
-    is_disposable,
-    is_same_file,
-)
+from swarmcache.commands.run.workspace.added_files import AddedFile, Copy, is_same_file
+from swarmcache.commands.run.workspace.walking import CACHE_TAG, is_disposable
 from swarmcache.core.directories.lock_files import LOCK_SUFFIX
 
 

@@ -13,7 +13,8 @@ from contextlib import closing, suppress
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.views import view_of
-from swarmcache.commands.run.workspace.added_files import Copy, is_disposable
+from swarmcache.commands.run.workspace.added_files import Copy
+from swarmcache.commands.run.workspace.walking import is_disposable
 from swarmcache.protocol.run import Kind
 from swarmcache.storage.records.reader import RecordReader
 

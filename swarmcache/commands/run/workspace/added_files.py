@@ -26,13 +26,11 @@ from swarmcache.base.surroundings import REQUESTED, Surroundings
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.commands.run.inputs import HUB_CACHE
 from swarmcache.commands.run.workspace.marks import add_marks, mark_of, read_marks
-from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
+from swarmcache.commands.run.workspace.walking import CACHE_TAG, Sift, walk
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.protocol.run import Input, Kind
 from swarmcache.storage.records.reader import RecordReader
 
-# See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
-CACHE_TAG = b"CACHEDIR.TAG"
 _LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
 _PROGRESS_ENTRIES = 32  # under a second even if each costs a seek
 # Touched files are compared with their originals, which reads those again. After a ``chmod -R``,
@@ -42,9 +40,6 @@ _TOUCHED_MAX = 100
 _BY_PATH = b"by-path"
 _BUNDLES = b"/" + RESULTS_DIRECTORY.encode()
 _REPLACED = b"replaced-copies"
-
-# Given a directory and its entries, returns those that a walk is to examine.
-_Sift = Callable[[bytes, Iterable[os.DirEntry[bytes]]], Iterable[os.DirEntry[bytes]]]
 
 
 class Copy(NamedTuple):
@@ -325,9 +320,9 @@ class Search:
         return False
 
     def _walk(
-        self, top: bytes, enter: Callable[[bytes], bool], sift: _Sift | None = None
+        self, top: bytes, enter: Callable[[bytes], bool], sift: Sift | None = None
     ) -> Iterator[tuple[bytes, os.stat_result]]:
-        for file in _walk(top, enter, sift):
+        for file in walk(top, enter, sift):
             self._on_progress()
             yield file
 
@@ -365,49 +360,7 @@ def is_same_file(first: bytes, second: bytes) -> bool:
 
 def mark_unpacked(link_directory: bytes, copy: bytes) -> None:
     """Store the marks of unpacked files, which have no originals. Raises OSError."""
-    add_marks(link_directory, _walk(copy, lambda _: True))
-
-
-def _walk(
-    top: bytes, enter: Callable[[bytes], bool], sift: _Sift | None = None
-) -> Iterator[tuple[bytes, os.stat_result]]:
-    """The files and symbolic links at or below ``top``, except for caches and locks.
-
-    ``enter`` decides whether a subdirectory is walked. ``sift`` filters each listing first.
-    """
-    with suppress(OSError):
-        status = os.lstat(top)
-        if not stat.S_ISDIR(status.st_mode):
-            yield top, status
-            return
-
-    directories = [top]
-    while directories:
-        for entry in _entries_to_examine(directories.pop(), sift):
-            try:
-                if entry.is_dir(follow_symlinks=False):
-                    if enter(entry.path):
-                        directories.append(entry.path)
-                elif entry.is_symlink() or entry.is_file():
-                    status = os.lstat(entry.path)
-                    if not is_library_lock(entry.name, is_empty=not status.st_size):
-                        yield entry.path, status
-            except OSError:
-                continue
-
-
-def _entries_to_examine(directory: bytes, sift: _Sift | None) -> list[os.DirEntry[bytes]]:
-    """The entries of a directory; none if it cannot be listed or is a program's cache."""
-    try:
-        with os.scandir(directory) as listing:
-            sifted = sift(directory, listing) if sift else listing
-            entries = [entry for entry in sifted if not is_disposable(entry.name)]
-    except OSError:
-        return []
-
-    is_cache = any(entry.name == CACHE_TAG and not entry.is_symlink() for entry in entries)
-    # In this order, each segment of a snapshot is decoded about once.
-    return [] if is_cache else sorted(entries, key=lambda entry: entry.name)
+    add_marks(link_directory, walk(copy, lambda _: True))
 
 
 def shared_start(one: bytes, other: bytes) -> int:
@@ -417,11 +370,6 @@ def shared_start(one: bytes, other: bytes) -> int:
 
 def _is_reserved(path: bytes) -> bool:
     return os.path.basename(path).startswith(b".swarmcache-")
-
-
-def is_disposable(name: bytes) -> bool:
-    """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own."""
-    return name in (b"__pycache__", LMDB_LOCK) or name.startswith(b".swarmcache-")
 
 
 def _may_hide_edit(status: os.stat_result, since_ns: int) -> bool:
