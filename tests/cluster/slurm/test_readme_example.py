@@ -112,7 +112,8 @@ def test_on_slurm_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_clean
         assert text.startswith(f"{conda}/swarmcache\n")
         assert len(copies_in(text, snapshot)) == 2, text
         assert len(re.findall(rf"(?m)^{SCRATCH}/.*/venvs/train/.* pixels$", text)) == 2, text
-        assert not re.search("swarmcache: (?!copying to 2 nodes|cache in /)", text), text
+        (notice,) = re.findall("swarmcache: (?!copying to 2 nodes|cache in /).*", text)
+        assert "sort your listings" in notice
         assert [site.box.file_server.bytes_read(file) for file in files] == [*SIZES.values()]
         for node in site.box.nodes:
             assert text_of(work / f"log.{node.name}") == "saved\n"
