@@ -50,6 +50,8 @@ def choose(top: Directory, budget: int = BUDGET, packages: Sequence[Directory] =
     The installed ``packages`` among them stay *open*, with their files mounted singly, as far as
     the budget allows. They never cause another directory to be mounted whole. So the others are
     chosen a second time, with one mount for each package that is not open, and none for the rest.
+
+    A blocked package gets no mounts, because a job of 0.6.0 could write to all of its files.
     """
     _choose(top, budget, is_top=True)
     if not packages:
@@ -57,8 +59,9 @@ def choose(top: Directory, budget: int = BUDGET, packages: Sequence[Directory] =
 
     open_paths = {directory.path for directory in top.visible() if not directory.whole}
     for package in packages:
-        package.has_own_budget = package.path in open_paths
-        package.one_mount |= package.path not in open_paths
+        stays_open = package.path in open_paths and not package.blocked
+        package.has_own_budget = stays_open
+        package.one_mount |= not stays_open
     _choose(top, budget, is_top=True)
 
 

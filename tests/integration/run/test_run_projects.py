@@ -166,6 +166,18 @@ def test_nothing_in_a_python_or_r_package_can_be_moved_or_removed(tmp_path, pack
     assert {top, *top.rglob("*")} == {*before, top / "new"}
 
 
+def test_a_package_with_an_excluded_directory_stays_the_original(tmp_path):
+    package = tmp_path / "site-packages/a"
+    put(package, "code", "downloads/set")
+    put(package, "blank", size=0)
+    options = ["--mount=site-packages", f"--exclude={package}/downloads"]
+
+    done = run(tmp_path, *options, "sh", "-ec", f"cd {package}; echo new >code; rm blank")
+
+    assert done.returncode == 0, done.stderr
+    assert (package / "code").read_text() == "new\n"
+
+
 def test_the_files_of_packages_leave_the_duplicates_to_templates(tmp_path, node):  # noqa: F811
     put(tmp_path / "nfs", *(f"site-packages/{name}/code" for name in "abcd"), size=1 << 20)
     put(tmp_path / "nfs", "templates/a", "templates/b")

@@ -80,7 +80,7 @@ class Tree:
 
     def entries_of_open_packages(self) -> Iterator[tuple[bytes, Entry]]:
         """What packages have outside of whole mounts, unless the job is meant to write it."""
-        visible = {directory.path for directory in self.top.visible() if not directory.whole}
+        visible = {each.path for each in self.top.visible() if not (each.whole or each.one_mount)}
         parents = {path for path in visible if is_in_any(path, self.layout.packages)}
         if not parents:
             return
