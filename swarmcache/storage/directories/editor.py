@@ -331,7 +331,7 @@ class TreeEditor:
         stays: Callable[[bytes], bool] | None = None,
         take: Callable[[bytes], bool] | None = None,
     ) -> None:
-        """Remove a file or a directory with its content, whoever has made it.
+        """Remove a file or a directory with its content, including what a job has added.
 
         ``stays`` names the exceptions, which must include the links to replicas. ``take`` is
         offered each directory first, and returns whether it has taken it whole.

@@ -8,7 +8,7 @@ its own start into variables, which other users cannot read:
     _SWARMCACHE_GIVEN_0, _1 ...     the entries of /proc/self/environ, each as NAME=VALUE
     _SWARMCACHE_GIVEN_STAT          /proc/self/stat, which has the ignored signals
 
-Each launcher records anew, so a task gets what Slurm or a script has set on the way.
+Each launcher makes a new record, so a task gets what Slurm or a script has set in between.
 """
 
 from __future__ import annotations
