@@ -84,6 +84,16 @@ def test_results_in_the_copies_of_get_are_saved(tmp_path):
     assert saved_below(tmp_path) == dict.fromkeys(names, "1"), done.stderr
 
 
+def test_a_result_in_an_input_whose_copy_is_not_yet_complete_is_saved(tmp_path):
+    write(tmp_path, {"d/early": "e"} | {f"d/many/{number}": "x" for number in range(3000)})
+    task = """set -e; early=$(swarmcache get --strict d/early); printf 1 > $early.index
+        swarmcache get --strict d; sleep 1"""
+
+    done = run(tmp_path, "--no-wait", "--data=D=d", "sh", "-c", task)
+
+    assert list(saved_below(tmp_path).values()) == ["1"], done.stderr
+
+
 def test_an_index_beside_a_copy_of_get_stays_in_a_kept_cache(tmp_path):
     write(tmp_path, {"d/ref": "r"})
     task = "ref=$(swarmcache get --strict d/ref); cat $ref.index || printf built > $ref.index"

@@ -272,7 +272,10 @@ class Node:
         """Find and save the files that the job has written into the cache."""
         copies = self.fetcher.copies
         own_cache = self._own_caches[0] if self._own_caches else b""
-        files = Search(copies, self._links, own_cache, self._began_ns).files(clean_up_pulse())
+        late = [copy.path for copy in copies if not self._plan.options.awaits(copy.input)]
+        search = Search(copies, self._links, own_cache, self._began_ns, late)
+        files = search.files(clean_up_pulse())
+
         has_saved_all = self._save(files) if files else True
         if has_saved_all and self._plan.daemons and self._plan.options.keep_cache:
             self._remove_from_kept_cache(added_directories(copies, clean_up_pulse()))

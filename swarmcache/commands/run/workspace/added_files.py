@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from enum import Enum
 from functools import partial
@@ -80,11 +80,18 @@ class Search:
 
     ``links``: the node's directories of links. ``own_cache``: the cache's directory, if its daemon
     is one of ``run``. All that was written there since ``began_ns`` then counts as this job's.
+    ``late``: the paths of the copies for which the command has not waited.
     """
 
     def __init__(
-        self, copies: Sequence[Copy], links: Sequence[bytes], own_cache: bytes, began_ns: int
+        self,
+        copies: Sequence[Copy],
+        links: Sequence[bytes],
+        own_cache: bytes,
+        began_ns: int,
+        late: Collection[bytes] = (),
     ) -> None:
+        self._late = late
         self._links = links
         self._own_cache = own_cache
         self._began_ns = began_ns
@@ -257,14 +264,17 @@ class Search:
 
     def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
         """What the job has written anywhere else in a user's directory, as in a copy of ``get``."""
+        has_requested = bool(Surroundings(self._links).paths[REQUESTED])
         skipped = {*self._given, *self._unsearched}
+        if has_requested:  # a path from ``get`` may have led into a copy before it was complete
+            skipped.difference_update(self._late)
+
         for path, status in self._walk(top, lambda path: path not in skipped):
             if self._is_new(path, status, self._began_ns):
                 name = path[len(top) :]
                 yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
 
         # A mount is read-only, but a path from ``get`` may lead into its copy.
-        has_requested = bool(Surroundings(self._links).paths[REQUESTED])
         for copy in self._roots.values() if has_requested else ():
             if copy.input.kind is Kind.MOUNT and copy.path not in self._given:
                 yield from self._inside(copy)
