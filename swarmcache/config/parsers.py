@@ -13,7 +13,7 @@ from typing import TypeVar, get_args
 from swarmcache.base.quantities import parse_duration, parse_size
 from swarmcache.base.units import HostPort, format_size, parse_rate
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, CHUNK_SIZE_STEP_BYTES
-from swarmcache.protocol.status import Encryption
+from swarmcache.protocol.status import SITE_PATHS_MAX, Encryption
 
 TRACKER_PORT, DAEMON_PORT = 7380, 7381
 LABEL_MAX_BYTES = 255
@@ -173,6 +173,14 @@ def parse_prefixes(value: object) -> tuple[Path, ...]:
 
 def parse_prefixes_or_empty(value: object) -> tuple[Path, ...]:
     return () if value in ([], ()) else parse_prefixes(value)
+
+
+def parse_site_paths(value: object) -> tuple[Path, ...]:
+    """Parse the site list. Raises ValueError."""
+    paths = parse_prefixes_or_empty(value)
+    if len(paths) > SITE_PATHS_MAX:
+        raise ValueError(f"at most {SITE_PATHS_MAX} paths")
+    return paths
 
 
 def or_none(parse: Callable[[object], Value], *words: str) -> Callable[[object], Value | None]:

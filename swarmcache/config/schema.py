@@ -44,6 +44,7 @@ from swarmcache.config.parsers import (
     parse_prefixes,
     parse_prefixes_or_empty,
     parse_rack,
+    parse_site_paths,
     parse_tracker_address,
 )
 from swarmcache.errors import ConfigError
@@ -113,6 +114,16 @@ class CacheSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=T
     scrub_rate_bytes_per_s: Annotated[int | None, or_none(parse_rate, *NEVER)] = field(
         name="scrub_rate", default=8 << 20
     )
+
+
+class SiteSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The site list: the ``paths`` that each daemon keeps cached and pinned for all users.
+
+    ``interval`` is the time after which a copy is compared with its source again.
+    """
+
+    paths: Annotated[tuple[Path, ...], parse_site_paths] = ()
+    interval_s: Annotated[float, parse_duration_above_zero] = field(name="interval", default=3600.0)
 
 
 class FileServerSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -192,6 +203,7 @@ class Config(Struct, frozen=True, kw_only=True):
     get: GetSettings
     cf: CfSettings
     run: RunSettings = RunSettings()
+    site: SiteSettings = SiteSettings()
     file: Path | None = None
 
     @property
@@ -264,6 +276,7 @@ SECTIONS: dict[str, type[Settings]] = {
     "tracker": TrackerSettings,
     "daemon": DaemonSettings,
     "cache": CacheSettings,
+    "site": SiteSettings,
     "file_servers": FileServerSettings,
     "transfer": TransferSettings,
     "gossip": GossipSettings,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Literal, NotRequired, TypedDict
 
 Encryption = Literal["off", "prefer", "require"]  # the values of ``cluster.encryption``
+SITE_PATHS_MAX = 128  # so that a node's report on all of them fits into one message
 
 
 class Disk(TypedDict):
