@@ -135,16 +135,16 @@ bench-packages: box-packages .venv/conda-$(firstword $(CONDA_PYTHONS))/.ready
 
 # Three stamp files, each of which includes the one before: the product, the dev extra, the cluster
 # extra. Each takes one run of pip. Most modules of the extras are never imported, so pip does not
-# compile them.
-.venv/.product: pyproject.toml | .venv/.pip
+# compile them. Even an editable installation has a copy of bin/swarmcache.
+.venv/.product: pyproject.toml bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --editable .
 	touch $@
 
-.venv/.ready: pyproject.toml | .venv/.pip
+.venv/.ready: pyproject.toml bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev]'
 	touch .venv/.product $@
 
-.venv/.cluster: pyproject.toml | .venv/.pip
+.venv/.cluster: pyproject.toml bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
 

@@ -15,7 +15,7 @@ environ |= {
     b"SHELLOPTS": b"braceexpand:errexit:hashall:interactive-comments:nounset:pipefail",
     b"BASHOPTS": b"extglob:nullglob",
     b"BASH_FUNC_module%%": b"() {  echo loaded\n}",
-    b"BASH_ENV": b"/dev/null",
+    b"BASH_ENV": b"/dev/null", b"POSIXLY_CORRECT": b"1",
     b"PS1": b"(venv) ", b"IFS": b":", b"OPTIND": b"3", b"OLDPWD": b"/gone",
     b"LD_LIBRARY_PATH": environ.get(b"LD_LIBRARY_PATH", b"") + b":/module",
     b"LD_PRELOAD": b"libm.so.6",

@@ -64,3 +64,16 @@ def test_a_job_can_raise_a_soft_limit(tmp_path):
         resource.setrlimit(kind, limits)
 
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("words", [["--data=NAME=data", "--"], ["--mount=data", "--"]])
+def test_an_environment_may_fill_most_of_the_room_that_the_kernel_gives_it(tmp_path, words):
+    entry_max_bytes = 32 * resource.getpagesize()  # MAX_ARG_STRLEN, with the final NUL
+    room_bytes = min(os.sysconf("SC_ARG_MAX"), 6 << 20)
+    count = int(0.9 * room_bytes) // entry_max_bytes
+    large = {f"LARGE{n:02}": "x" * (entry_max_bytes - len("LARGE00=\0")) for n in range(count)}
+
+    done = run(tmp_path, *words, "swarmcache", "exec", "--", "printenv", *large, **large)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == list(large.values())

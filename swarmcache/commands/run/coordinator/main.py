@@ -40,7 +40,7 @@ from swarmcache.commands.run.running_daemon import (
     refusal_to_encrypt,
     settings_require_encryption,
 )
-from swarmcache.commands.run.task.given import forget_given, read_given
+from swarmcache.commands.run.task.given import take_given
 from swarmcache.commands.run.workspace.link_directories import (
     has_agents_links,
     make_links_for_command,
@@ -196,8 +196,7 @@ def _run(
 
 def _callers_context() -> job.Context:
     """What the command would inherit without ``run``. This process then raises its own limit."""
-    given = read_given()
-    forget_given()
+    given = take_given()
     _drop_other_jobs_socket(given.variables)
     limits = {resource.RLIMIT_NOFILE: allow_descriptors()}
     return job.Context(given.variables, limits, ignored_signals=given.ignored_signals)

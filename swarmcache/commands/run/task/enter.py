@@ -12,7 +12,7 @@ from swarmcache.base.job_mounts import find_record, namespace_of
 from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.commands import report
 from swarmcache.commands.run import system_calls
-from swarmcache.commands.run.task.given import read_given
+from swarmcache.commands.run.task.given import take_given
 from swarmcache.commands.run.task.program import become
 from swarmcache.commands.run.task.swarms import only_swarm_on_node, swarm_named_in
 from swarmcache.core.run.programs import shell_candidates, task_candidates
@@ -47,7 +47,7 @@ def prepare_exec(command: list[str]) -> Callable[[], int]:
 
 def _run_exec(command: list[str]) -> int:
     """Become the command of ``swarmcache exec``."""
-    given = read_given()
+    given = take_given()
     swarm = swarm_named_in(given.variables) or only_swarm_on_node(given.variables)
     _enter(swarm, command[0], given.variables)
     return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
@@ -55,7 +55,7 @@ def _run_exec(command: list[str]) -> int:
 
 def _run_command(swarm: str, command: list[str]) -> int:
     """Become the command of ``run --mount``, which may also be in the working directory."""
-    given = read_given()
+    given = take_given()
     _enter(swarm, command[0], given.variables)
     candidates = shell_candidates(command[0], given.variables.get("PATH", os.defpath) + ":.")
     return become(command, candidates, given)
@@ -63,7 +63,7 @@ def _run_command(swarm: str, command: list[str]) -> int:
 
 def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:
     """Become a task of srun."""
-    given = read_given()
+    given = take_given()
     _enter(swarm, command[0], given.variables)
     candidates = task_candidates(command[0], given.variables.get("PATH"), callers_program)
     return become(command, candidates, given, named_by_path=True)

@@ -2,11 +2,11 @@
 
 A launcher is a bash script that starts swarmcache's Python. Both change what they pass on: bash
 resets SHELLOPTS and drops PS1, the launcher sets the dynamic loader's variables for Python, and
-Python sets LC_CTYPE and ignores two signals. So the launcher first copies the kernel's record of
-its own start into variables, which other users cannot read:
-
-    _SWARMCACHE_GIVEN_0, _1 ...     the entries of /proc/self/environ, each as NAME=VALUE
-    _SWARMCACHE_GIVEN_STAT          /proc/self/stat, which has the ignored signals
+Python sets LC_CTYPE and ignores two signals. So a subshell of the launcher writes the kernel's
+record of its start into a pipe: /proc/self/stat, which has the ignored signals, and then the
+entries of /proc/self/environ, each with a final NUL. ``_SWARMCACHE_GIVEN`` names the pipe's
+descriptor and the subshell's process id. The record itself would not fit into variables, since the
+kernel limits their total size.
 
 Each launcher makes a new record, so a task gets what Slurm or a script has set in between.
 """
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 
-_PREFIX = "_SWARMCACHE_GIVEN_"
+_VARIABLE = "_SWARMCACHE_GIVEN"
 # SIGPIPE and SIGXFSZ. Importing ``signal`` would take a third of a task's start.
 IGNORED_BY_PYTHON = (13, 25)
 _IGNORED_FIELD = 30  # "sigignore" of proc(5), counted from the field after the program's name
@@ -29,25 +29,37 @@ class Given:
         self.ignored_signals = ignored_signals
 
 
-def read_given() -> Given:
-    """The launcher's record. Without one, as with ``python -m``, this process's variables."""
-    if f"{_PREFIX}0" not in os.environ:
+def take_given() -> Given:
+    """The launcher's record, which can be read only once.
+
+    Without one, as with ``python -m``, this process's variables.
+    """
+    record = _take_record()
+    if not record:
         return Given(dict(os.environ), ())
 
+    status, *entries = os.fsdecode(record).split("\0")
     variables: dict[str, str] = {}
-    count = 0
-    while (entry := os.environ.get(f"{_PREFIX}{count}")) is not None:
+    for entry in entries:
         name, _, value = entry.partition("=")
         if name:
             variables.setdefault(name, value)
-        count += 1
 
-    fields = os.environ[f"{_PREFIX}STAT"].rpartition(")")[2].split()
-    mask = int(fields[_IGNORED_FIELD])
+    mask = int(status.rpartition(")")[2].split()[_IGNORED_FIELD])
     return Given(variables, tuple(each for each in IGNORED_BY_PYTHON if mask >> (each - 1) & 1))
 
 
-def forget_given() -> None:
-    """Keep the record from swarmcache's own child processes."""
-    for name in [name for name in os.environ if name.startswith(_PREFIX)]:
-        del os.environ[name]
+def _take_record() -> bytes:
+    """Read the pipe, and leave the job neither its descriptor nor the subshell as a child."""
+    try:
+        fd, subshell = map(int, os.environ.pop(_VARIABLE, "").split())
+        with open(fd, "rb") as pipe:
+            record = pipe.read()
+    except (ValueError, OSError):  # no launcher, or a wrapper of Python has closed the pipe
+        return b""
+
+    try:  # noqa: SIM105 (importing contextlib would slow down each task)
+        os.waitpid(subshell, 0)
+    except ChildProcessError:  # SIGCHLD is ignored, or a wrapper of Python has forked
+        pass
+    return record

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 
 from swarmcache.commands import report
-from swarmcache.commands.run.task.given import read_given
+from swarmcache.commands.run.task.given import take_given
 from swarmcache.commands.run.task.interpreter import STARTER, main_command
 from swarmcache.commands.run.task.program import become
 from swarmcache.commands.run.task.swarms import swarm_named_in
@@ -17,7 +17,7 @@ from swarmcache.core.run.srun import Component, UnknownOption, parse, unparse
 
 def run_srun(real_srun: str, arguments: Sequence[str]) -> int:
     """Become the real srun. Returns the exit code of a failure."""
-    given = read_given()
+    given = take_given()
     return become([real_srun, *rewritten(arguments, given.variables)], [real_srun], given)
 
 
