@@ -35,6 +35,7 @@ from swarmcache.storage.disk_set import OPEN_S, REOPEN_ATTEMPTS_MAX, DiskSet, wa
 from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.fs.process_scan import FileId
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Surveyed
@@ -134,6 +135,7 @@ class Cache:
         min_age_s: float = 0.0,
         max_age_s: float | None = None,
         users: UserLimits | None = None,
+        durability: Durability = Durability.LASTING,
     ) -> Cache:
         """Open the cache directories. The limits apply to each disk; see ``CacheDir``.
 
@@ -152,6 +154,7 @@ class Cache:
             max_age_s=max_age_s,
             users=users,
             make=not several,
+            durability=durability,
         )
         threads = BulkheadPool("open", 1, 1)
         try:

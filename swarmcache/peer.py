@@ -74,6 +74,7 @@ from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
 from swarmcache.runtime.heap import trim_heap, use_one_arena
+from swarmcache.storage.fs.durability import Durability
 
 __all__ = [
     "ANNOUNCED_AT_ONCE", "ANNOUNCE_AGAIN_S", "BINDS_MAX", "DIGEST_THREADS", "DISK_THREADS",
@@ -120,7 +121,8 @@ class Daemon:
         async with AsyncExitStack() as stack:
             examiner = stack.enter_context(closing(SourceExaminer(config)))
             reader = stack.enter_context(closing(SourceReader(config)))
-            self.cache = cache = stack.enter_context(closing(open_cache(config)))
+            self.cache = cache = open_cache(config, job.durability)
+            stack.callback(cache.close)
             for directory in cache.all_directories:
                 if job != JobOptions():  # those of a permanent daemon
                     directory.dedicate_to_job(
@@ -396,7 +398,7 @@ class Daemon:
                 self._context.pending.deliver(effect)
 
 
-def open_cache(config: Config) -> Cache:
+def open_cache(config: Config, durability: Durability = Durability.LASTING) -> Cache:
     """Open the configured cache directories. Raises LocalError."""
     cache = config.cache
     per_user = cache.max_usage_per_user
@@ -407,6 +409,7 @@ def open_cache(config: Config) -> Cache:
         min_age_s=cache.min_age_s,
         max_age_s=cache.max_age_s,
         users=UserLimits(per_user.resolve_bytes if per_user else None, cache.min_age_above_share_s),
+        durability=durability,
     )
 
 

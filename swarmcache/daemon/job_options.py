@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from swarmcache.core.copy_modes import CopyModes
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.meeting_place import MeetingPlace
 
 
@@ -14,9 +15,11 @@ class JobOptions(NamedTuple):
     ``keeps_used``: never evict a copy that the job has used; any other may go at once. ``modes``:
     the permissions that copies get. ``meeting_place``: where jobs that share a swarm find their
     tracker. ``start_s``: when the oldest job of the cache began, since the epoch; by default, now.
+    ``durability``: whether the cache must survive a power cut.
     """
 
     keeps_used: bool = False
     modes: CopyModes = CopyModes()
     meeting_place: MeetingPlace | None = None
     start_s: float | None = None
+    durability: Durability = Durability.LASTING

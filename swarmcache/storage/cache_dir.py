@@ -57,6 +57,7 @@ from swarmcache.storage.eviction.retention import Retention
 from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.storage.fs.disk_gate import DiskGate
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
@@ -96,6 +97,7 @@ class CacheDir:
         max_age_s: float | None = None,
         users: UserLimits | None = None,
         make: bool = True,
+        durability: Durability = Durability.LASTING,
     ) -> None:
         """Open the cache directory without scanning its content.
 
@@ -110,12 +112,12 @@ class CacheDir:
         self._path_uses = PathUses()
         self._abandoned = False
         with ExitStack() as stack:
-            self.root = CacheRoot(stack, os.fspath(root), make=make)
+            self.root = CacheRoot(stack, os.fspath(root), make=make, durability=durability)
             self.path = os.fsdecode(self.root.path)
             copies = CopyTable(os.geteuid())
             with disk_errors(f"open {self.path}"):
                 self._tree = UserTree(self.root.path, self.root.fd, copies)
-            self.index = CacheIndex(f"{self.root.own}/{INDEX_NAME}")
+            self.index = CacheIndex(f"{self.root.own}/{INDEX_NAME}", durability)
             stack.callback(self.index.close)
             if not self.index.complete:
                 self._check_new_index()

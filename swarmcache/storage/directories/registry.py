@@ -32,7 +32,7 @@ from swarmcache.storage.directories.lifetime.removal import remove_copy, remove_
 from swarmcache.storage.directories.lifetime.trash import Trash
 from swarmcache.storage.directories.packs import Packs
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.disk_calls import disk_errors, sync_file_system
+from swarmcache.storage.fs.disk_calls import disk_errors
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.records.charges import Charges
@@ -116,7 +116,7 @@ class Registry:
         self.editor = TreeEditor(replicas)
         self.files = self.editor.files
         self.owners = Owners()
-        self.records = RecordFiles(replicas.root.fd)
+        self.records = RecordFiles(replicas.root.fd, replicas.root.durability)
         with disk_errors("query the block size"):
             self.charges = Charges(os.fstatvfs(replicas.root.fd).f_frsize)
         self.holds = LargeFileHolds()  # replaced by those of the node, see ``set_disks``
@@ -257,7 +257,7 @@ class Registry:
         if written:
             try:
                 with disk_errors("sync the file system of the cache"):
-                    sync_file_system(self.replicas.root.fd)
+                    self.replicas.root.durability.sync_file_system(self.replicas.root.fd)
             except LocalError:
                 for cached in written:  # the error is reported once, and the data may be lost
                     self.invalidate(cached, list(cached.record.checksums))

@@ -22,6 +22,7 @@ from typing import Any
 from blake3 import blake3
 
 from swarmcache.storage.fs.disk_calls import Stamp
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.database import Database
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Surveyed, Trust
@@ -65,8 +66,8 @@ _LINK = "INSERT OR IGNORE INTO link VALUES (?, ?, ?)"
 class CacheIndex:
     """The queries. Thread-safe. Every method raises LocalError if the file fails."""
 
-    def __init__(self, path: str) -> None:
-        self.database = database = Database(path)
+    def __init__(self, path: str, durability: Durability = Durability.LASTING) -> None:
+        self.database = database = Database(path, durability)
         self._rows, self._transaction = database.rows, database.transaction
         self._write = database.write
         self._run_id = os.urandom(16)

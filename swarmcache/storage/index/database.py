@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.index import schema
 
 _DAMAGE_MARK = ".damaged"
@@ -33,9 +34,10 @@ class Database:
     Reads and writes use separate connections, so a lookup never waits for a write or its fsync.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, durability: Durability = Durability.LASTING) -> None:
         """Open the index. ``lost`` is why it had to be recreated; empty if it was not."""
         self._path = path
+        self._durability = durability
         self._read_lock = threading.Lock()
         self._write_lock = threading.Lock()
         self.lost = ""
@@ -47,7 +49,7 @@ class Database:
             self._writer = self._open()
         with ExitStack() as stack, _sqlite_errors(path):
             stack.callback(self._writer.close)
-            self._reader = stack.enter_context(closing(_connect(path)))
+            self._reader = stack.enter_context(closing(self._connect()))
             self._reader.execute("PRAGMA query_only = ON")
             stack.pop_all()
 
@@ -63,7 +65,7 @@ class Database:
             # SQLite has no POSIX lock on this file, so closing the descriptor releases none.
             fd = os.open(log_path, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                os.fsync(fd)
+                self._durability.sync(fd)
             finally:
                 os.close(fd)
         self.shorten_log()
@@ -80,7 +82,7 @@ class Database:
             index_bytes = os.stat(self._path).st_size
         if log_bytes <= max(LOG_SIZE_MAX_BYTES, index_bytes // LOG_SHARE):
             return
-        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
+        with _sqlite_errors(self._path), closing(self._connect()) as connection:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
             with self._write_lock:
                 connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
@@ -92,7 +94,7 @@ class Database:
 
     def slow_rows(self, query: str, *parameters: Any) -> list[tuple[Any, ...]]:
         """``rows`` on a connection of its own, so that it does not block lookups."""
-        with _sqlite_errors(self._path), closing(_connect(self._path)) as connection:
+        with _sqlite_errors(self._path), closing(self._connect()) as connection:
             return connection.execute(query, parameters).fetchall()
 
     def write(self, statement: str, *parameters: Any) -> None:
@@ -118,13 +120,31 @@ class Database:
             raise schema.Unusable("damaged")
         with ExitStack() as stack:
             try:
-                connection = stack.enter_context(closing(_connect(self._path)))
+                connection = stack.enter_context(closing(self._connect()))
                 self._prepare(connection)
             except sqlite3.DatabaseError as error:
                 if _code(error) in _NO_INDEX:
                     raise schema.Unusable(f"not readable ({error})") from error
                 raise _local_error(error, self._path) from error
             stack.pop_all()
+        return connection
+
+    def _connect(self) -> sqlite3.Connection:
+        # Only one process uses the file (the daemon holds a lock), so the timeout is for
+        # checkpoints. With unix-excl, connections share the WAL index on the heap instead of in a
+        # mapped file, which would kill the daemon with SIGBUS after XFS has lost its disk.
+        connection = sqlite3.connect(
+            f"file:{quote(self._path)}?vfs=unix-excl",
+            uri=True,
+            timeout=10.0,
+            isolation_level=None,
+            check_same_thread=False,
+        )
+        if self._durability is Durability.TRANSIENT:
+            with ExitStack() as stack:
+                stack.callback(connection.close)
+                connection.execute("PRAGMA synchronous = OFF")
+                stack.pop_all()
         return connection
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
@@ -134,7 +154,8 @@ class Database:
         # A commit must survive a crash of the process, not a power cut. NORMAL syncs only at
         # checkpoints, which still keeps the file consistent after a power cut. ``sync`` makes rows
         # durable.
-        connection.execute("PRAGMA synchronous = NORMAL")
+        if self._durability is Durability.LASTING:
+            connection.execute("PRAGMA synchronous = NORMAL")
         connection.execute("PRAGMA wal_autocheckpoint = 0")  # ``shorten_log`` does checkpoints
 
 
@@ -145,19 +166,6 @@ def _vanished(path: str) -> Iterator[None]:
         yield
     except FileNotFoundError as error:
         raise DiskFailed(f"the cache index {path} is no longer there") from error
-
-
-def _connect(path: str) -> sqlite3.Connection:
-    # Only one process uses the file (the daemon holds a lock), so the timeout is for checkpoints.
-    # With unix-excl, connections share the WAL index on the heap instead of in a mapped file, which
-    # would kill the daemon with SIGBUS after XFS has lost its disk.
-    return sqlite3.connect(
-        f"file:{quote(path)}?vfs=unix-excl",
-        uri=True,
-        timeout=10.0,
-        isolation_level=None,
-        check_same_thread=False,
-    )
 
 
 @contextmanager

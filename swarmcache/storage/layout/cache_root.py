@@ -35,6 +35,7 @@ from swarmcache.storage.fs.disk_calls import (
     read_past_cache,
     status_within,
 )
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.fs.own_directory import check_ours, checked_path
 
 log = logging.getLogger(__name__)
@@ -50,12 +51,20 @@ class CacheRoot:
     and ``partial_fd`` are directories on one file system.
     """
 
-    def __init__(self, stack: ExitStack, root: str, *, make: bool) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        root: str,
+        *,
+        make: bool,
+        durability: Durability = Durability.LASTING,
+    ) -> None:
         """Open and lock the directory, creating it if ``make``; see ``open_cache_root``.
 
         Raises DirectoryUnusable, DiskFailed, LocalError.
         """
-        self.path, self.fd = open_cache_root(root, make=make)
+        self.durability = durability
+        self.path, self.fd = open_cache_root(root, make=make, durability=durability)
         stack.callback(os.close, self.fd)
         self.own = f"{os.fsdecode(self.path)}/{OWN_DIRECTORY}"
         with disk_errors(f"open {self.own}"):
@@ -64,12 +73,25 @@ class CacheRoot:
             fcntl.flock(self.fd, fcntl.LOCK_SH)
             status = os.fstat(self.fd)
             self._device, self._inode = status.st_dev, status.st_ino
-            self._own_fd = own_fd = _open_directory(stack, OWN_DIRECTORY, self.fd)
+            self._own_fd = own_fd = self._open_directory(stack, OWN_DIRECTORY, self.fd)
             check_ours(own_fd, self.own, "cache.dir", forbidden=0o077)
             self._lock_fd = self._lock(stack, own_fd)
-            self.objects_fd = _open_directory(stack, "objects", own_fd)
-            self.partial_fd = _open_directory(stack, "partial", own_fd)
+            self.objects_fd = self._open_directory(stack, "objects", own_fd)
+            self.partial_fd = self._open_directory(stack, "partial", own_fd)
         self._restoring = threading.Lock()
+
+    def _open_directory(self, stack: ExitStack, name: str, above_fd: int) -> int:
+        with suppress(FileExistsError):  # from an earlier start
+            os.mkdir(name, 0o700, dir_fd=above_fd)
+            self.durability.sync(above_fd)  # else a power cut could lose everything below it
+        try:
+            fd = os.open(name, OPEN_DIRECTORY, dir_fd=above_fd)
+        except NotADirectoryError as error:
+            raise CacheDirUnusable(
+                f"{name} in the cache directory is not a directory", remedy="remove it"
+            ) from error
+        stack.callback(os.close, fd)
+        return fd
 
     def _lock(self, stack: ExitStack, own_fd: int) -> int:
         """Take the lock that keeps other daemons out; health checks use its descriptor too."""
@@ -134,7 +156,7 @@ class CacheRoot:
         """Recreate a directory under its old descriptor number, which many objects hold."""
         with self._restoring, ExitStack() as stack:
             if not self._has(name):
-                os.dup2(_open_directory(stack, name, self._own_fd), fd, inheritable=False)
+                os.dup2(self._open_directory(stack, name, self._own_fd), fd, inheritable=False)
                 log.warning("%s/%s was removed; created it again", self.own, name)
 
     def was_emptied(self) -> bool:
@@ -210,22 +232,12 @@ class CacheRoot:
         return (there.st_dev, there.st_ino) == (self._device, self._inode)
 
 
-def _open_directory(stack: ExitStack, name: str, above_fd: int) -> int:
-    with suppress(FileExistsError):  # from an earlier start
-        os.mkdir(name, 0o700, dir_fd=above_fd)
-        os.fsync(above_fd)  # else a power cut could lose everything below it
-    try:
-        fd = os.open(name, OPEN_DIRECTORY, dir_fd=above_fd)
-    except NotADirectoryError as error:
-        raise CacheDirUnusable(
-            f"{name} in the cache directory is not a directory", remedy="remove it"
-        ) from error
-    stack.callback(os.close, fd)
-    return fd
-
-
 def open_cache_root(
-    root: str, *, make: bool = True, daemon_uid: int | None = None
+    root: str,
+    *,
+    make: bool = True,
+    daemon_uid: int | None = None,
+    durability: Durability = Durability.LASTING,
 ) -> tuple[bytes, int]:
     """Open the cache directory; returns its path without symbolic links and a file descriptor.
 
@@ -242,7 +254,7 @@ def open_cache_root(
     try:
         path = checked_path(absolute, "cache.dir", daemon_uid, make=make)
         if make:
-            _make_root(path)
+            _make_root(path, durability)
         fd = os.open(path, OPEN_DIRECTORY)
     except OSError as error:
         if error.errno == errno.ENOENT and not make:
@@ -269,7 +281,7 @@ def open_cache_root(
     return os.fsencode(path), fd
 
 
-def _make_root(path: str) -> None:
+def _make_root(path: str, durability: Durability) -> None:
     """Create the cache directory durably with mode 0711, or finish an interrupted creation."""
     try:
         os.mkdir(path, 0o700)
@@ -284,6 +296,6 @@ def _make_root(path: str) -> None:
     except PermissionError:
         return  # an unreadable parent cannot be synced
     try:
-        os.fsync(fd)
+        durability.sync(fd)
     finally:
         os.close(fd)

@@ -12,6 +12,7 @@ import msgspec
 from blake3 import blake3
 
 from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there, write_all
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.records.record import Listing, Record
 
 log = logging.getLogger(__name__)
@@ -33,9 +34,10 @@ class RecordFiles:
     Methods raise LocalError. The caller serialises the writes of one copy.
     """
 
-    def __init__(self, root_fd: int) -> None:
+    def __init__(self, root_fd: int, durability: Durability = Durability.LASTING) -> None:
         """``root_fd``: the cache directory."""
         self._fd = root_fd
+        self._durability = durability
 
     def load(self) -> list[Record]:
         """Read all records, and remove the files that belong to none."""
@@ -99,9 +101,9 @@ class RecordFiles:
             stack.callback(unlink_if_there, f"{path}.new", self._fd)
             fd = self._open(stack, f"{path}.new", _MAKE)
             write_all(fd, data, 0)
-            os.fsync(fd)
+            self._durability.sync(fd)
             os.rename(f"{path}.new", path, src_dir_fd=self._fd, dst_dir_fd=self._fd)
-            os.fsync(self._open(stack, DIRECTORY, os.O_RDONLY))
+            self._durability.sync(self._open(stack, DIRECTORY, os.O_RDONLY))
 
     def _open(self, stack: ExitStack, path: str, flags: int) -> int:
         fd = os.open(path, flags, 0o600, dir_fd=self._fd)

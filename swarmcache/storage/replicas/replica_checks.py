@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from typing import TypeVar
 
 from swarmcache.errors import LocalError
-from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, sync_file_system
+from swarmcache.storage.fs.disk_calls import Stamp, disk_errors
 from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.layout.object_files import object_name
 from swarmcache.storage.replicas.index_rebuild import SLICE_FILES
@@ -44,6 +44,7 @@ class ReplicaChecks:
         self._store = store
         self._index = store.index
         self._objects = store.objects
+        self._durability = store.root.durability
 
     # --- durability -------------------------------------------------------------------------------
 
@@ -62,7 +63,7 @@ class ReplicaChecks:
             inode = Stamp.of(os.fstat(fds[0])).inode
             try:
                 for fd in fds:
-                    os.fsync(fd)
+                    self._durability.sync(fd)
             except OSError:
                 with self._store.lock:
                     replica = self._index.find(version_id)
@@ -94,7 +95,7 @@ class ReplicaChecks:
         try:
             with disk_errors("sync the file system of the cache"):
                 self._store.root.check_mounted()
-                sync_file_system(self._objects.fd)
+                self._durability.sync_file_system(self._objects.fd)
         except LocalError:
             with self._store.lock:
                 for version_id in version_ids:

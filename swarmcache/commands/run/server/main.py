@@ -182,7 +182,7 @@ async def _start(
 ) -> Daemon:
     """Start the daemon. ``given`` has the keys of the settings that the user has set."""
     modes = CopyModes(like_source=True, editable=plan.editable)
-    job = JobOptions("cache.min_age" not in given, modes, place)
+    job = JobOptions("cache.min_age" not in given, modes, place, durability=directories.durability)
     if directories.shared is not None:
         job = job._replace(start_s=min(directories.shared.starts_s(), default=0.0))
     daemon = Daemon(config, lifecycle.cluster_keyring(config), job=job)

@@ -35,6 +35,7 @@ from swarmcache.commands.run.workspace.removal import remove_tree
 from swarmcache.commands.run.workspace.settings import run_setting
 from swarmcache.errors import ConfigError, DirectoryUnusable
 from swarmcache.protocol.run import PROTOCOL, Chosen, Plan
+from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.fs.own_directory import open_own_directory
 
 _CACHE_SUFFIX = ".cache"
@@ -54,6 +55,12 @@ class Directories:
     kept: bool
     in_memory: bool
     shared: NodeCache | None = None
+
+    @property
+    def durability(self) -> Durability:
+        """What the cache must survive. One that only this job has is new, and never used again."""
+        outlives_job = self.kept or self.shared is not None
+        return Durability.LASTING if outlives_job else Durability.TRANSIENT
 
     def chosen(self, interface: str = "", better: str = "") -> Chosen:
         """The report that names the cache's place, its free space and the network."""

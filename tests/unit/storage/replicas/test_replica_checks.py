@@ -10,10 +10,10 @@ import pytest
 
 from swarmcache.errors import LocalError
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.fs import durability
 from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Trust
-from swarmcache.storage.replicas import replica_checks
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -109,7 +109,7 @@ def test_many_copies_are_made_durable_with_one_call(
         publish(cache, version, data)
     version_ids = [version.version_id for version, _ in files]
     calls: list[int] = []
-    monkeypatch.setattr(replica_checks, "sync_file_system", calls.append)
+    monkeypatch.setattr(durability, "sync_file_system", calls.append)
 
     cache.checks.make_all_durable([b"absent" * 5 + b"--"])
     assert calls == []
@@ -133,7 +133,7 @@ def test_a_failed_sync_drops_all_its_copies(
     def broken_sync(fd: int) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(replica_checks, "sync_file_system", broken_sync)
+    monkeypatch.setattr(durability, "sync_file_system", broken_sync)
     with pytest.raises(LocalError, match="sync"):
         cache.checks.make_all_durable([version.version_id for version, _ in files[:2]])
 
