@@ -12,14 +12,14 @@ import os
 import random
 import socket
 from contextlib import AsyncExitStack, closing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from swarmcache.base.clock import now_s
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
 from swarmcache.config import Config
 from swarmcache.core.failover import Candidate, Failover
-from swarmcache.core.gossip.records import NodeProfile
+from swarmcache.core.gossip.records import DiskHealth, NodeProfile, NodeStatus
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, MEMBER_MAX_BYTES
 from swarmcache.core.node import events
 from swarmcache.core.node.state import NodeState
@@ -76,6 +76,9 @@ from swarmcache.runtime.driver import Driver
 from swarmcache.runtime.heap import trim_heap, use_one_arena
 from swarmcache.storage.fs.durability import Durability
 
+if TYPE_CHECKING:
+    from swarmcache.daemon.site_list.driver import SiteList
+
 __all__ = [
     "ANNOUNCED_AT_ONCE", "ANNOUNCE_AGAIN_S", "BINDS_MAX", "DIGEST_THREADS", "DISK_THREADS",
     "LOOK_THREADS", "SETTLED_S", "SOURCE_ERRORS", "THREADS_PER_OWNER", "THREADS_PER_PLACE",
@@ -109,6 +112,7 @@ class Daemon:
         self._background = BackgroundTasks("daemon")
         self._traffic = Traffic()
         self._resources = AsyncExitStack()
+        self._site_list: SiteList | None = None
         self.gossip: GossipServer | None = None
         self.shared: SharedTrackerClient | None = None
 
@@ -154,6 +158,21 @@ class Daemon:
         """Report a changed keyring to the tracker."""
         if self._tracker.link is not None:
             self._context.submit(events.KeysChanged())
+
+    def _keep_site_list(self) -> None:
+        """Begin to keep the site list, as only a permanent daemon does. Call it after ``start``.
+
+        An empty list counts too: the pins of an earlier one must go.
+        """
+        from swarmcache.daemon.site_list.driver import SiteList
+
+        self._site_list = SiteList(self._context, self._settings)
+        self._resources.callback(self._site_list.stop)
+        self._site_list.start()
+
+    def _reread_site_list(self) -> None:
+        if self._site_list is not None:
+            self._site_list.reread()
 
     @property
     def transferred_bytes(self) -> int:
@@ -327,13 +346,19 @@ class Daemon:
             downloads=lambda: len(context.state.downloads()),
             standing_in=lambda: self._tracker.standing_in,
         )
+
+        async def measure() -> NodeStatus:
+            status = await context.on_all_disks(meter.measure, pool=context.threads.query)
+            self._maintenance.is_full = status.disk is DiskHealth.FULL
+            return status
+
         capacity_bytes = together(directories).capacity_bytes
         gossip = GossipServer(
             sock,
             NodeProfile(self.address, self._config.daemon.rack, software_version(), capacity_bytes),
             self._keyring,
             PeersFile(next(iter(self._state_directories()), None)),
-            lambda: context.on_all_disks(meter.measure, pool=context.threads.query),
+            measure,
             lambda change: context.submit(events.NodesChanged(change.alive, change.dead)),
             rate_max_bytes_per_s=rate_max,
         )
@@ -364,6 +389,8 @@ class Daemon:
             link = self._tracker.link
             self.gossip.tracker_said(message, encrypted=link is not None and link.encrypted)
         self._context.submit(event)
+        if self._site_list is not None and message is None:
+            self._site_list.tracker_changed(connected=isinstance(event, events.TrackerConnected))
 
     def _carry_out(self, effect: events.NodeEffect) -> None:
         """Pass an effect of the state machine to the part that performs it."""
@@ -431,10 +458,11 @@ async def run_daemon(
     if config.cluster.secret_file is None and os.geteuid() == 0:
         log.warning("without cluster.secret_file any user of this machine may take what is cached")
     daemon = Daemon(config, keyring, passed, settings)
-    lifecycle.reread_on_hangup(config, keyring, daemon.keys_changed)
+    lifecycle.reread_on_hangup(config, keyring, daemon.keys_changed, daemon._reread_site_list)
     async with AsyncExitStack() as stack:
         address = await daemon.start()
         stack.push_async_callback(daemon.stop)
+        daemon._keep_site_list()
         if config.daemon.metrics is not None:
             from swarmcache.net.metrics import daemon_metrics, serving_metrics
 

@@ -47,13 +47,13 @@ def entries(loaded: Loaded) -> Iterator[Entry]:
                     has_named_tables and value == ()
                 ):  # a file server's ``paths`` cannot be set to empty
                     continue
-                key, spelling = (*prefix, name), _spelling(setting, value)
+                key, spelled = (*prefix, name), spelling(setting, value)
                 # A file server inherits from "default".
                 given = loaded.given.get(key) or loaded.given.get((section, "default", name))
                 if given is None:
-                    yield Entry(key, spelling, "default", "default", per_user=False)
+                    yield Entry(key, spelled, "default", "default", per_user=False)
                 else:
-                    yield Entry(key, spelling, given.origin, given.place, given.origin == "default")
+                    yield Entry(key, spelled, given.origin, given.place, given.origin == "default")
 
 
 def toml_lines(loaded: Loaded) -> Iterator[str]:
@@ -74,12 +74,12 @@ def toml_lines(loaded: Loaded) -> Iterator[str]:
             yield f"{line:{_ORIGIN_COLUMN - 2}}  # {origin}"
 
 
-def _spelling(setting: Setting, value: object) -> object:
+def spelling(setting: Setting, value: object) -> object:
     """The TOML value that the setting's parser turns into ``value``."""
     if value is None:
         return next(word for word in ("none", "off", "auto") if _unsets(setting, word))
     if isinstance(value, tuple):
-        return [_spelling(setting, each) for each in value]
+        return [spelling(setting, each) for each in value]
     if isinstance(value, Path):
         return str(value).replace("$", "$$")
     if not isinstance(value, (int, float)):

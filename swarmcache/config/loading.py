@@ -24,7 +24,7 @@ from swarmcache.config.origins import (
     from_options,
 )
 from swarmcache.config.parsers import parse_address
-from swarmcache.config.schema import SECTIONS, Config, FileServerSettings
+from swarmcache.config.schema import SECTIONS, Config, FileServerSettings, SiteSettings
 from swarmcache.errors import ConfigError
 
 SOCKET_PATH_MAX_BYTES = 107  # sun_path has 108 bytes, one of them for the NUL: unix(7)
@@ -95,6 +95,14 @@ def load_setting(key: Key, environ: Mapping[str, str], config_file: Path | None 
     reader = _Reader({}, environ, config_file, None)
     given = reader.given.get(key)
     return reader.value(key) if given and given.origin != "default" else None
+
+
+def load_site(environ: Mapping[str, str], config_file: Path | None) -> SiteSettings:
+    """Return the section ``site`` alone, for a daemon that is running. Raises ConfigError."""
+    reader = _Reader({}, environ, config_file, None)
+    values = {key: reader.value(key) for key in reader.given if key[0] == "site"}
+    site: SiteSettings = _section("site", values)
+    return site
 
 
 class _Reader:

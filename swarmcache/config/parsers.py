@@ -5,6 +5,7 @@ As in ``units``, each raises ValueError with a text that can follow the word "ex
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +19,7 @@ from swarmcache.protocol.status import SITE_PATHS_MAX, Encryption
 TRACKER_PORT, DAEMON_PORT = 7380, 7381
 LABEL_MAX_BYTES = 255
 RACK_MAX_BYTES = 64
+PATH_MAX_BYTES = 4096  # the limit of Linux, with the NUL
 GOSSIP_RATE_MIN_BYTES_PER_S = 2000  # enough for a probe per second and the replies
 
 
@@ -180,6 +182,8 @@ def parse_site_paths(value: object) -> tuple[Path, ...]:
     paths = parse_prefixes_or_empty(value)
     if len(paths) > SITE_PATHS_MAX:
         raise ValueError(f"at most {SITE_PATHS_MAX} paths")
+    if any(len(os.fsencode(path)) >= PATH_MAX_BYTES for path in paths):
+        raise ValueError(f"paths of less than {PATH_MAX_BYTES} bytes")
     return paths
 
 

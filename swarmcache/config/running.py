@@ -9,10 +9,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmcache.config.keys import toml_value
-from swarmcache.config.listing import entries
+from swarmcache.config.keys import SETTINGS, toml_value
+from swarmcache.config.listing import entries, spelling
 from swarmcache.config.loading import Loaded, load_with_origins
 from swarmcache.config.origins import from_file, without_settings
+from swarmcache.config.schema import SiteSettings
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.status import RunningSettings
 
@@ -47,6 +48,14 @@ def describe(loaded: Loaded, environ: Mapping[str, str]) -> RunningSettings:
             if given.origin in ("option", "environment") and key[0] not in NOT_THE_DAEMONS
         },
         "variables": {name: _valid_text(environ.get(name, "")) for name in sorted(variables)},
+    }
+
+
+def site_values(site: SiteSettings) -> dict[str, str]:
+    """The ``values`` of a section ``site`` that the daemon has read again."""
+    return {
+        f"site.{name}": toml_value(spelling(setting, getattr(site, setting.attribute)))
+        for name, setting in SETTINGS["site"].items()
     }
 
 

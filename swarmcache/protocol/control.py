@@ -3,7 +3,7 @@
 Messages are msgpack maps with a ``type`` tag, and decoding validates every field. Field names and
 tags are wire keys and must not be renamed. Unknown fields are ignored, which allows rolling
 upgrades. Files are named by their 32-byte ``VersionId``. A file's path crosses the network only in
-``PlaceReplica``, whose receiver cannot learn it otherwise.
+``PlaceReplica``, whose receiver cannot learn it otherwise, and in ``SiteCopy``.
 
 Chunk bit masks are little-endian bytes (``chunks.mask_to_bytes``).
 
@@ -24,6 +24,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from swarmcache.errors import BadMessage
+from swarmcache.protocol.status import SITE_PATHS_MAX
 
 MESSAGE_MAX_BYTES = 1 << 20
 HAVE_CHUNKS_MAX = 8192
@@ -233,6 +234,30 @@ class HungMount(Struct, frozen=True):
 
 HungMounts = Annotated[list[HungMount], Meta(max_length=LOADS_MAX)]
 
+SITE_REASON_MAX = 300  # characters
+
+
+class SiteCopy(Struct, omit_defaults=True):
+    """A node's state of one path of its site list. Times are on the node's own clock.
+
+    ``problem``: why the last check has failed, as an ``errors.ReasonCode`` or
+    ``status.UNREADABLE``; ``reason`` is for display. ``failing_s``: the first failure since the
+    last success. ``checked_s``: when the copy last equalled the source; None without a complete,
+    pinned copy. ``originals``: the entries of the copy that are links to the source.
+    """
+
+    path: Annotated[bytes, Meta(max_length=PATH_MAX_BYTES)]
+    problem: Annotated[str, Meta(max_length=64)] = ""
+    reason: Annotated[str, Meta(max_length=SITE_REASON_MAX)] = ""
+    failing_s: float | None = None
+    checked_s: float | None = None
+    size_bytes: Count = 0
+    files: Count = 0
+    originals: Count = 0
+
+
+SiteCopies = Annotated[list[SiteCopy], Meta(max_length=SITE_PATHS_MAX)]
+
 STAND_INS_MAX = 16
 
 
@@ -253,7 +278,8 @@ class Register(Message, tag="register"):
     ``stood_in``: the node has used another (acting) tracker since its last session with this one.
     ``version``: the daemon's release, for display. ``hung``: as in ``Heartbeat``. ``groups``: the
     node understands ``ServeGroup``. ``pack_groups``: it understands ``ServeGroup.packs``.
-    ``failover``: unset if the node cannot tell; see ``core/tracker/handover.py``.
+    ``failover``: unset if the node cannot tell; see ``core/tracker/handover.py``. ``site``: as in
+    ``Heartbeat``; unset if the daemon keeps no site list.
     """
 
     address: NodeAddress
@@ -270,6 +296,7 @@ class Register(Message, tag="register"):
     groups: bool | msgspec.UnsetType = msgspec.UNSET
     pack_groups: bool | msgspec.UnsetType = msgspec.UNSET
     failover: FailoverReport | msgspec.UnsetType = msgspec.UNSET
+    site: SiteCopies | msgspec.UnsetType = msgspec.UNSET
 
 
 class Join(Message, tag="join"):
@@ -360,7 +387,8 @@ class Heartbeat(Message, tag="heartbeat"):
 
     ``hung`` lists all file servers at which the node has hung transfers; it is sent before their
     leases are returned. For display, ``progress`` has the node's largest downloads, and
-    ``disks_lost`` counts its cache directories that are out of use.
+    ``disks_lost`` counts its cache directories that are out of use. ``disk_full``: not even
+    eviction would make room. ``site``: the node's whole site list, if anything in it has changed.
     """
 
     clock_s: float
@@ -371,6 +399,8 @@ class Heartbeat(Message, tag="heartbeat"):
     progress: Progress | msgspec.UnsetType = msgspec.UNSET
     disks_lost: Count | msgspec.UnsetType = msgspec.UNSET
     hung: HungMounts | msgspec.UnsetType = msgspec.UNSET
+    disk_full: bool | msgspec.UnsetType = msgspec.UNSET
+    site: SiteCopies | msgspec.UnsetType = msgspec.UNSET
 
 
 class Holding(Message, tag="holding"):

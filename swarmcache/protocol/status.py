@@ -10,6 +10,8 @@ from typing import Literal, NotRequired, TypedDict
 
 Encryption = Literal["off", "prefer", "require"]  # the values of ``cluster.encryption``
 SITE_PATHS_MAX = 128  # so that a node's report on all of them fits into one message
+# The problem of a listed path that is missing, empty or denied. The others are ``ReasonCode``.
+UNREADABLE = "unreadable"
 
 
 class Disk(TypedDict):

@@ -65,15 +65,26 @@ def check_encryption_usable(config: Config) -> None:
 
 
 def reread_on_hangup(
-    config: Config, keyring: Keyring, on_change: Callable[[], None] = lambda: None
+    config: Config,
+    keyring: Keyring,
+    on_change: Callable[[], None] = lambda: None,
+    reread_site_list: Callable[[], None] | None = None,
 ) -> None:
     """Reload the secret file on SIGHUP, then call ``on_change``. An invalid file changes nothing.
-    Without a secret file, SIGHUP keeps its default action."""
+
+    SIGHUP also calls ``reread_site_list``. With neither a secret file nor a site list, it keeps
+    its default action.
+    """
     file = config.cluster.secret_file
-    if file is None:
+    if file is None and not (reread_site_list and config.site.paths):
         return
 
     def reread() -> None:
+        if reread_site_list is not None:
+            reread_site_list()
+        if file is None:
+            return
+
         try:
             keyring.replace(cluster_keys(config))
         except ConfigError as error:

@@ -76,6 +76,7 @@ class DiskEvents:
                 self._swarms.load(event, now_s, effects)
             case ev.DiskMeasured():
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
+                self._session.disk_full = event.full
                 self._session.evictions = event.evictions or self._session.evictions
 
     def _handle_space(

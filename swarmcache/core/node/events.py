@@ -25,6 +25,7 @@ from swarmcache.protocol.control import (
     GroupOfPacks,
     Holders,
     NodeAddress,
+    SiteCopy,
     SnapshotId,
     ToTracker,
 )
@@ -534,6 +535,7 @@ class DiskMeasured:
     disk: DiskStatus
     lost: int = 0  # the number of cache directories that are out of use
     evictions: Evictions | None = None  # since the daemon started
+    full: bool = False  # not even eviction would make room
 
 
 @dataclass(slots=True)
@@ -541,6 +543,13 @@ class MountsProbed:
     """The mounts were probed. ``silent``: the file server and start time of each hung probe."""
 
     silent: list[tuple[str, float]]
+
+
+@dataclass(slots=True)
+class SiteReported:
+    """The state of the site list has changed. The tracker is told with an early heartbeat."""
+
+    copies: list[SiteCopy]
 
 
 @dataclass(slots=True)
@@ -609,6 +618,7 @@ NodeEvent: TypeAlias = (
     | TimePassed
     | KeysChanged
     | MountsProbed
+    | SiteReported
 )
 
 

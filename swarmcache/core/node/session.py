@@ -16,7 +16,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from swarmcache.core.eviction_figures import combined
 from swarmcache.core.node.events import NodeEffect, SendToTracker, TrackerConnected, WarnHung
@@ -37,6 +37,7 @@ from swarmcache.protocol.control import (
     NodeTotals,
     Register,
     Replicas,
+    SiteCopy,
     ToTracker,
 )
 
@@ -71,6 +72,7 @@ class Session:
         self.reason = "no connection to the tracker yet"
         self.disk = DiskStatus()
         self.disks_lost = 0
+        self.disk_full = False
         self.serves_groups = False
         self.has_pack_groups = False  # the tracker is connected and forms them
         self.asked_period_s = 0.0
@@ -88,6 +90,8 @@ class Session:
         self._silent_until_s = -math.inf  # the last reply that was late
         self._unannounced: list[bytes] = []
         self._announces_with_heartbeat = False
+        self._site: list[SiteCopy] | UnsetType = UNSET
+        self._site_due = False
 
         self._hits = 0
         self._misses = 0
@@ -147,7 +151,9 @@ class Session:
             groups=self.serves_groups or UNSET,
             pack_groups=True,
             failover=event.failover or UNSET,
+            site=self._site,
         )
+        self._site_due = False
         self._stood_in = stand_in
         if not stand_in:  # it has not seen what an acting tracker was told
             self._reported = self._reported_to_tracker
@@ -170,7 +176,8 @@ class Session:
     def schedule_heartbeat(self, now_s: float) -> None:
         """(Re)schedule the heartbeat, since the node may have become busy."""
         if self.connected:
-            period_s = HEARTBEAT_BUSY_S if self._fallbacks_due else self._period_s()
+            has_news = self._fallbacks_due or self._site_due
+            period_s = HEARTBEAT_BUSY_S if has_news else self._period_s()
             period_s = min(max(period_s, HEARTBEAT_BUSY_S), HEARTBEAT_IDLE_S)
             self._heartbeat_at_s = max(now_s, self._sent_s + period_s)
 
@@ -201,6 +208,9 @@ class Session:
                 heartbeat.increase = self._take_increase()
             heartbeat.progress = self._progress() or UNSET
             heartbeat.disks_lost = self.disks_lost or UNSET
+            heartbeat.disk_full = self.disk_full or UNSET
+            if self._site_due:
+                heartbeat.site, self._site_due = self._site, False
             if self.hung:
                 heartbeat.hung = self.hung_mounts(now_s)
             if self._announces_with_heartbeat:
@@ -209,6 +219,11 @@ class Session:
             self._unanswered_s = min(self._unanswered_s, now_s)
             self._sent_s = now_s
             self.schedule_heartbeat(now_s)
+
+    def report_site(self, copies: list[SiteCopy], now_s: float) -> None:
+        """Replace the state of the site list."""
+        self._site, self._site_due = copies, True
+        self.schedule_heartbeat(now_s)
 
     # --- hung transfers ---------------------------------------------------------------------------
 

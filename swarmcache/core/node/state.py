@@ -145,6 +145,8 @@ class NodeState:
                 self.small_files.fetch_ended(event, now_s, effects)
             case _ if isinstance(event, ev.ClientEvent):
                 self._handle_client(event, now_s, effects)
+            case ev.SiteReported():
+                self.session.report_site(event.copies, now_s)
             case ev.MountsProbed():
                 self.session.silent_mounts = event.silent
                 self._reads.report_hung(now_s, effects)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Protocol
 
+from swarmcache.core.site_list.owners import OWNER_MIN, OWNER_NAME
 from swarmcache.daemon.local.user_names import user_name
 from swarmcache.protocol.local import CachedFile, Outcome
 
@@ -59,9 +60,11 @@ class Page(Protocol):
 
 def pinned_by(names: Iterable[str]) -> str:
     """The message that refuses to remove what these users have pinned."""
-    return f"pinned by {', '.join(names)}: unpin it first, or use --force"
+    owners = dict.fromkeys(names)
+    remedy = "take it off that list" if OWNER_NAME in owners else "unpin it"
+    return f"pinned by {', '.join(owners)}: {remedy} first, or use --force"
 
 
 def user_names(uids: Iterable[int]) -> list[str]:
-    """Look up the names of these users. Blocks."""
-    return list(map(user_name, uids))
+    """Look up the names of these owners of pins. Blocks."""
+    return [OWNER_NAME if uid >= OWNER_MIN else user_name(uid) for uid in uids]

@@ -57,6 +57,7 @@ class Maintenance:
         self._unreadable: set[bytes] = set()  # being verified after a read error
         self.shortages = Shortages(context)
         self.directories = cache.directories()  # as last measured
+        self.is_full = False  # as last measured for the gossip
         cache.ask_before_evicting(ReplicasElsewhere(context.pending, context.spawn).counts)
 
     def start(self) -> None:
@@ -134,7 +135,8 @@ class Maintenance:
             if (directories := await self._attempt(self._cache.directories, failure)) is not None:
                 self.directories = directories
                 lost = sum(bool(each.lost) for each in directories)
-                self._submit(DiskMeasured(together(directories), lost, self._cache.evictions))
+                disk, evictions = together(directories), self._cache.evictions
+                self._submit(DiskMeasured(disk, lost, evictions, self.is_full))
             await asyncio.sleep(DISK_STATUS_S)
 
     async def _keep_limits(self) -> None:

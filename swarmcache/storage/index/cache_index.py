@@ -545,6 +545,10 @@ class CacheIndex:
         rows = self._rows("SELECT uid FROM pin WHERE version_id = ? ORDER BY uid", version_id)
         return [uid for (uid,) in rows]
 
+    def pins_from(self, uid_min: int) -> list[tuple[bytes, int]]:
+        """The version id and uid of each pin whose uid is at least this."""
+        return self._rows("SELECT version_id, uid FROM pin WHERE uid >= ?", uid_min)
+
     def delete(self, version_id: bytes) -> None:
         self._write("DELETE FROM replica WHERE version_id = ?", version_id)
 

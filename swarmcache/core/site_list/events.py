@@ -1,0 +1,126 @@
+"""The events and effects of ``SiteKeeper``. A ``path`` is spelled as in the list."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from msgspec import Struct
+
+from swarmcache.protocol.control import SiteCopy
+
+
+class PinnedCopy(Struct, frozen=True):
+    """A complete copy that the list has pinned.
+
+    ``originals``: its entries that are links to the source. ``age_s``: the time since it was last
+    known to equal the source.
+    """
+
+    size_bytes: int
+    files: int
+    originals: int
+    age_s: float
+
+
+# --- events -------------------------------------------------------------------------------------
+
+
+class Listed(Struct, frozen=True):
+    """The settings were read, at the daemon's start or again."""
+
+    paths: tuple[bytes, ...]
+    interval_s: float
+
+
+class TrackerChanged(Struct, frozen=True):
+    """The daemon has gained or lost its tracker."""
+
+    connected: bool
+
+
+class GetAdvanced(Struct, frozen=True):
+    """A ``Get`` has given a sign of life. ``has_data``: bytes have arrived for it."""
+
+    path: bytes
+    has_data: bool
+
+
+class Got(Struct, frozen=True):
+    """A ``Get`` has ended with a copy."""
+
+    path: bytes
+    copy_path: bytes
+
+
+class Pinned(Struct, frozen=True):
+    """A ``Pin`` has succeeded."""
+
+    path: bytes
+    copy: PinnedCopy
+
+
+class Failed(Struct, frozen=True):
+    """A ``Get`` or ``Pin`` has failed. ``problem``: as in ``SiteCopy``."""
+
+    path: bytes
+    problem: str
+    reason: str
+
+
+class Surveyed(Struct, frozen=True):
+    """The list's pins on the disks, by owner. None stands for a copy that is not complete."""
+
+    copies: dict[int, PinnedCopy | None]
+
+
+class TimePassed(Struct, frozen=True):
+    """The time of ``wake_at_s`` has come."""
+
+
+SiteEvent: TypeAlias = (
+    Listed | TrackerChanged | GetAdvanced | Got | Pinned | Failed | Surveyed | TimePassed
+)
+
+
+# --- effects ------------------------------------------------------------------------------------
+
+
+class Get(Struct, frozen=True):
+    """Run ``get --max-stale``. It ends with one ``Got`` or ``Failed``, even if it is abandoned."""
+
+    path: bytes
+    max_stale_s: float
+
+
+class Abandon(Struct, frozen=True):
+    """Kill a ``Get``. On a hung mount that may take long."""
+
+    path: bytes
+
+
+class Pin(Struct, frozen=True):
+    """Move the path's pin to this copy. It ends with ``Pinned`` or ``Failed``."""
+
+    path: bytes
+    copy_path: bytes
+
+
+class Unpin(Struct, frozen=True):
+    """Remove the pins of these owners."""
+
+    owners: frozenset[int]
+
+
+class Survey(Struct, frozen=True):
+    """Look for the list's pins. It ends with ``Surveyed``."""
+
+
+class Report(Struct, frozen=True):
+    """The state of all listed paths has changed to this."""
+
+    copies: list[SiteCopy]
+
+
+# These must be carried out one at a time, in order.
+DiskEffect: TypeAlias = Pin | Unpin | Survey
+SiteEffect: TypeAlias = Get | Abandon | DiskEffect | Report

@@ -1,0 +1,180 @@
+"""The I/O driver of ``SiteKeeper``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from contextlib import suppress
+
+from msgspec import structs
+
+from swarmcache.base.units import rounded_size
+from swarmcache.config.loading import load_site
+from swarmcache.config.running import site_values
+from swarmcache.config.schema import SiteSettings
+from swarmcache.core.node.events import SiteReported
+from swarmcache.core.site_list import events as ev
+from swarmcache.core.site_list.keeper import SiteKeeper
+from swarmcache.core.site_list.owners import owner_of
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.local.user_names import user_name
+from swarmcache.daemon.site_list.get_process import GetProcess
+from swarmcache.disk import User
+from swarmcache.errors import ConfigError, LocalError, ReasonCode
+from swarmcache.protocol.control import SiteCopy
+from swarmcache.protocol.status import RunningSettings
+from swarmcache.runtime.driver import Driver
+from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.site_pins import SitePins
+
+log = logging.getLogger(__name__)
+
+
+class SiteList:
+    """Keeps the listed paths on this node. Call ``start``, and ``stop`` in the end.
+
+    ``running``: the settings that the daemon reports, which ``reread`` updates. It is None if they
+    were not loaded from this process's file and environment, and so cannot be read again.
+    """
+
+    def __init__(self, context: Context, running: RunningSettings | None) -> None:
+        self._context = context
+        self._running = running
+        self._pins = SitePins(self._usable_disks)
+        self._driver: Driver[ev.SiteEvent, ev.SiteEffect] = Driver(
+            SiteKeeper(), self._carry_out, ev.TimePassed()
+        )
+        self._processes: dict[bytes, GetProcess] = {}  # the latest of each path
+        self._disk_turn = asyncio.Lock()  # its waiters are served in order
+        self._logged: dict[bytes, str] = {}
+        self._stopped = False
+
+    def start(self) -> None:
+        self._follow(self._context.config.site)
+        self.tracker_changed(connected=self._context.state.session.connected)
+
+    def reread(self) -> None:
+        """Read the list again. Invalid settings change nothing."""
+        if self._running is None:
+            return
+
+        config = self._context.config
+        try:
+            if config.file is not None and not os.path.isfile(config.file):  # a pipe is empty now
+                raise ConfigError(f"{config.file} is missing, or is not a regular file")
+            site = load_site(os.environ, config.file)
+        except ConfigError as error:
+            log.error("cannot reload the settings; keeping the current site.paths: %s", error)
+            return
+
+        log.info("read site.paths again; paths in the list: %d", len(site.paths))
+        self._context.config = structs.replace(config, site=site)
+        self._running["values"].update(site_values(site))
+        self._follow(site)
+
+    def tracker_changed(self, *, connected: bool) -> None:
+        self._handle(ev.TrackerChanged(connected))
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._driver.stop()
+        for process in self._processes.values():
+            process.kill()
+
+    def _follow(self, site: SiteSettings) -> None:
+        self._handle(ev.Listed(tuple(map(os.fsencode, site.paths)), site.interval_s))
+
+    def _handle(self, event: ev.SiteEvent) -> None:
+        if not self._stopped:
+            self._driver.handle(event)
+
+    def _handle_from_thread(self, event: ev.SiteEvent) -> None:
+        with suppress(RuntimeError):  # the daemon has stopped, and its loop is closed
+            self._context.loop.call_soon_threadsafe(self._handle, event)
+
+    def _carry_out(self, effect: ev.SiteEffect) -> None:
+        match effect:
+            case ev.Get():
+                socket = self._context.config.daemon.socket
+                self._processes[effect.path] = GetProcess(effect, socket, self._handle_from_thread)
+                self._processes[effect.path].start()
+            case ev.Abandon():
+                self._processes.pop(effect.path).kill()
+            case ev.Pin():
+                self._context.spawn(self._pin(effect))
+            case ev.Unpin():
+                self._context.spawn(self._unpin(effect.owners))
+            case ev.Survey():
+                self._context.spawn(self._survey())
+            case ev.Report():
+                self._context.submit(SiteReported(effect.copies))
+                self._log_changes(effect.copies)
+
+    # --- the disks --------------------------------------------------------------------------------
+
+    def _usable_disks(self) -> list[CacheDir]:
+        cache = self._context.cache
+        usable = cache.trees.disks()
+        return [disk for disk in cache.all_directories if disk.registry in usable]
+
+    async def _pin(self, effect: ev.Pin) -> None:
+        def move() -> ev.PinnedCopy | None:
+            user = User(os.geteuid(), user_name(os.geteuid()))
+            return self._pins.move(owner_of(effect.path), effect.copy_path, user)
+
+        async with self._disk_turn:
+            try:
+                copy = await self._context.on_all_disks(move)
+            except LocalError as error:
+                self._handle(ev.Failed(effect.path, error.reason_code, f"cannot pin it: {error}"))
+                return
+
+            if copy is None:
+                reason = "its copy was changed or removed before it could be pinned"
+                self._handle(ev.Failed(effect.path, ReasonCode.COPY_UNUSABLE, reason))
+            else:
+                self._handle(ev.Pinned(effect.path, copy))
+
+    async def _unpin(self, owners: frozenset[int]) -> None:
+        async with self._disk_turn:
+            try:
+                await self._context.on_all_disks(self._pins.remove, owners)
+            except LocalError as error:
+                log.error("cannot unpin the paths that have left site.paths: %s", error)
+            else:
+                log.info("paths that have left site.paths and are unpinned: %d", len(owners))
+
+    async def _survey(self) -> None:
+        async with self._disk_turn:
+            try:
+                copies = await self._context.on_all_disks(self._pins.survey)
+            except LocalError as error:
+                log.error("cannot look for the copies of site.paths: %s", error)
+                copies = {}
+            self._handle(ev.Surveyed(copies))
+
+    # --- the log ----------------------------------------------------------------------------------
+
+    def _log_changes(self, copies: list[SiteCopy]) -> None:
+        """Log each new problem, and each copy that has arrived, changed or recovered."""
+        logged, self._logged = self._logged, {}
+        for copy in copies:
+            before = logged.get(copy.path, "")
+            text = self._logged[copy.path] = _outcome_text(copy) or before
+            if text != before:
+                level = logging.WARNING if copy.problem else logging.INFO
+                log.log(level, "site.paths: %r %s", os.fsdecode(copy.path), text)
+
+
+def _outcome_text(copy: SiteCopy) -> str:
+    """What has become of a path; empty while that is open."""
+    if copy.problem:
+        return f"cannot be brought up to date, and will be retried: {copy.reason}"
+    if copy.checked_s is None:
+        return ""
+
+    text = f"is cached and pinned: {rounded_size(copy.size_bytes)}"
+    if copy.originals:
+        text += f"; entries that are only links to the original: {copy.originals}"
+    return text

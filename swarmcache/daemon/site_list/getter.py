@@ -1,0 +1,78 @@
+"""The process that gets one listed path, as an ordinary client of the daemon that has started it.
+
+    python -m swarmcache.daemon.site_list.getter SOCKET PATH MAX_STALE_S
+
+It is a process because only a signal ends a wait for a hung mount, and because a scan would compete
+for the daemon's GIL. It prints an ``Update`` per line, and exits when its stdin is closed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+
+import msgspec
+
+from swarmcache.client.answers import Progress
+from swarmcache.client.connection.local_socket import Connections, reason_of
+from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.request import Request
+from swarmcache.client.route import get_answers
+from swarmcache.daemon.site_list.updates import Update
+from swarmcache.errors import ReasonCode
+from swarmcache.protocol.status import UNREADABLE
+
+
+def get(socket_path: bytes, path: bytes, max_stale_s: float) -> Update:
+    """Cache a path, and return the last update."""
+    if reason := _why_unavailable(path):
+        return Update(problem=UNREADABLE, reason=reason)
+
+    request = Request(Connections(socket_path), [path], on_progress=_print_progress)
+    (answer,) = get_answers(request.replace(options=DirectoryOptions(max_stale_s)))
+    if answer.cached:
+        return Update(copy_path=answer.copy_path)
+
+    problem = (answer.reason_code or ReasonCode.OTHER) if answer.usable else UNREADABLE
+    return Update(problem=problem, reason=answer.reason.encode(errors="replace").decode())
+
+
+def _why_unavailable(path: bytes) -> str:
+    """Why a ``get`` of the path must not be tried; empty if it may.
+
+    An outage must not cost the copy. But ``get`` removes the copy of a source that denies access,
+    and empties that of a mount point on which nothing is mounted.
+    """
+    try:
+        if not os.path.isdir(path):
+            os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY))
+            return ""
+        with os.scandir(path) as entries:
+            return "" if any(entries) else "it is empty, or its file system is not mounted"
+    except OSError as error:
+        return reason_of(error)
+
+
+def _print_progress(progress: Progress) -> None:
+    _print(Update(has_data=bool(progress.from_peers_bytes or progress.from_file_server_bytes)))
+
+
+def _print(update: Update) -> None:
+    sys.stdout.buffer.write(msgspec.json.encode(update) + b"\n")
+    sys.stdout.buffer.flush()
+
+
+def _exit_with_daemon() -> None:
+    os.read(sys.stdin.fileno(), 1)
+    os._exit(1)
+
+
+def main() -> None:
+    socket_path, path, max_stale_s = map(os.fsencode, sys.argv[1:])
+    threading.Thread(target=_exit_with_daemon, daemon=True).start()
+    _print(get(socket_path, path, float(max_stale_s)))
+
+
+if __name__ == "__main__":
+    main()

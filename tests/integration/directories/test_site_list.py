@@ -1,0 +1,189 @@
+"""Each daemon keeps the paths of ``site.paths`` cached and pinned."""
+
+import json
+import os
+import pwd
+import shutil
+import signal
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from testbed.box import wait_until
+from tests.integration.directories.test_directories import contents, put
+from tests.integration.directories.test_site_copies import get
+from tests.support.local_daemons import PATIENCE_S, LocalDaemons
+from tests.support.users import ANN, BEN
+
+pytestmark = pytest.mark.slow
+
+ME = pwd.getpwuid(os.geteuid()).pw_name
+LIST = "site.paths"
+
+
+class Site:
+    """A tracker, and daemons that share the directory ``sources``."""
+
+    def __init__(self, directory, daemons):
+        self.directory, self.daemons = directory, daemons
+        self.sources = directory / "sources"
+
+    def settings(self, paths, interval="1h", more=""):
+        return (
+            f'[file_servers.nfs]\npaths = ["{self.sources}"]\n'
+            f'[site]\npaths = {json.dumps(list(map(str, paths)))}\ninterval = "{interval}"\n{more}'
+        )
+
+    def start(self, name, *paths, **options):
+        return self.daemons.start_daemon(name, self.settings(paths, **options))
+
+    def reload(self, node, name, settings):
+        (self.directory / f"config-{name}.toml").write_text(settings)
+        node.process.send_signal(signal.SIGHUP)
+
+    def tree(self, name):
+        for number in range(4):
+            put(self.sources / name / "small" / str(number), 1000)
+        put(self.sources / name / "large", 2 << 20)
+        return self.sources / name
+
+
+@pytest.fixture
+def site():
+    with tempfile.TemporaryDirectory() as name, LocalDaemons(Path(name)) as daemons:
+        Path(name).chmod(0o755)
+        daemons.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
+        yield Site(Path(name), daemons)
+
+
+def copy_of(node, path):
+    return node.cache_dir / ME / path.relative_to("/")
+
+
+def pins(node):
+    """The owners of the pins of each pinned file and directory."""
+    return {Path(it["path"]): it["pinned_by"] for it in node.listed("-d") if it["pinned_by"]}
+
+
+def wait_for_pins(node, expected):
+    wait_until(lambda: pins(node) == expected, PATIENCE_S, f"the pins {expected}")
+
+
+def wait_for_log(node, text, count=1):
+    wait_until(lambda: node.said().count(text) >= count, PATIENCE_S, repr(text))
+
+
+@pytest.mark.smoke
+def test_a_node_that_returns_empty_gets_the_list_from_its_peer(site):
+    tree, file = site.tree("data"), site.sources / "model"
+    put(file, 5000)
+    a, b = (site.start(name, tree, file) for name in "ab")
+    for node in (a, b):
+        wait_for_log(node, "is cached and pinned", 2)
+    b.kill()
+    shutil.rmtree(b.cache_dir)
+
+    b = site.start("b", tree, file)
+
+    wait_for_pins(b, {tree: [LIST], file: [LIST]})
+    assert contents(copy_of(b, tree)) == contents(tree)
+    assert copy_of(b, file).read_bytes() == file.read_bytes()
+    assert b.status()["node"]["read_bytes"] == 0
+
+
+@pytest.mark.as_root
+def test_users_share_the_listed_files(site):
+    tree = site.tree("data")
+    node = site.start("a", tree)
+    wait_for_log(node, "is cached and pinned")
+
+    for uid in (ANN, BEN):
+        copy, moved_bytes = get(node, tree, uid)
+
+        assert moved_bytes == 0
+        assert (copy / "small/0").samefile(copy_of(node, tree) / "small/0")
+
+
+def test_a_path_that_leaves_the_list_loses_only_the_pin_of_the_list(site):
+    by_hand, dropped, at_restart = map(site.tree, ("by_hand", "dropped", "at_restart"))
+    file = site.sources / "model"
+    put(file, 5000)
+    node = site.start("a", by_hand, dropped, file)
+    wait_for_log(node, "is cached and pinned", 3)
+    assert node.run("pin", by_hand).returncode == 0
+    refused = node.run("rm", dropped)
+    assert b"pinned by site.paths: take it off that list first" in refused.stderr
+
+    site.reload(node, "a", site.settings([at_restart]))
+
+    wait_for_pins(node, {by_hand: [ME], at_restart: [LIST]})
+    assert contents(copy_of(node, dropped)) == contents(dropped)
+    assert LIST not in node.run("doctor").stdout.decode()
+
+    node.end()
+    wait_for_pins(site.start("a"), {by_hand: [ME]})
+
+
+def test_invalid_settings_change_nothing(site):
+    tree = site.tree("data")
+    node = site.start("a", tree)
+    wait_for_log(node, "is cached and pinned")
+
+    site.reload(node, "a", site.settings(["relative/path"]))
+
+    wait_for_log(node, "keeping the current site.paths")
+    assert pins(node) == {tree: [LIST]}
+
+
+def test_the_copy_follows_its_source_and_the_pin_follows_a_link(site):
+    first, second, current = site.tree("v1"), site.tree("v2"), site.sources / "current"
+    current.symlink_to("v1")
+    node = site.start("a", current, interval="1s")
+    wait_for_pins(node, {first: [LIST]})
+
+    put(first / "new", 10)
+    wait_until((copy_of(node, first) / "new").exists, PATIENCE_S, "the new file")
+
+    (site.sources / "next").symlink_to("v2")
+    (site.sources / "next").replace(current)
+    wait_for_pins(node, {second: [LIST]})
+
+
+@pytest.mark.parametrize(
+    ("left", "reason"), [(None, "No such file"), (0o755, "not mounted"), (0, "")]
+)
+def test_an_outage_removes_no_copy_even_across_a_restart(site, left, reason):
+    """``left``: the mode of the empty mount point, if there is one."""
+    tree = site.tree("data")
+    expected = contents(tree)
+    node = site.start("a", tree)
+    wait_for_log(node, "is cached and pinned")
+    node.wait_until_idle()
+    node.end()
+    away = tree.rename(site.sources / "away")
+    if left is not None:
+        tree.mkdir(mode=left)
+
+    node = site.start("a", tree, interval="1s")
+
+    wait_for_log(node, "will be retried")
+    assert reason in node.said()
+    assert contents(copy_of(node, tree)) == expected
+    assert pins(node) == {tree: [LIST]}
+
+    put(away / "new", 10)
+    away.replace(tree)
+    wait_until((copy_of(node, tree) / "new").exists, PATIENCE_S, "the new file")
+
+
+def test_a_path_that_does_not_fit_blocks_neither_the_others_nor_a_job(site):
+    huge, tree, of_job = site.tree("huge"), site.tree("data"), site.sources / "input"
+    put(huge / "shard", 40 << 20)
+    put(of_job, 5000)
+
+    node = site.start("a", huge, tree, more='[cache]\nmax_usage = "32MiB"\n')
+
+    wait_for_log(node, "will be retried")
+    wait_for_pins(node, {tree: [LIST]})
+    assert node.get(of_job) == [bytes(copy_of(node, of_job))]
