@@ -1,8 +1,9 @@
 """Permanent daemons under a long seeded load: are all bytes right, and does anything grow?
 
 Five users on three nodes get changing sources through caches that evict all the time. Clients, the
-tracker and two of the daemons are killed and suspended. The third daemon is sampled between the
-rounds. The tracker is killed only in the first half, so that its growth shows in the second.
+tracker and two of the daemons are killed and suspended, and their workers are killed. The third
+daemon is sampled between the rounds. The tracker is killed only in the first half, so that its
+growth shows in the second.
 
 The logs and ``samples.jsonl`` are written as the run goes, into a directory that stays.
 """
@@ -52,7 +53,8 @@ def measure(options: Options) -> list[Figure]:
         samples = _play(site, rounds, duration_s, pause_s, logs / "samples.jsonl")
 
     print(medians_table(samples), file=sys.stderr)
-    print(f"{rounds.disturbances} disturbances; {dict(rounds.outcomes)}", file=sys.stderr)
+    harm = f"{rounds.disturbances} disturbances, {rounds.killed_workers} killed workers"
+    print(f"{harm}; {dict(rounds.outcomes)}", file=sys.stderr)
     tracebacks = sum(server.log.read_bytes().count(b"Traceback") for server in site.servers)
     if rounds.outcomes[FAULT] or tracebacks:
         raise users.Fault(f"{rounds.outcomes[FAULT]} faults and {tracebacks} tracebacks in {logs}")

@@ -8,11 +8,11 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import TextIO
 
-from benchmarks.cases.soak import users
+from benchmarks.cases.soak import users, workers
 from benchmarks.cases.soak.datasets import MIB, Dataset, Shape
 from benchmarks.cases.soak.site import NODES, Server, Site
 from benchmarks.cases.soak.users import User
@@ -25,6 +25,8 @@ CHANGED_SHARE = 0.4
 DISTURBED_SHARE = 0.12  # of the rounds
 ONSET_MAX_S = 1.0  # after the start of the clients
 OUTAGE_MAX_S = 10.0
+WORKER_KILL_SHARE = 0.5  # of the other rounds, if they have workers
+WORKER_PAUSE_MAX_S = 0.5
 QUICK_SCALE = 0.01
 FAULT = "fault"
 
@@ -37,11 +39,14 @@ class Activity:
     shape: Shape
 
 
+MANY_FILES = Shape(5000, 0, 0)  # enough to start workers
 ACTIVITIES = (
     Activity(users.get_files, Shape(0, 1, 48 * MIB)),
     Activity(users.get_files, Shape(100, 6, 4 * MIB)),
     Activity(users.get_directory, Shape(600, 0, 0)),
     Activity(users.get_directory, Shape(100, 4, 12 * MIB)),
+    Activity(users.get_directory, MANY_FILES),
+    Activity(users.run_mounted, MANY_FILES),
     Activity(users.extract, Shape(150, 2, 4 * MIB)),
     Activity(users.get_prefetched, Shape(200, 2, 8 * MIB)),
     Activity(users.run_mounted, Shape(100, 2, 8 * MIB)),
@@ -58,8 +63,10 @@ class Rounds:
     def __init__(self, site: Site, seed: int, log: TextIO, *, quick: bool) -> None:
         self.outcomes: Counter[str] = Counter()
         self.disturbances = 0
+        self.killed_workers = 0
         self._site = site
         self._rng = random.Random(seed)
+        self._worker_rng = random.Random(seed)  # its number of draws depends on timing
         self._scale = QUICK_SCALE if quick else 1.0
         self._other_users = 0 if quick else 1
         self._log = log
@@ -70,6 +77,7 @@ class Rounds:
     def play(self, *, may_kill_tracker: bool) -> None:
         """Play one round. All servers run again afterwards."""
         disturbed = self._rng.random() < DISTURBED_SHARE or not self.disturbances
+        kills_worker = self._rng.random() < WORKER_KILL_SHARE
         jobs = []
         for activity in self._next_activities():
             dataset = self._prepare(activity)
@@ -79,8 +87,11 @@ class Rounds:
 
         with ThreadPoolExecutor(len(jobs)) as threads:
             outcomes = [threads.submit(self._act, *job) for job in jobs]
+            clients = [user for _, user, _ in jobs]
             if disturbed:
-                self._disturb([user for _, user, _ in jobs], may_kill_tracker)
+                self._disturb(clients, may_kill_tracker)
+            elif kills_worker:
+                self._kill_worker(clients, outcomes)
         self.outcomes.update(outcome.result() for outcome in outcomes)
 
         for server in self._site.servers:
@@ -156,6 +167,18 @@ class Rounds:
             victim.wait_until_ready()
         else:
             process.kill()
+
+    def _kill_worker(self, clients: list[User], outcomes: list[Future[str]]) -> None:
+        """Kill one worker, if there is one before the actions end. That excuses no failure."""
+        rng = self._worker_rng
+        owners: list[Server | User] = [*self._site.daemons, *clients]
+        while wait(outcomes, rng.uniform(0, WORKER_PAUSE_MAX_S)).not_done:
+            processes = [owner.process for owner in owners]
+            running = [each.pid for each in processes if each and each.returncode is None]
+            if workers.kill_one(running, rng):
+                self.killed_workers += 1
+                self._note("killed a worker")
+                return
 
     def _note(self, text: str) -> None:
         self._log.write(f"{time.strftime('%H:%M:%S')} {text}\n")
