@@ -4,6 +4,10 @@
 swarmcache and the home directory are on that server too. An earlier job has built the code archive,
 but no node has read either. The server's bytes are those on its link, with headers. Its operations
 are SFTP requests, of which a read has at most 32 KiB.
+
+One job's dataset fits into the page cache. The other stands for a job whose dataset is far larger
+than its memory: it drops each sample from the page cache after reading it, and its copies are on
+this machine's disk instead of a tmpfs. Names and attributes stay cached.
 """
 
 from __future__ import annotations
@@ -11,7 +15,9 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from dataclasses import replace
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -27,12 +33,14 @@ from testbed import slurm
 from testbed.box import SFTP_PORT, Box
 from testbed.installation import install
 
-NODES = (1, 4, 16)
 NODE_MBIT, SERVER_MBIT = 1000, 400
 # NFS's longest by default (acregmax), which favours the baseline.
 ATTR_TIMEOUT_S = 60.0
 # Over 3,000 samples, so that their directory is mounted whole, like that of a real dataset.
 JOB = Job(model_mib=32, samples=3200, sample_kib=8, modules=training.NUMPY)
+LONG_JOB = replace(JOB, sample_kib=110, epochs=10, fits_memory=False)
+# Of its samples. Where two epochs meet, two loaders may read one sample at the same moment.
+REREAD_MIN = 0.95
 # All hosts share this machine's cores. Above this mean load, they limit much of a run.
 CORES_BUSY_MAX_PERCENT = 75
 
@@ -40,38 +48,80 @@ _CPU_TIMES = "head -n 1 /proc/stat"
 _IDLE_COLUMNS, _COUNTED_COLUMNS = slice(3, 5), slice(0, 8)  # see proc(5); the rest is counted twice
 
 
+@dataclass(frozen=True, slots=True)
+class Series:
+    """A job, and how it is measured by default. The names of its figures begin with ``prefix``."""
+
+    job: Job
+    node_counts: Sequence[int]
+    runs: int
+    prefix: str = ""
+
+
+JOBS = {
+    "fits_memory": Series(JOB, (1, 4, 16), training.RUNS),
+    "exceeds_memory": Series(LONG_JOB, (1, 4), 1, "beyond memory, "),
+}
+
+
 def measure(options: Options) -> list[Figure]:
     """For each case and variant: two times, and the load on the server and on the cores."""
     lacks = slurm.missing_programs() + ([] if shutil.which("rsync") else ["rsync"])
     if lacks:
         raise Skipped(f"not installed: {', '.join(lacks)}; use `make bench`")
+    return [
+        figure for name in options.choose_cases(JOBS) for figure in _measure(options, JOBS[name])
+    ]
 
-    job = training.QUICK if options.quick else JOB
+
+def _measure(options: Options, series: Series) -> list[Figure]:
+    job = series.job
+    if options.quick:
+        job = replace(training.QUICK, epochs=job.epochs, fits_memory=job.fits_memory)
     job = replace(
         job, model_mib=options.size_mib or job.model_mib, samples=options.files or job.samples
     )
-    node_counts = options.nodes or ([2] if options.quick else NODES)
+    node_counts = options.nodes or ([2] if options.quick else series.node_counts)
     rates_mbit = options.server_rates_mbit or [options.rate_mbit or SERVER_MBIT]
     variants = [each for each in training.VARIANTS if each != NO_WAIT or options.no_wait]
-    runs = options.choose_runs(training.RUNS)
+    runs = options.choose_runs(series.runs)
 
-    with delayed_box(max(node_counts), NODE_MBIT, ROUND_TRIP_MS, ATTR_TIMEOUT_S) as box:
-        site = _Site(box, job)
-        installation_load = site.installation_load(min(node_counts))
+    with (
+        tempfile.TemporaryDirectory(prefix="swarmcache-bench-") as disk,
+        delayed_box(max(node_counts), NODE_MBIT, ROUND_TRIP_MS, ATTR_TIMEOUT_S) as box,
+    ):
+        site = _Site(box, job, LOCAL if job.fits_memory else _mount_disks(box, Path(disk)))
+        installation_load = site.installation_load(min(node_counts)) if job.fits_memory else []
 
         cases = []
         for mbit, nodes in product(rates_mbit, node_counts):
             rate = f" at {mbit} Mbit/s" if len(rates_mbit) > 1 else ""
-            cases.append(Case(training.case_name(nodes) + rate, partial(site.run, nodes, mbit)))
+            name = series.prefix + training.case_name(nodes) + rate
+            cases.append(Case(name, partial(site.run, nodes, mbit)))
         figures = training.compare(job, box.export, cases, variants, runs)
     return [*map(_with_bottleneck, figures), *installation_load]
 
 
-class _Site:
-    """A cluster with Slurm, and a user whose home directory has swarmcache."""
+def _mount_disks(box: Box, disk: Path) -> Path:
+    """Give each node its own part of ``disk``. Returns the path at which all nodes have theirs."""
+    mount_point = box.directory / "local"
+    mount_point.mkdir()
+    for node in box.nodes:
+        part = disk / node.name
+        part.mkdir()
+        part.chmod(0o1777)
+        node.run(["mount", "--bind", part, mount_point])
+    return mount_point
 
-    def __init__(self, box: Box, job: Job) -> None:
-        self._box, self._job = box, job
+
+class _Site:
+    """A cluster with Slurm, and a user whose home directory has swarmcache.
+
+    The job's copies go into ``local``, which each node has for itself.
+    """
+
+    def __init__(self, box: Box, job: Job, local: Path) -> None:
+        self._box, self._job, self._local = box, job, local
         self._slurm = slurm.Slurm(box, {node.name: 1 for node in box.nodes}, "/bin/true")
 
         self._home = box.directory / "home"  # a mount of its own on each node
@@ -104,12 +154,14 @@ class _Site:
         os.truncate(self._box.fs.logs / "journal", 0)  # or else each check parses all earlier runs
 
         # The cache's directory is named, because the hosts share /tmp.
-        script = self._job.script(variant, inputs, nodes, LOCAL, self._swarmcache)
+        script = self._job.script(variant, inputs, nodes, self._local, self._swarmcache)
         output, load = self._run_script(
             f"{_CPU_TIMES}; {script} && {_CPU_TIMES}", nodes, self._home
         )
 
-        self._check_cold(inputs, models=nodes if variant in (BASELINE, RSYNC) else 1)
+        models = nodes if variant in (BASELINE, RSYNC) else 1
+        rereads = variant == BASELINE and not self._job.fits_memory
+        self._check_cold(inputs, models, datasets=REREAD_MIN * self._job.epochs if rereads else 1)
         return {**training.times(output, nodes), **load, training.CORES_BUSY: _busy_percent(output)}
 
     def _mount_home(self, nodes: int) -> None:
@@ -145,16 +197,20 @@ class _Site:
             training.SERVER_OPERATIONS: box.file_server.operations() - operations,
         }
 
-    def _check_cold(self, inputs: Path, models: int) -> None:
+    def _check_cold(self, inputs: Path, models: int, datasets: float) -> None:
+        """Raise ChildProcessError unless the server has sent the inputs so many times."""
         job, reads = self._job, self._box.file_server.reads()
         least = {
             "model": models * job.model_mib * MIB,
-            "samples": job.samples * job.sample_kib * KIB,
+            "samples": datasets * job.samples * job.sample_kib * KIB,
         }
         for name, least_bytes in least.items():
             path = str(inputs / name)
-            if sum(read.length for read in reads if read.path.startswith(path)) < least_bytes:
-                raise ChildProcessError(f"{path} was not cold: under {least_bytes} bytes were read")
+            read_bytes = sum(read.length for read in reads if read.path.startswith(path))
+            if read_bytes < least_bytes:
+                raise ChildProcessError(
+                    f"{path} was not cold: {read_bytes} of {least_bytes:.0f} bytes"
+                )
 
 
 def _busy_percent(output: str) -> float:

@@ -19,7 +19,7 @@ def test_the_training_rejects_a_corrupt_file(tmp_path: Path) -> None:
 
 
 def test_each_epoch_divides_all_samples_anew() -> None:
-    first, second = (list(training_task.batches(41, rank, 2)) for rank in (0, 1))
+    first, second = (list(training_task.batches(41, 3, rank, 2)) for rank in (0, 1))
 
     assert [sorted([*a, *b]) for a, b in zip(first, second, strict=True)] == [list(range(41))] * 3
     assert len(set(map(frozenset, first))) == 3

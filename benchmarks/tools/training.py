@@ -58,6 +58,8 @@ class Job:
     samples: int
     sample_kib: int
     modules: Sequence[str]
+    epochs: int = 3
+    fits_memory: bool = True
 
     def script(
         self,
@@ -74,7 +76,8 @@ class Job:
             task = ["sh", "-ec", _RSYNC_TASK, "sh", str(inputs), str(cache_dir or "")]
         else:
             task = [f"{inputs}/venv/bin/python", "-IB", f"{inputs}/train.py", str(inputs)]
-        words = [*srun, *task, str(self.samples), *self.modules]
+        pages = training_task.KEEP if self.fits_memory else training_task.DROP
+        words = [*srun, *task, str(self.samples), str(self.epochs), pages, *self.modules]
 
         if variant in (MOUNT, NO_WAIT):
             options = [f"--mount={inputs / each}" for each in ("venv", "model", "samples")]
