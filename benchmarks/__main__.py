@@ -27,6 +27,8 @@ from benchmarks.cases import (
     memory,
     own_start,
     pair,
+    run_costs,
+    serial_cost,
     single,
     site_users,
     sizes,
@@ -38,6 +40,7 @@ from benchmarks.cases import (
     whole_job,
     width,
 )
+from benchmarks.tools import versions
 from benchmarks.tools.datasets import SHAPES
 from benchmarks.tools.local_cluster import clean_environment
 from benchmarks.tools.report import Figure, Options, Skipped, machine, table
@@ -55,6 +58,9 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "slow_reads": slow_reads.measure,
     "whole_job": whole_job.measure,
     "own_start": own_start.measure,
+    "run_few": run_costs.measure_few,
+    "run_images": run_costs.measure_images,
+    "run_million": run_costs.measure_million,
     "job_start": job_start.measure,
     "job_conda": job_start.measure_conda,
     "job_shards": job_start.measure_shards,
@@ -62,6 +68,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "hit": hit.measure,
     "api": api.measure,
     "sizes": sizes.measure,
+    "serial_cost": serial_cost.measure,
     "compare_directory": compare_directory.measure,
     "directory_swarm": directory_swarm.measure,
     "width": width.measure,
@@ -82,6 +89,11 @@ FOR_ANY_INSTALLATION = (
     "tracker_restart",
     "soak",
     "site_users",
+    "sizes",
+    "serial_cost",
+    "run_few",
+    "run_images",
+    "run_million",
 )
 
 
@@ -113,7 +125,10 @@ def main() -> int:
     for name in arguments.names or BENCHMARKS:
         print(f"measuring: {name}", file=sys.stderr, flush=True)
         try:
-            figures += BENCHMARKS[name](options)
+            if arguments.against:
+                figures += versions.compare(BENCHMARKS[name], options, arguments.against)
+            else:
+                figures += BENCHMARKS[name](options)
         except (Skipped, SlowServerUnavailable) as reason:
             skipped[name] = str(reason)
         except Exception:  # run the remaining ones; the exit code reports the failure
@@ -150,7 +165,13 @@ def _parse() -> argparse.Namespace:
     )
     parser.add_argument("--no-wait", action="store_true", help="whole_job also has this variant")
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
-    parser.add_argument("--round-trip-ms", type=float, nargs="+", default=(), help="of the links")
+    parser.add_argument(
+        "--round-trip-ms",
+        type=float,
+        nargs="+",
+        default=(),
+        help="of the links; of run_images' operations",
+    )
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
     parser.add_argument(
         "--file-sizes",
@@ -163,16 +184,22 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--cases",
         nargs="+",
-        choices=[*SHAPES, *compare_directory.CONDITIONS],
+        choices=[*SHAPES, *serial_cost.SHAPES, *compare_directory.CONDITIONS, *whole_job.JOBS],
         default=(),
-        help="datasets of width, directory_swarm and tracker_restart;"
-        " conditions of compare_directory",
+        help="datasets of width, directory_swarm, tracker_restart and serial_cost;"
+        " conditions of compare_directory; jobs of whole_job",
     )
     parser.add_argument(
         "--installation",
         type=Path,
         metavar="VENV",
         help=f"measure another swarmcache; for {', '.join(FOR_ANY_INSTALLATION)}",
+    )
+    parser.add_argument(
+        "--against",
+        type=Path,
+        metavar="VENV",
+        help="take turns with this swarmcache, --runs times, and compare; for the same benchmarks",
     )
     parser.add_argument("--minutes", type=float, help=f"of soak; default: {soak.MINUTES:g}")
     parser.add_argument("--seed", type=int, default=1, help="of soak")
@@ -204,13 +231,14 @@ def _check(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> No
         parser.error("--round-trip-ms: expected numbers from 0 to 1000")
     if not all(1 <= each <= NODES_MAX for each in arguments.nodes):
         parser.error(f"--nodes: expected numbers from 1 to {NODES_MAX}")
-    if arguments.installation:
+    for option in ("installation", "against"):
+        venv = getattr(arguments, option)
+        if venv is None:
+            continue
         if not set(arguments.names or BENCHMARKS) <= set(FOR_ANY_INSTALLATION):
-            parser.error(f"--installation: only for {', '.join(FOR_ANY_INSTALLATION)}")
-        if not all(
-            (arguments.installation / name).exists() for name in ("pyvenv.cfg", "bin/swarmcache")
-        ):
-            parser.error("--installation: expected a virtual environment with swarmcache")
+            parser.error(f"--{option}: only for {', '.join(FOR_ANY_INSTALLATION)}")
+        if not all((venv / name).exists() for name in ("pyvenv.cfg", "bin/swarmcache")):
+            parser.error(f"--{option}: expected a virtual environment with swarmcache")
 
 
 if __name__ == "__main__":

@@ -21,9 +21,9 @@ from benchmarks.tools.local_cluster import (
     LocalCluster,
     Node,
     children_cpu_s,
-    process_cpu_s,
     run_timed,
 )
+from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Spread, in_turns
 
 FILES = 5000
@@ -63,9 +63,9 @@ def _from_a_peer(directory: Path, nodes: Sequence[Node], count: int, runs: int) 
 
     def get() -> float:
         os.sync()
-        before_s = process_cpu_s(receiver.pid)
+        before_s = family_cpu_s(receiver.pid)
         receiver.get(sources.pop())
-        return process_cpu_s(receiver.pid) - before_s
+        return family_cpu_s(receiver.pid) - before_s
 
     def unpack() -> float:
         os.sync()

@@ -11,7 +11,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.tools.local_cluster import LocalCluster, process_cpu_s
+from benchmarks.tools.local_cluster import LocalCluster
+from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Spread, in_turns
 from benchmarks.tools.used_memory import leave_memory
 from swarmcache.client.daemon_client import Client
@@ -70,4 +71,4 @@ class _Pair:
         return elapsed_s, cpu_s
 
     def _cpu_s(self) -> float:
-        return process_cpu_s(self._holder.pid) + process_cpu_s(self._receiver.pid)
+        return family_cpu_s(self._holder.pid) + family_cpu_s(self._receiver.pid)

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from benchmarks.cases.sizes import TMPFS
 from benchmarks.tools.datasets import make_files
-from benchmarks.tools.local_cluster import LocalCluster, process_cpu_s
+from benchmarks.tools.local_cluster import LocalCluster
+from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from swarmcache import Client
 from swarmcache.client.route import SELECTION_FILES_MIN
@@ -40,7 +41,7 @@ def measure(options: Options) -> list[Figure]:
 
         def cpu_s() -> float:
             own = resource.getrusage(resource.RUSAGE_SELF)
-            return own.ru_utime + own.ru_stime + process_cpu_s(cluster.nodes[0].pid)
+            return own.ru_utime + own.ru_stime + family_cpu_s(cluster.nodes[0].pid)
 
         routes: dict[str, Callable[[Path, list[Path]], object]] = {
             "a directory": lambda top, _: client.get(top, strict=True),

@@ -20,7 +20,8 @@ from pathlib import Path
 
 from benchmarks.tools import delayed_link
 from benchmarks.tools.delayed_link import Host, running
-from benchmarks.tools.local_cluster import children_cpu_s, console_script, process_cpu_s, run_timed
+from benchmarks.tools.local_cluster import children_cpu_s, console_script, run_timed
+from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread, in_turns
 from benchmarks.tools.used_memory import leave_memory
 from swarmcache.client.daemon_client import Client
@@ -107,9 +108,9 @@ class _Pair:
         with self._daemon(self.receiver, directory) as pid:
             leave_memory(self._memory, self._size_bytes)
             received_bytes = self.receiver.received_bytes()
-            cpu_s = process_cpu_s(pid) + process_cpu_s(self._holder_pid) + children_cpu_s()
+            cpu_s = family_cpu_s(pid) + family_cpu_s(self._holder_pid) + children_cpu_s()
             _, elapsed_s = self._get(directory)
-            cpu_s = process_cpu_s(pid) + process_cpu_s(self._holder_pid) + children_cpu_s() - cpu_s
+            cpu_s = family_cpu_s(pid) + family_cpu_s(self._holder_pid) + children_cpu_s() - cpu_s
             if self.receiver.received_bytes() - received_bytes < self._size_bytes:
                 raise ChildProcessError("the file did not come over the link")
         shutil.rmtree(directory)
@@ -119,12 +120,12 @@ class _Pair:
         """The elapsed and CPU seconds of one transfer by the baseline."""
         target = self._memory / "bare"
         leave_memory(self._memory, self._size_bytes)
-        before_s = process_cpu_s(self._bare_pid)
+        before_s = family_cpu_s(self._bare_pid)
         arguments = ("fetch", self.holder.address, target, str(self._size_bytes))
         output, _ = run_timed(self.receiver.command(*BARE_COMMAND, *arguments))
         elapsed_s, cpu_s = map(float, output.split())
         target.unlink()
-        return elapsed_s, cpu_s + process_cpu_s(self._bare_pid) - before_s
+        return elapsed_s, cpu_s + family_cpu_s(self._bare_pid) - before_s
 
     def _get(self, directory: Path) -> tuple[Path, float]:
         output, elapsed_s = run_timed([self._script, "get", self._file], directory / "socket")

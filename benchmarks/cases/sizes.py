@@ -3,6 +3,7 @@
 Neither a link nor a disk is the limit, so this shows what the program costs per byte and per file.
 The baseline is ``tar c | tee | tar x`` to four copies. "Python" is a daemon's user time less one
 pass of BLAKE3 over the data: roughly what the GIL serialises, however many cores a node has.
+It leaves out the daemon's workers, which the CPU time includes.
 
 Each size has a new cluster, with the default settings but for the limits of the cache's space.
 """
@@ -28,10 +29,10 @@ from benchmarks.tools.local_cluster import (
     LocalCluster,
     Node,
     children_cpu_s,
-    process_cpu_s,
     process_user_s,
     run_timed,
 )
+from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread, in_turns
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -86,14 +87,14 @@ def measure(options: Options) -> list[Figure]:
         if not TMPFS.is_dir() or shutil.disk_usage(TMPFS).free < needed_bytes:
             raise Skipped(f"needs {needed_bytes // MIB} MiB in {TMPFS}")
         print(f"  {_label(count, size_bytes)}", file=sys.stderr, flush=True)
-        figures += _measure_size(count, size_bytes, options.choose_runs(RUNS))
+        figures += _measure_size(count, size_bytes, options.choose_runs(RUNS), options.command)
     return figures
 
 
-def _measure_size(count: int, size_bytes: int, runs: int) -> list[Figure]:
+def _measure_size(count: int, size_bytes: int, runs: int, command: Path) -> list[Figure]:
     with (
         tempfile.TemporaryDirectory(prefix="swarmcache-", dir=TMPFS) as name,
-        LocalCluster(directory := Path(name), nodes=NODES) as cluster,
+        LocalCluster(directory := Path(name), nodes=NODES, command=command) as cluster,
     ):
         source = directory / "source"
         make_files(source, count, size_bytes)
@@ -111,7 +112,7 @@ def _measure_size(count: int, size_bytes: int, runs: int) -> list[Figure]:
 def _get(nodes: Sequence[Node], source: Path) -> _Sample:
     def counters() -> tuple[float, float, int]:
         return (
-            children_cpu_s() + sum(process_cpu_s(node.pid) for node in nodes),
+            children_cpu_s() + sum(family_cpu_s(node.pid) for node in nodes),
             statistics.mean(process_user_s(node.pid) for node in nodes),
             sum(node.read_bytes() for node in nodes),
         )

@@ -21,9 +21,9 @@ from benchmarks.tools.datasets import MIB, SHAPES, Dataset
 from benchmarks.tools.local_cluster import (
     LocalCluster,
     children_cpu_s,
-    process_cpu_s,
     process_user_s,
 )
+from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.used_memory import leave_memory
 
@@ -87,9 +87,9 @@ def _cpu_times_s(cluster: LocalCluster) -> Costs:
     """The times so far, each summed over all processes of its kind."""
     return {
         DAEMON_USER: sum(process_user_s(node.pid) for node in cluster.nodes),
-        "a daemon's CPU time": sum(process_cpu_s(node.pid) for node in cluster.nodes),
+        "a daemon's CPU time": sum(family_cpu_s(node.pid) for node in cluster.nodes),
         "a client's CPU time": children_cpu_s(),
-        TRACKER: process_cpu_s(cluster.tracker_pid),
+        TRACKER: family_cpu_s(cluster.tracker_pid),
     }
 
 

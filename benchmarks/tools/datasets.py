@@ -17,6 +17,9 @@ SHAPES = {ONE_FILE: None, "shards": 4 * MIB, "small_files": SMALL_FILE_BYTES}
 AGE_S = 24 * 3600
 FILES_PER_DIRECTORY = 100
 TOP_DIRECTORIES = 16
+# As in ImageNet.
+IMAGE_BYTES = 110_000
+FILES_PER_CLASS = 1300
 
 
 def make_files(top: Path, count: int, size_bytes: int) -> Path:
@@ -29,6 +32,15 @@ def make_files(top: Path, count: int, size_bytes: int) -> Path:
             path.parent.mkdir(parents=True)
         path.write_bytes(os.urandom(size_bytes))
     return path
+
+
+def _backdate(top: Path) -> None:
+    """A job's inputs were not written a moment ago."""
+    modified_s = int(time.time()) - AGE_S
+    os.utime(top, (modified_s, modified_s))
+    for directory, folders, files in os.walk(top):
+        for name in folders + files:
+            os.utime(f"{directory}/{name}", (modified_s, modified_s))
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +60,21 @@ class Dataset:
             make_files(path, count, file_bytes)
             size_bytes = count * file_bytes
 
-        # A job's inputs were not written a moment ago.
-        modified_s = int(time.time()) - AGE_S
-        for entry in [path, *path.rglob("*")]:
-            os.utime(entry, (modified_s, modified_s))
+        _backdate(path)
         return cls(path, size_bytes)
+
+    @classmethod
+    def of_classes(cls, path: Path, files: int, file_bytes: int) -> Dataset:
+        """Write a directory with ImageNet's layout: one folder per class."""
+        for number in range(files):
+            label = f"n{number // FILES_PER_CLASS:08}"
+            if number % FILES_PER_CLASS == 0:
+                (path / label).mkdir(parents=True)
+            with open(f"{path}/{label}/{label}_{number}.JPEG", "wb") as file:
+                file.write(os.urandom(file_bytes))
+
+        _backdate(path)
+        return cls(path, files * file_bytes)
 
     def check_copy(self, copy: Path) -> None:
         """Raise an error unless ``copy`` has all the data, and no links to the originals."""

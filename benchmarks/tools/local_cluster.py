@@ -66,13 +66,8 @@ def run_timed(command: Sequence[str | Path], socket: Path | None = None) -> tupl
     return os.fsdecode(done.stdout), elapsed_s
 
 
-def process_cpu_s(pid: int) -> float:
-    """The CPU time of all threads of a running process."""
-    return time.clock_gettime((~pid << 3) | 2)  # the id that clock_getcpuclockid(3) returns
-
-
 def process_user_s(pid: int) -> float:
-    """The part of ``process_cpu_s`` outside the kernel, in steps of a clock tick."""
+    """The CPU time of one process outside the kernel, in steps of a clock tick."""
     after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
     return int(after_name.split()[11]) / os.sysconf("SC_CLK_TCK")  # proc(5): utime
 

@@ -1,0 +1,39 @@
+"""Runs a benchmark with two installations in turns, and compares their figures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.tools.report import Figure, Options, Spread, in_turns
+
+
+def compare(
+    measure: Callable[[Options], list[Figure]], options: Options, other: Path
+) -> list[Figure]:
+    """Each figure beside its own baseline, if it has one, and beside that of ``other``.
+
+    ``options.runs`` is the number of turns, in each of which the benchmark has its default runs.
+    """
+    ours, theirs = in_turns(
+        lambda: measure(replace(options, runs=None)),
+        lambda: measure(replace(options, runs=None, installation=other)),
+        options.runs or 1,
+    )
+
+    figures = []
+    for index, first in enumerate(ours[0]):
+        value = _joined([turn[index].value for turn in ours])
+        if first.compared_value is not None:
+            baseline = _joined([each for turn in ours if (each := turn[index].compared_value)])
+            figures.append(Figure(first.what, value, first.unit, first.compared_with, baseline))
+
+        other_value = _joined([turn[index].value for turn in theirs])
+        figures.append(Figure(first.what, value, first.unit, str(other), other_value))
+    return figures
+
+
+def _joined(spreads: Sequence[Spread]) -> Spread:
+    median = Spread.of([each.median for each in spreads]).median
+    return Spread(median, min(each.min for each in spreads), max(each.max for each in spreads))
