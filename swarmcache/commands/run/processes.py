@@ -103,7 +103,8 @@ def agent_command() -> list[str]:
     )
     # The node's own code cannot be asked to check its version, since 0.3.0 does not.
     start = (
-        "import os, swarmcache.commands.run.agent as agent;"
+        "import gc, os; gc.disable(); import swarmcache.commands.run.agent as agent;"
+        " gc.freeze(); gc.enable();"  # as in ``lasting_imports``; forks then share these pages
         f" agent.main() if getattr(agent, 'PROTOCOL', 0) == {PROTOCOL}"
         f" else os.write(1, {encode(OtherVersion())!r});"
         " os._exit(0)"  # the job waits, and nothing is buffered

@@ -7,7 +7,7 @@ import select
 import signal
 import time
 from collections.abc import Callable
-from typing import NoReturn
+from functools import partial
 
 from swarmcache.commands.run.processes import die_with
 from swarmcache.commands.run.reports import send_problem
@@ -31,12 +31,7 @@ class Child:
         self.has_exited = False
         self._on_report = on_report
         self._received = b""
-        self.fd, write_fd = os.pipe()
-        parent = os.getpid()
-        self._pid = os.fork()
-        if self._pid == 0:
-            _serve(work, purpose, parent, write_fd if stdin is None else stdin, write_fd)
-        os.close(write_fd)
+        self._pid, self.fd = fork_apart(partial(_reporting_failure, work, purpose), stdin)
 
     def relay(self, wait_max_s: float) -> None:
         """Pass on the child's reports, until it exits or the time is over."""
@@ -59,18 +54,31 @@ class Child:
         os.close(self.fd)
 
 
-def _serve(
-    work: Callable[[], None], purpose: str, parent: int, stdin: int, report_fd: int
-) -> NoReturn:
-    """In the child: keep only stdin and the pipe for reports, do the work, and exit."""
+def fork_apart(work: Callable[[], None], stdin: int | None) -> tuple[int, int]:
+    """Call ``work`` in a child that has no descriptor but ``stdin`` and a pipe for its output.
+
+    Returns the child's id and the end of that pipe to read from. Raises OSError.
+    """
+    read_fd, write_fd = os.pipe()
+    parent = os.getpid()
+    child = os.fork()
+    if child:
+        os.close(write_fd)
+        return child, read_fd
+
     try:
         die_with(parent)
-        os.dup2(stdin, 0)
+        os.dup2(write_fd if stdin is None else stdin, 0)
         for output_fd in (1, 2):
-            os.dup2(report_fd, output_fd)
+            os.dup2(write_fd, output_fd)
         os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+        work()
+    finally:
+        os._exit(0)
+
+
+def _reporting_failure(work: Callable[[], None], purpose: str) -> None:
+    try:
         work()
     except Exception as error:
         send_problem(f"{purpose} has failed: {error!r}")
-    finally:
-        os._exit(0)

@@ -1,25 +1,27 @@
 """The part of an agent that has the job's inputs fetched, and relays the reports on that.
 
-All nodes fetch at the same time, so they form one swarm per file. The fetcher is a process of its
-own, because its mount may hang.
+All nodes fetch at the same time, so they form one swarm per file. The fetcher is a fork of the
+agent, because its mount may hang.
 """
 
 from __future__ import annotations
 
 import os
-import subprocess
+import signal
 import time
+import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
+from typing import BinaryIO
 
-from swarmcache.commands.run.processes import python_module
+from swarmcache.commands.run.agent.child import fork_apart
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.workspace.added_files import Copy
+from swarmcache.commands.start_up import lasting_imports
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Fetch, Input, Ready
-
-_FETCHER = "swarmcache.commands.run.fetcher.main"
 
 
 class FetcherProcess:
@@ -38,7 +40,9 @@ class FetcherProcess:
         self._on_copy, self._on_cache = on_copy, on_cache
         self.size_bytes = self.repeated_bytes = 0
         self.started = self.done = self._ended = self._job_started = False
-        self._process: subprocess.Popen[bytes] | None = None
+        self._pid: int | None = None
+        self._output_fd = -1
+        self._orders: BinaryIO | None = None
         self._inputs: list[Input] = []
         self.copies: list[Copy] = []
         self._received = b""
@@ -47,19 +51,17 @@ class FetcherProcess:
 
     @property
     def fds(self) -> list[int]:
-        stdout = self._process.stdout if self._process and self.started else None
-        return [] if stdout is None or self._ended else [stdout.fileno()]
+        is_running = self._pid is not None and self.started and not self._ended
+        return [self._output_fd] if is_running else []
 
     def launch(self, environ: Mapping[str, str]) -> None:
         """Start the process ahead of its order, so that it imports while the daemon starts."""
         try:
-            self._process = subprocess.Popen(
-                [*python_module(_FETCHER), str(os.getpid()), repr(self._began_s)],
-                env=environ,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-            )
+            stdin, orders_fd = os.pipe()
+            self._orders = open(orders_fd, "wb")  # noqa: SIM115 (open until the agent exits)
+            fetch = partial(_become_fetcher, environ, self._began_s)
+            self._pid, self._output_fd = fork_apart(fetch, stdin)
+            os.close(stdin)
         except OSError as error:
             self._output = str(error.strerror)
 
@@ -69,7 +71,7 @@ class FetcherProcess:
         self._sent_s = time.monotonic()
         if not self._inputs:
             self._finish()
-        elif self._process is None:
+        elif self._pid is None:
             self._fail(self._output)
         else:
             os.set_blocking(self.fds[0], False)
@@ -82,10 +84,10 @@ class FetcherProcess:
             self._write(b"\n")
 
     def _write(self, data: bytes) -> None:
-        if self._process is not None and self._process.stdin is not None:
+        if self._orders is not None:
             with suppress(BrokenPipeError):  # its output says why
-                self._process.stdin.write(data)
-                self._process.stdin.flush()
+                self._orders.write(data)
+                self._orders.flush()
 
     def advance(self) -> None:
         """Handle the fetcher's output. While it is silent, report that there is no progress."""
@@ -99,8 +101,8 @@ class FetcherProcess:
 
     def close(self) -> None:
         """Kill the fetcher, and handle its last reports."""
-        if self._process is not None:
-            self._process.kill()  # without waiting for it, since its mount may hang
+        if self._pid is not None:
+            os.kill(self._pid, signal.SIGKILL)  # without waiting for it, since its mount may hang
         with suppress(BlockingIOError):  # the job may have written into a copy that came just now
             while self.done and self.fds:
                 self._relay(os.read(self.fds[0], 1 << 16))
@@ -149,3 +151,15 @@ class FetcherProcess:
     def _finish(self) -> None:
         self.done = True
         send(Ready())
+
+
+def _become_fetcher(environ: Mapping[str, str], agent_began_s: float) -> None:
+    """In the child: run the fetcher. The last line of its output is the cause of a failure."""
+    try:
+        os.environ.update(environ)
+        with lasting_imports():
+            from swarmcache.commands.run.fetcher.main import main
+
+        main(agent_began_s)
+    except BaseException as error:
+        os.write(1, traceback.format_exception_only(error)[-1].encode(errors="replace"))

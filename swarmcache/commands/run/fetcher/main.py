@@ -1,4 +1,4 @@
-"""The program that brings a job's inputs to one node; ``agent/fetcher_process.py`` starts it.
+"""The process that brings a job's inputs to one node; ``agent/fetcher_process.py`` forks it.
 
 It reads ``Fetch`` from stdin and writes reports to stdout. A further line on stdin says that the
 job has started without this node. ``core/run/rounds.py`` decides what is fetched when.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import queue
 import select
-import sys
 import time
 from typing import NoReturn
 
@@ -23,7 +22,7 @@ from swarmcache.commands.run.fetcher.reporter import Reporter
 from swarmcache.commands.run.fetcher.requests import Requests
 from swarmcache.commands.run.fetcher.round import Context, Round
 from swarmcache.commands.run.mounts import namespace
-from swarmcache.commands.run.processes import become_idle, die_with
+from swarmcache.commands.run.processes import become_idle
 from swarmcache.commands.run.reports import send, send_problem
 from swarmcache.commands.run.writes import FILE_CLOCK_LAG_S
 from swarmcache.core.run import rounds
@@ -132,8 +131,7 @@ def _job_has_started() -> bool:
     return bool(readable)
 
 
-def main(parent: int, agent_began_s: float) -> NoReturn:
-    die_with(parent)
+def main(agent_began_s: float) -> NoReturn:
     with open(0, "rb", 0, closefd=False) as stdin:  # a buffer would hide the next line
         order = msgspec.json.decode(stdin.readline(), type=Fetch)
 
@@ -142,7 +140,3 @@ def main(parent: int, agent_began_s: float) -> NoReturn:
     if order.options.mounts:  # its open descriptors keep autofs from unmounting the originals
         become_idle()
     os._exit(0)
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]), float(sys.argv[2]))
