@@ -177,9 +177,13 @@ def _adapt_for_mypyc(module: Path) -> None:
     """Rewrite a module so that mypyc avoids lookups by name.
 
     ``slots=True`` creates a second class with slow attributes, and compiled classes have a fixed
-    layout anyway. Numeric constants become ``Final``.
+    layout anyway. A ``Struct`` would stay an interpreted class, so it becomes a dataclass. Numeric
+    constants become ``Final``.
     """
     text = re.sub(r", slots=True|slots=True(, )?", "", module.read_text())
+    text = text.replace("from msgspec import Struct\n", "from dataclasses import dataclass\n")
+    text = text.replace("from msgspec.structs import replace", "from dataclasses import replace")
+    text = re.sub(r"^class (\w+)\(Struct\):", r"@dataclass\nclass \1:", text, flags=re.M)
     text, count = re.subn(
         r"^(_?[A-Z][A-Z0-9_]*) = (?=[-\d(A-Z])", r"\1: Final = ", text, flags=re.M
     )

@@ -13,14 +13,14 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Hashable
-from dataclasses import dataclass, field
 from typing import Generic, TypeVar
+
+from msgspec import Struct, field
 
 Call = TypeVar("Call")
 
 
-@dataclass(slots=True)
-class _Owner(Generic[Call]):
+class _Owner(Struct, Generic[Call]):
     """One owner's running and waiting calls, by place. ``waiting`` is in round-robin order."""
 
     running: Counter[Hashable] = field(default_factory=Counter)

@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
 from heapq import nsmallest
 from itertools import dropwhile, islice, takewhile
@@ -37,6 +37,7 @@ from random import Random
 from typing import Any, Protocol, TypeAlias
 
 from blake3 import blake3
+from msgspec import Struct, field
 
 from swarmcache.core.node.events import TimePassed
 from swarmcache.core.tracker.handover import LEASE_S, STAND_IN_GRANTS_S
@@ -82,35 +83,29 @@ class Candidate:
     standing_in: bool = False
 
 
-@dataclass(slots=True)
-class TrackerReached:
+class TrackerReached(Struct):
     """A connection to the tracker is up."""
 
 
-@dataclass(slots=True)
-class TrackerUnreachable:
+class TrackerUnreachable(Struct):
     """A connection attempt has failed: the tracker is down or refuses the connection."""
 
 
-@dataclass(slots=True)
-class TrackerHangs:
+class TrackerHangs(Struct):
     """A connection attempt has failed: the tracker accepted it but never replied."""
 
 
-@dataclass(slots=True)
-class TrackerGone:
+class TrackerGone(Struct):
     """The connection to the tracker has ended."""
 
 
-@dataclass(slots=True)
-class TrackerRefuses:
+class TrackerRefuses(Struct):
     """The tracker has rejected this node, in the handshake or later, and closed the connection."""
 
     for_encryption: bool = False
 
 
-@dataclass(slots=True)
-class NodeReplied:
+class NodeReplied(Struct):
     """The reply to ``AskNode``. If that node is the acting tracker, the connection is still
     open."""
 
@@ -118,16 +113,14 @@ class NodeReplied:
     answer: StandsIn
 
 
-@dataclass(slots=True)
-class NodeUnreachable:
+class NodeUnreachable(Struct):
     """``AskNode`` has failed. ``gone``: no process has that address, as opposed to a timeout."""
 
     node: str
     gone: bool = False
 
 
-@dataclass(slots=True)
-class StandInGone:
+class StandInGone(Struct):
     """The session with the acting tracker has ended."""
 
     node: str
@@ -146,66 +139,57 @@ FailoverEvent: TypeAlias = (
 )
 
 
-@dataclass(slots=True)
-class TryTracker:
+class TryTracker(Struct):
     """Connect to the tracker. Ends in ``TrackerReached``, ``TrackerUnreachable``,
     ``TrackerHangs`` or ``TrackerRefuses``."""
 
 
-@dataclass(slots=True)
-class AskNode:
+class AskNode(Struct):
     """Ask a node which tracker it uses. Ends in ``NodeReplied`` or ``NodeUnreachable``."""
 
     node: str
 
 
-@dataclass(slots=True)
-class UseTracker:
+class UseTracker(Struct):
     """The connection to the tracker is this node's session, until ``TrackerGone`` or
     ``TrackerRefuses``. ``report`` is for its registration."""
 
     report: FailoverReport | None = None
 
 
-@dataclass(slots=True)
-class UseStandIn:
+class UseStandIn(Struct):
     """The connection on which this node replied is the session, until ``StandInGone`` or
     ``LeaveStandIn``."""
 
     node: str
 
 
-@dataclass(slots=True)
-class CloseConnection:
+class CloseConnection(Struct):
     """Close the unneeded connection on which this node replied."""
 
     node: str
 
 
-@dataclass(slots=True)
-class LeaveStandIn:
+class LeaveStandIn(Struct):
     """Close the session with this node. No ``StandInGone`` follows."""
 
     node: str
     reason: str
 
 
-@dataclass(slots=True)
-class BeginStandingIn:
+class BeginStandingIn(Struct):
     """Become the acting tracker, and grant nothing before ``grants_from_s``."""
 
     grants_from_s: float
 
 
-@dataclass(slots=True)
-class EndStandingIn:
+class EndStandingIn(Struct):
     """Step down: close all sessions and discard their state."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class StoreRejection:
+class StoreRejection(Struct):
     """Store the argument ``barred`` for the next start. Every rejection repeats it."""
 
     barred: bool
@@ -247,8 +231,7 @@ class Election(Protocol):
         """The reply to another node's query."""
 
 
-@dataclass(slots=True)
-class Round:
+class Round(Struct):
     """One election round.
 
     ``order``: the ranked candidates. ``checking``: lower-ranked nodes are being queried. ``sent``:

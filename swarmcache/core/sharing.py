@@ -24,10 +24,11 @@ node. Unless it has one, exactly one visit, query or timer is pending.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from enum import Enum, auto
 from random import Random
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.core.failover import (
     AskNode,
@@ -71,8 +72,7 @@ STALL_S = 30.0
 VACANT = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Term:
+class Term(Struct, frozen=True):
     """``tracker``: its address, or ``VACANT``; None if a cache hides it, or it was just removed.
 
     An empty place has term 0, which is vacant.
@@ -82,29 +82,25 @@ class Term:
     tracker: str | None
 
 
-@dataclass(slots=True)
-class Started:
+class Started(Struct):
     """The first event. ``delegate``: the job's node that visits the place; may be this one."""
 
     delegate: str
 
 
-@dataclass(slots=True)
-class TermSeen:
+class TermSeen(Struct):
     """A visit has ended, and this is the latest term that it has found."""
 
     term: Term
 
 
-@dataclass(slots=True)
-class PlaceFailed:
+class PlaceFailed(Struct):
     """A visit has failed."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class Leaving:
+class Leaving(Struct):
     """The last event: the daemon exits. ``idle``: its tracker has no other node and no lease."""
 
     idle: bool
@@ -122,13 +118,11 @@ SharingEvent: TypeAlias = (
 )
 
 
-@dataclass(slots=True)
-class ReadTerm:
+class ReadTerm(Struct):
     """A visit: read the latest term. Ends in ``TermSeen`` or ``PlaceFailed``, however late."""
 
 
-@dataclass(slots=True)
-class ClaimTerm:
+class ClaimTerm(Struct):
     """A visit: create this term unless its number exists. Ends like ``ReadTerm``.
 
     If the term was created, the result is the highest one, and all lower ones are removed.
@@ -137,15 +131,13 @@ class ClaimTerm:
     term: Term
 
 
-@dataclass(slots=True)
-class WarnAlone:
+class WarnAlone(Struct):
     """Tell the job that it does not share, for now."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class WarnReplaced:
+class WarnReplaced(Struct):
     """Tell the job that it has replaced a tracker that may still be running."""
 
     node: str
@@ -173,8 +165,7 @@ class Role(Enum):
     ALONE = auto()
 
 
-@dataclass(slots=True)
-class Visit:
+class Visit(Struct):
     """A pending ``ReadTerm``, or a ``ClaimTerm`` with the time for which its winner must not grant.
 
     ``silent``: the tracker that it replaces without proof of its end.

@@ -10,7 +10,8 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.base.libc import libc
 from swarmcache.storage.fs.disk_calls import SharedFile
@@ -24,8 +25,7 @@ _SYS_SETGROUPS = {"x86_64": 116, "aarch64": 159, "riscv64": 159, "ppc64le": 81, 
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Credentials:
+class Credentials(Struct, frozen=True):
     """The effective uid, gid and supplementary groups of a process."""
 
     uid: int

@@ -11,13 +11,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from msgspec import Struct
+
 from swarmcache.core.directories.request import DirectoryRequest
 from swarmcache.core.directories.snapshot import Entry, is_of_a_directory
 from swarmcache.core.node.fetching import Fetching
 
 
-@dataclass(slots=True)
-class Arrived:
+class Arrived(Struct):
     """Bytes of large files. Those that the node had before count only in ``done_bytes``."""
 
     done_bytes: int = 0

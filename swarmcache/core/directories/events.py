@@ -7,15 +7,15 @@ An ``Operation`` is an effect that takes time. It ends in the event that its doc
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.core.directories.revision import Revised, Revision
 from swarmcache.core.directories.snapshot import Entry, Snapshot
 from swarmcache.protocol.control import GroupOfPacks, SnapshotId
 
 
-@dataclass(frozen=True, slots=True)
-class Scanned:
+class Scanned(Struct, frozen=True):
     """A snapshot, and when its scan began. Without ``data`` it is a replica, here or on peers."""
 
     digest: bytes
@@ -27,30 +27,25 @@ class Scanned:
 # --- events --------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Started:
+class Started(Struct):
     """The first event."""
 
 
-@dataclass(slots=True)
-class CopyReady:
+class CopyReady(Struct):
     """The copy is complete, or *staged*: a prefetch has built all but its large files."""
 
 
-@dataclass(slots=True)
-class CopyMissing:
+class CopyMissing(Struct):
     """There is no copy that answers the request."""
 
 
-@dataclass(slots=True)
-class SnapshotFound:
+class SnapshotFound(Struct):
     """A snapshot that is recent enough."""
 
     scanned: Scanned
 
 
-@dataclass(slots=True)
-class TurnGranted:
+class TurnGranted(Struct):
     """It is this node's turn to scan or to check access.
 
     ``use_slot``: that work needs a slot at the file server. False if there is no tracker.
@@ -59,25 +54,21 @@ class TurnGranted:
     use_slot: bool
 
 
-@dataclass(slots=True)
-class ScanBegun:
+class ScanBegun(Struct):
     """The client has been asked to scan."""
 
 
-@dataclass(slots=True)
-class ClientAdvanced:
+class ClientAdvanced(Struct):
     """The client has completed an operation at the file server, or waits for a slot."""
 
 
-@dataclass(slots=True)
-class SnapshotPublished:
+class SnapshotPublished(Struct):
     """Other nodes can get this snapshot; None if it could not be stored."""
 
     snapshot: SnapshotId | None
 
 
-@dataclass(slots=True)
-class SnapshotLoaded:
+class SnapshotLoaded(Struct):
     """The snapshot is decoded and revised.
 
     ``needs_permit``: site copies have files that the copy lacks; see ``site.py``.
@@ -87,20 +78,17 @@ class SnapshotLoaded:
     needs_permit: bool = False
 
 
-@dataclass(slots=True)
-class CheckAdvanced:
+class CheckAdvanced(Struct):
     """The check of access has opened files, or waits for a slot."""
 
 
-@dataclass(slots=True)
-class PermitSettled:
+class PermitSettled(Struct):
     """The request has a permit, or will get none. ``published``: one that this node has made."""
 
     published: SnapshotId | None = None
 
 
-@dataclass(slots=True)
-class Planned:
+class Planned(Struct):
     """The room is reserved. The copy lacks the small files of these segments, and ``large``.
 
     ``remote``: those segments whose packs must come from peers or from the file server.
@@ -111,21 +99,18 @@ class Planned:
     remote: Sequence[int] = ()
 
 
-@dataclass(slots=True)
-class GroupsFound:
+class GroupsFound(Struct):
     """The tracker has divided the packs into groups. ``later``: it cannot yet, so ask again."""
 
     groups: Sequence[GroupOfPacks]
     later: bool = False
 
 
-@dataclass(slots=True)
-class GroupEnded:
+class GroupEnded(Struct):
     """No more packs of a group will be unpacked."""
 
 
-@dataclass(slots=True)
-class SegmentFilled:
+class SegmentFilled(Struct):
     """A pack is unpacked. Its bytes came from these places, or else from the node's memory.
 
     ``reused_bytes``: from other cached files.
@@ -137,26 +122,22 @@ class SegmentFilled:
     reused_bytes: int = 0
 
 
-@dataclass(slots=True)
-class LargeFilesCached:
+class LargeFilesCached(Struct):
     from_peers_bytes: int
     from_file_server_bytes: int
 
 
-@dataclass(slots=True)
-class Failed:
+class Failed(Struct):
     """An operation has failed, or the request is withdrawn. The error's type is the cause."""
 
     error: Exception
 
 
-@dataclass(slots=True)
-class Released:
+class Released(Struct):
     """Nothing runs and nothing is held."""
 
 
-@dataclass(slots=True)
-class TimePassed:
+class TimePassed(Struct):
     """The time returned by ``wake_at_s`` has been reached."""
 
 
@@ -187,8 +168,7 @@ RequestEvent = (
 # --- effects -------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Recall:
+class Recall(Struct):
     """Look for a copy that was scanned since ``oldest_s``.
 
     Ends in ``CopyReady``, in ``SnapshotFound`` if it needs a repair, or in ``CopyMissing``.
@@ -197,8 +177,7 @@ class Recall:
     oldest_s: float
 
 
-@dataclass(slots=True)
-class FindSnapshot:
+class FindSnapshot(Struct):
     """Ask the tracker for the snapshot of a scan that began at ``oldest_s`` or later.
 
     Ends in ``SnapshotFound`` or ``TurnGranted``.
@@ -207,30 +186,26 @@ class FindSnapshot:
     oldest_s: float
 
 
-@dataclass(slots=True)
-class ScanSource:
+class ScanSource(Struct):
     """Have the client scan; see ``Scan``. Ends in ``SnapshotFound``, after ``ScanBegun``."""
 
     use_slot: bool
     careful: bool
 
 
-@dataclass(slots=True)
-class PublishSnapshot:
+class PublishSnapshot(Struct):
     """Make the snapshot a replica. Ends in ``SnapshotPublished``."""
 
     scanned: Scanned
 
 
-@dataclass(slots=True)
-class EndTurn:
+class EndTurn(Struct):
     """Give the turn back, with its result if there is one."""
 
     snapshot: SnapshotId | None
 
 
-@dataclass(slots=True)
-class LookUp:
+class LookUp(Struct):
     """Exclude other requests from the copy until ``Release``, and compare it with the snapshot.
 
     Ends in ``CopyReady`` or ``CopyMissing``.
@@ -239,28 +214,24 @@ class LookUp:
     scanned: Scanned
 
 
-@dataclass(slots=True)
-class LoadSnapshot:
+class LoadSnapshot(Struct):
     """Get the snapshot's data and apply the revision. Ends in ``SnapshotLoaded``."""
 
     scanned: Scanned
     revision: Revision
 
 
-@dataclass(slots=True)
-class FindPermit:
+class FindPermit(Struct):
     """Ask the tracker for a permit. Ends in ``PermitSettled`` or ``TurnGranted``."""
 
 
-@dataclass(slots=True)
-class CheckAccess:
+class CheckAccess(Struct):
     """Open the files with the user's rights, and publish the permit. Ends in ``PermitSettled``."""
 
     use_slot: bool
 
 
-@dataclass(slots=True)
-class BeginBuild:
+class BeginBuild(Struct):
     """Find what the copy lacks, and reserve the room for it. Ends in ``Planned``."""
 
     snapshot: Snapshot
@@ -268,24 +239,21 @@ class BeginBuild:
     is_portion: bool = False
 
 
-@dataclass(slots=True)
-class FillSegment:
+class FillSegment(Struct):
     """Get a segment's pack and unpack it. Ends in ``SegmentFilled``."""
 
     snapshot: Snapshot
     index: int
 
 
-@dataclass(slots=True)
-class FindGroups:
+class FindGroups(Struct):
     """Have the tracker divide the packs of these segments. Ends in ``GroupsFound``."""
 
     snapshot: Snapshot
     segments: Sequence[int]
 
 
-@dataclass(slots=True)
-class FillGroup:
+class FillGroup(Struct):
     """Get the packs of these segments as one group, and unpack them.
 
     Ends in ``GroupEnded``, after a ``SegmentFilled`` for each pack that has arrived.
@@ -296,30 +264,26 @@ class FillGroup:
     split: bool
 
 
-@dataclass(slots=True)
-class GetLargeFiles:
+class GetLargeFiles(Struct):
     """Have the client get these files singly. Ends in ``LargeFilesCached``."""
 
     entries: Sequence[Entry]
 
 
-@dataclass(slots=True)
-class Commit:
+class Commit(Struct):
     """End the build; ``stage``: without its large files. Ends in ``CopyReady``."""
 
     stage: bool
 
 
-@dataclass(slots=True)
-class Release:
+class Release(Struct):
     """Cancel all operations, withdraw from scans, abort the build and unlock the copy.
 
     Ends in ``Released``.
     """
 
 
-@dataclass(slots=True)
-class Answer:
+class Answer(Struct):
     """The last effect. Without an ``error`` the request has succeeded."""
 
     error: Exception | None

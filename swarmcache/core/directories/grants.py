@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.core.node.writes import PIECE_S
 from swarmcache.errors import LeaseExpired, SourceFailed
@@ -25,78 +26,67 @@ UNRESPONSIVE_S = 3.0
 SILENCE_MAX_S = 30.0
 
 
-@dataclass(slots=True)
-class ReadWanted:
+class ReadWanted(Struct):
     """The node has a lease on a pack. Ends in ``ReadEnded`` with the same ``task``."""
 
     task: int
     lease_id: int
 
 
-@dataclass(slots=True)
-class ClientHeard:
+class ClientHeard(Struct):
     """Bytes have arrived from the client."""
 
 
-@dataclass(slots=True)
-class ClientAlive:
+class ClientAlive(Struct):
     """The client has answered a tick; see ``Alive``."""
 
     clock_s: float
     steps: int
 
 
-@dataclass(slots=True)
-class ClientReplied:
+class ClientReplied(Struct):
     """The client has finished a task, with or without success."""
 
     task: int
 
 
-@dataclass(slots=True)
-class SessionEnded:
+class SessionEnded(Struct):
     """Nothing more is sent or received. ``by_client``: it has closed its end."""
 
     by_client: bool
 
 
-@dataclass(slots=True)
-class TickDue:
+class TickDue(Struct):
     """The time returned by ``wake_at_s`` has been reached."""
 
 
-@dataclass(slots=True)
-class StartRead:
+class StartRead(Struct):
     """Send ``ReadPack``. ``until_s`` is on the client's clock."""
 
     task: int
     until_s: float
 
 
-@dataclass(slots=True)
-class SendTick:
+class SendTick(Struct):
     """Send a ``Tick``. ``leases``: the new deadline of each task, or None to cancel the task."""
 
     leases: dict[int, float | None]
 
 
-@dataclass(slots=True)
-class NoteProgress:
+class NoteProgress(Struct):
     """The client has advanced. That counts for all its leases: the packs share its threads."""
 
     lease_ids: list[int]
 
 
-@dataclass(slots=True)
-class ReadEnded:
+class ReadEnded(Struct):
     """The client no longer reads under the lease. Without an ``error`` it has replied."""
 
     task: int
     error: LeaseExpired | SourceFailed | None = None
 
 
-@dataclass(slots=True)
-class CloseSession:
+class CloseSession(Struct):
     """The client has been silent for ``SILENCE_MAX_S``."""
 
 
@@ -104,8 +94,7 @@ GrantEvent = ReadWanted | ClientHeard | ClientAlive | ClientReplied | SessionEnd
 GrantEffect = StartRead | SendTick | NoteProgress | ReadEnded | CloseSession
 
 
-@dataclass(slots=True)
-class _Grant:
+class _Grant(Struct):
     """The client's permission to read one pack.
 
     ``until_s``: the latest deadline that was sent. ``error``: why no reply is awaited.

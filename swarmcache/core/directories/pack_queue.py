@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass
 from itertools import groupby
+
+from msgspec import Struct
 
 from swarmcache.chunks import chunks_in, mask_from_bytes
 from swarmcache.core.directories import events as ev
@@ -28,8 +29,7 @@ DIVISIONS_MAX = 3
 ASK_AGAIN_S = 0.1  # while a new tracker waits for the holders to announce their packs
 
 
-@dataclass(slots=True)
-class _Page:
+class _Page(Struct):
     """The indexes of the missing segments in one range of ``PAGE_SEGMENTS``.
 
     ``divisions``: how often the tracker has divided these segments.

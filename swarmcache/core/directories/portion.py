@@ -15,7 +15,8 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.base.paths import parent_of
 from swarmcache.core.directories.layout import layout_of
@@ -35,8 +36,7 @@ _BULK_SHARE = 1 / 32
 SPLIT_ENTRIES_MAX = 100_000
 
 
-@dataclass(slots=True)
-class Piece:
+class Piece(Struct):
     """A file, or a directory with all that is in it."""
 
     name: bytes

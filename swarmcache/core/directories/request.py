@@ -14,8 +14,10 @@ less the staleness that is allowed; there is exactly one ``Answer``, and nothing
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
+
+from msgspec.structs import replace
 
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.events import RequestEffect, RequestEvent, Scanned

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.core.directories import portion
 from swarmcache.core.directories.snapshot import Kind, Snapshot, changed_files, with_originals
@@ -22,8 +23,7 @@ class OverQuota(NoSpace):
         self.size_bytes = size_bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Revised:
+class Revised(Struct, frozen=True):
     """A snapshot before its revision (``scanned``) and after it (``snapshot``).
 
     ``originals`` maps the name of each entry that is not copied to the reason.
@@ -37,8 +37,7 @@ class Revised:
     is_portion: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Ration:
+class Ration(Struct, frozen=True):
     """A quota for the directory ``root``, in which the ``cached`` names have copies already."""
 
     quota: Quota
@@ -46,8 +45,7 @@ class Ration:
     cached: AbstractSet[bytes] = frozenset()
 
 
-@dataclass(frozen=True, slots=True)
-class Revision:
+class Revision(Struct, frozen=True):
     """What earlier attempts have taught a request.
 
     ``originals``: the entries that were given up so far. ``omit``: they are left out, not linked.

@@ -4,15 +4,16 @@ The daemon (``peer.py``) and the simulator both carry out effects and turn the r
 Each outcome of an operation has its own event. Chunks appear by number, never as bytes. Every
 ``reason`` is human-readable text, and every ``reason_code`` an ``errors.ReasonCode``.
 
-Events and effects are read-only by convention. They are not frozen, because a frozen dataclass
-takes three times as long to create and a simulation creates millions.
+Events and effects are read-only by convention. Like those of the other state machines they are
+``Struct`` classes, which take a tenth of a dataclass's time to define at each start.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.chunks import DIGEST_BYTES, FileVersion
 from swarmcache.errors import ReasonCode
@@ -33,8 +34,7 @@ from swarmcache.protocol.control import (
 # --- events: local clients ----------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class FileWanted:
+class FileWanted(Struct):
     """A local client wants a file version that is not cached.
 
     ``chunk_size_bytes``: this node's proposal. ``can_read``: the client passed an open file
@@ -52,8 +52,7 @@ class FileWanted:
     needs_client: bool = False
 
 
-@dataclass(slots=True)
-class RequestGone:
+class RequestGone(Struct):
     """The client has disconnected or was served otherwise.
 
     The download continues, unless ``cancel`` is set and no other request waits for it.
@@ -63,8 +62,7 @@ class RequestGone:
     cancel: bool = False
 
 
-@dataclass(slots=True)
-class ScanWanted:
+class ScanWanted(Struct):
     """A local client wants a snapshot of a directory from a scan at most ``max_age_s`` old."""
 
     request: int
@@ -72,16 +70,14 @@ class ScanWanted:
     max_age_s: float
 
 
-@dataclass(slots=True)
-class ScanEnded:
+class ScanEnded(Struct):
     """The scan of a request has ended, or the request is withdrawn. ``snapshot`` is a replica."""
 
     request: int
     snapshot: SnapshotId | None = None
 
 
-@dataclass(slots=True)
-class WriteWanted:
+class WriteWanted(Struct):
     """A local client wants to write a file to this file server. Ends with ``RequestGone``."""
 
     request: int
@@ -90,8 +86,7 @@ class WriteWanted:
     scan: bool = False  # the client scans a directory instead
 
 
-@dataclass(slots=True)
-class WriterAnswered:
+class WriterAnswered(Struct):
     """The client has acknowledged an ``AnswerSlot``, so it is not stopped.
 
     ``busy_s``: for how long it has completed no operation at the file server; None from a
@@ -102,22 +97,19 @@ class WriterAnswered:
     busy_s: float | None = None
 
 
-@dataclass(slots=True)
-class FallbacksCounted:
+class FallbacksCounted(Struct):
     """Local clients have fallen back to original paths. ``counts``: how often, by reason code."""
 
     counts: Mapping[str, int]
 
 
-@dataclass(slots=True)
-class StatusWanted:
+class StatusWanted(Struct):
     """A local client wants the state of the cluster."""
 
     request: int
 
 
-@dataclass(slots=True)
-class HoldersWanted:
+class HoldersWanted(Struct):
     """A local client asks which other nodes hold these file versions.
 
     At most ``control.LOCATE_MAX`` of them. ``nodes_max``: how many holders to name for each.
@@ -128,16 +120,14 @@ class HoldersWanted:
     nodes_max: int = 0
 
 
-@dataclass(slots=True)
-class PacksWanted:
+class PacksWanted(Struct):
     """A directory request asks in which groups to get its packs. Ends in ``AnswerPacks``."""
 
     request: int
     version_ids: list[bytes]
 
 
-@dataclass(slots=True)
-class FilesWanted:
+class FilesWanted(Struct):
     """A local client wants a batch of uncached files.
 
     Ends in ``AnswerFiles``. The client then requests the files that did not arrive one by one.
@@ -154,8 +144,7 @@ class FilesWanted:
 # --- events: the cache --------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class SpaceReserved:
+class SpaceReserved(Struct):
     """Space for the whole file is reserved. ``ChunksRecovered`` follows.
 
     ``older``: the digests of older copies on this node, from which the driver takes whole runs.
@@ -166,8 +155,7 @@ class SpaceReserved:
     older: tuple[tuple[bytes, ...], ...] = ()
 
 
-@dataclass(slots=True)
-class SpaceRefused:
+class SpaceRefused(Struct):
     """There is no space for the file, or the disk failed."""
 
     version_id: bytes
@@ -175,23 +163,20 @@ class SpaceRefused:
     reason_code: str = ReasonCode.NO_SPACE
 
 
-@dataclass(slots=True)
-class ChunksRecovered:
+class ChunksRecovered(Struct):
     """The chunks that an earlier attempt left on disk, each hashed again."""
 
     version_id: bytes
     digests: dict[int, bytes]
 
 
-@dataclass(slots=True)
-class FilePublished:
+class FilePublished(Struct):
     """The file is complete, in place and servable."""
 
     version_id: bytes
 
 
-@dataclass(slots=True)
-class PublishFailed:
+class PublishFailed(Struct):
     """The complete file could not be put in place."""
 
     version_id: bytes
@@ -199,8 +184,7 @@ class PublishFailed:
     reason_code: str = ReasonCode.DISK_FAILED
 
 
-@dataclass(slots=True)
-class WriteFailed:
+class WriteFailed(Struct):
     """A chunk could not be written, or the disk is lost: the download cannot continue on it.
 
     If an effect caused the write, this precedes the event that ends that effect
@@ -212,20 +196,17 @@ class WriteFailed:
     reason_code: str = ReasonCode.DISK_FAILED
 
 
-@dataclass(slots=True)
-class ReplicaDropped:
+class ReplicaDropped(Struct):
     """A cached copy is no longer there (evicted, tampered with, removed)."""
 
     version_id: bytes
 
 
-@dataclass(slots=True)
-class ReplicasLost:
+class ReplicasLost(Struct):
     """A disk is lost with all its replicas. Only that disk's index could list them."""
 
 
-@dataclass(slots=True)
-class CopyWanted:
+class CopyWanted(Struct):
     """Repair a replica that was found corrupt. Follows ``ReplicaDropped``.
 
     No client waits for it and there is no file descriptor of the source, so the missing chunks must
@@ -238,53 +219,46 @@ class CopyWanted:
     chunk_size_bytes: int
 
 
-@dataclass(slots=True)
-class ReplicasRecovered:
+class ReplicasRecovered(Struct):
     """Unverified replicas have passed verification."""
 
     version_ids: list[bytes]
 
 
-@dataclass(slots=True)
-class PacksArrived:
+class PacksArrived(Struct):
     """A group has brought packs, which this node can now serve under these ids too."""
 
     version_ids: list[bytes]
 
 
-@dataclass(slots=True)
-class PackUnpacked:
+class PackUnpacked(Struct):
     """The pack with this index in a group is in its copy, and needs no more memory."""
 
     version_id: bytes
     member: int
 
 
-@dataclass(slots=True)
-class ReplicaOffered:
+class ReplicaOffered(Struct):
     """A local client offers its copy of a file that it has just written to the file server."""
 
     request: int
     version_id: bytes
 
 
-@dataclass(slots=True)
-class ReplicaAdded:
+class ReplicaAdded(Struct):
     """The offered replica is in place and servable."""
 
     version_id: bytes
 
 
-@dataclass(slots=True)
-class ReplicaNotAdded:
+class ReplicaNotAdded(Struct):
     """The offered replica could not be added."""
 
     version_id: bytes
     reason: str
 
 
-@dataclass(slots=True)
-class ManifestLoaded:
+class ManifestLoaded(Struct):
     """The chunk digests of a replica, in order; empty if the replica no longer exists."""
 
     version_id: bytes
@@ -295,8 +269,7 @@ class ManifestLoaded:
 # --- events: the tracker ------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class TrackerConnected:
+class TrackerConnected(Struct):
     """An authenticated connection is up, to the tracker or (``stand_in``) an acting tracker.
 
     ``failover``: the acting trackers that this node has used, to be named when it registers.
@@ -306,15 +279,13 @@ class TrackerConnected:
     failover: FailoverReport | None = None
 
 
-@dataclass(slots=True)
-class TrackerLost:
+class TrackerLost(Struct):
     """The connection to the tracker was lost or could not be made."""
 
     reason: str
 
 
-@dataclass(slots=True)
-class TrackerMessage:
+class TrackerMessage(Struct):
     """A message from the tracker."""
 
     message: FromTracker
@@ -323,31 +294,27 @@ class TrackerMessage:
 # --- events: peers ------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class PeerConnected:
+class PeerConnected(Struct):
     """An authenticated control connection with this peer is up, dialled by either side."""
 
     address: NodeAddress
 
 
-@dataclass(slots=True)
-class PeerLost:
+class PeerLost(Struct):
     """The control connection with this peer is gone, or dialling failed."""
 
     node: str
     reason: str
 
 
-@dataclass(slots=True)
-class NodesChanged:
+class NodesChanged(Struct):
     """Gossip reports these nodes as newly alive, or as dead or departed."""
 
     alive: list[str]
     dead: list[str]
 
 
-@dataclass(slots=True)
-class PeerMessage:
+class PeerMessage(Struct):
     """A message from a peer."""
 
     node: str
@@ -357,8 +324,7 @@ class PeerMessage:
 # --- events: chunks fetched from peers ----------------------------------------------------------
 
 
-@dataclass(slots=True)
-class ChunkArrived:
+class ChunkArrived(Struct):
     """The chunk requested from this peer has the expected checksum and is on disk.
 
     ``reused``: the driver took it from an older copy on this node, and the peer sent nothing.
@@ -374,16 +340,14 @@ class ChunkArrived:
     receive_s: float = 0.0
 
 
-@dataclass(slots=True)
-class RunProgressed:
+class RunProgressed(Struct):
     """More bytes of a run that takes long have arrived from a peer. Not one of its final events."""
 
     version_id: bytes
     node: str
 
 
-@dataclass(slots=True)
-class ChunkCorrupt:
+class ChunkCorrupt(Struct):
     """The chunk from this peer does not match the digest that the peer announced."""
 
     version_id: bytes
@@ -391,8 +355,7 @@ class ChunkCorrupt:
     node: str
 
 
-@dataclass(slots=True)
-class ChunkAbsent:
+class ChunkAbsent(Struct):
     """This peer does not have a chunk that it announced."""
 
     version_id: bytes
@@ -400,8 +363,7 @@ class ChunkAbsent:
     node: str
 
 
-@dataclass(slots=True)
-class PeerBusy:
+class PeerBusy(Struct):
     """This peer has no free upload slot."""
 
     version_id: bytes
@@ -409,16 +371,14 @@ class PeerBusy:
     node: str
 
 
-@dataclass(slots=True)
-class UploadSlotFree:
+class UploadSlotFree(Struct):
     """This node has refused a request of ``node``, and now has a free upload slot."""
 
     version_id: bytes
     node: str
 
 
-@dataclass(slots=True)
-class PeerUnreachable:
+class PeerUnreachable(Struct):
     """The chunk request was refused, reset, stalled or missed its deadline."""
 
     version_id: bytes
@@ -430,8 +390,7 @@ class PeerUnreachable:
 # --- events: batches of small files; ``fetch`` identifies the ``FetchFiles`` ----------------------
 
 
-@dataclass(slots=True)
-class FilesArrived:
+class FilesArrived(Struct):
     """These of the requested files are in place and servable.
 
     The holder lacks the others, or the local disk already had data of them.
@@ -443,8 +402,7 @@ class FilesArrived:
     size_bytes: int
 
 
-@dataclass(slots=True)
-class FilesCorrupt:
+class FilesCorrupt(Struct):
     """At least this file version does not match the holder's own digest. The whole reply is
     discarded."""
 
@@ -453,16 +411,14 @@ class FilesCorrupt:
     version_id: bytes
 
 
-@dataclass(slots=True)
-class HolderBusy:
+class HolderBusy(Struct):
     """The holder has no free upload slot."""
 
     fetch: int
     node: str
 
 
-@dataclass(slots=True)
-class HolderFailed:
+class HolderFailed(Struct):
     """The request was refused, reset, stalled or missed its deadline."""
 
     fetch: int
@@ -470,8 +426,7 @@ class HolderFailed:
     reason: str
 
 
-@dataclass(slots=True)
-class FilesNotKept:
+class FilesNotKept(Struct):
     """There is no space for the batch, or the disk failed."""
 
     fetch: int
@@ -482,8 +437,7 @@ class FilesNotKept:
 # --- events: chunks read from the file server ---------------------------------------------------
 
 
-@dataclass(slots=True)
-class ChunksRead:
+class ChunksRead(Struct):
     """Chunks of a leased range were read and are on disk. ``digests``: by chunk number."""
 
     version_id: bytes
@@ -491,8 +445,7 @@ class ChunksRead:
     digests: Mapping[int, bytes]
 
 
-@dataclass(slots=True)
-class RangeReadDone:
+class RangeReadDone(Struct):
     """The whole leased range was read."""
 
     version_id: bytes
@@ -501,8 +454,7 @@ class RangeReadDone:
     elapsed_s: float
 
 
-@dataclass(slots=True)
-class RangeReadFailed:
+class RangeReadFailed(Struct):
     """The read ended early: the lease expired, an I/O error occurred, or the source changed.
 
     ``source_changed``: it is no longer this file version. ``unreadable``: a file of a pack could
@@ -516,20 +468,17 @@ class RangeReadFailed:
     unreadable: bool = False
 
 
-@dataclass(slots=True)
-class ReaderDetached:
+class ReaderDetached(Struct):
     """The hung reader of this lease has stored its last file; see ``DetachReader``."""
 
     lease_id: int
 
 
-@dataclass(slots=True)
-class TimePassed:
+class TimePassed(Struct):
     """The time returned by ``wake_at_s`` has been reached."""
 
 
-@dataclass(slots=True)
-class DiskMeasured:
+class DiskMeasured(Struct):
     """Disk usage, to be sent to the tracker with the next heartbeat."""
 
     disk: DiskStatus
@@ -538,22 +487,19 @@ class DiskMeasured:
     full: bool = False  # not even eviction would make room
 
 
-@dataclass(slots=True)
-class MountsProbed:
+class MountsProbed(Struct):
     """The mounts were probed. ``silent``: the file server and start time of each hung probe."""
 
     silent: list[tuple[str, float]]
 
 
-@dataclass(slots=True)
-class SiteReported:
+class SiteReported(Struct):
     """The state of the site list has changed. The tracker is told with an early heartbeat."""
 
     copies: list[SiteCopy]
 
 
-@dataclass(slots=True)
-class KeysChanged:
+class KeysChanged(Struct):
     """The keyring has changed; the tracker is notified immediately."""
 
 
@@ -625,37 +571,32 @@ NodeEvent: TypeAlias = (
 # --- effects ------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class SendToTracker:
+class SendToTracker(Struct):
     """Send a message to the tracker. It is dropped if the connection is lost."""
 
     message: ToTracker
 
 
-@dataclass(slots=True)
-class SendToPeer:
+class SendToPeer(Struct):
     """Send a message to a peer whose connection is up."""
 
     node: str
     message: BetweenNodes
 
 
-@dataclass(slots=True)
-class DialPeer:
+class DialPeer(Struct):
     """Open a control connection. Ends in ``PeerConnected`` or ``PeerLost``."""
 
     address: NodeAddress
 
 
-@dataclass(slots=True)
-class HangUp:
+class HangUp(Struct):
     """Close the control connection with this peer. No ``PeerLost`` follows."""
 
     node: str
 
 
-@dataclass(slots=True)
-class ReserveSpace:
+class ReserveSpace(Struct):
     """Reserve space for the file. Ends in ``SpaceRefused``, or in ``SpaceReserved`` followed by
     ``ChunksRecovered``."""
 
@@ -663,8 +604,7 @@ class ReserveSpace:
     chunk_size_bytes: int
 
 
-@dataclass(slots=True)
-class FetchChunk:
+class FetchChunk(Struct):
     """Fetch, verify and write a run of chunks, from ``chunk`` on. Ends in exactly one of the five
     chunk events, which name the run by that chunk.
 
@@ -689,8 +629,7 @@ class FetchChunk:
         return len(self.digest) // DIGEST_BYTES
 
 
-@dataclass(slots=True)
-class FetchFiles:
+class FetchFiles(Struct):
     """Fetch small files from one holder, verify them and put them in place; fsync follows later.
 
     ``request``: the ``FilesWanted`` whose user gets the links. Space is reserved for all files
@@ -707,8 +646,7 @@ class FetchFiles:
     stall_s: float
 
 
-@dataclass(slots=True)
-class ReadRange:
+class ReadRange(Struct):
     """Read a leased range from the file server through the client's file descriptor.
 
     Ends in ``RangeReadDone`` or ``RangeReadFailed``. The reader calls
@@ -721,15 +659,13 @@ class ReadRange:
     count: int
 
 
-@dataclass(slots=True)
-class PublishFile:
+class PublishFile(Struct):
     """Put the complete file in place. Ends in ``FilePublished`` or ``PublishFailed``."""
 
     version_id: bytes
 
 
-@dataclass(slots=True)
-class DropPartial:
+class DropPartial(Struct):
     """Discard a download, published or not. No other I/O is pending for this file version.
 
     ``keep``: leave the partial file on disk, so that a later attempt can resume.
@@ -739,31 +675,27 @@ class DropPartial:
     keep: bool
 
 
-@dataclass(slots=True)
-class LoadManifest:
+class LoadManifest(Struct):
     """Read a replica's digests. Ends in ``ManifestLoaded``."""
 
     version_id: bytes
 
 
-@dataclass(slots=True)
-class AddReplica:
+class AddReplica(Struct):
     """Add the offered replica. Ends in ``ReplicaAdded`` or ``ReplicaNotAdded``."""
 
     request: int
     version_id: bytes
 
 
-@dataclass(slots=True)
-class RefuseReplica:
+class RefuseReplica(Struct):
     """Reject an offered replica."""
 
     request: int
     reason: str
 
 
-@dataclass(slots=True)
-class CheckCopy:
+class CheckCopy(Struct):
     """Verify a replica, if it exists, because a peer received corrupt data from it.
 
     Ends in ``ReplicaDropped`` if it is corrupt, and in no event otherwise.
@@ -772,24 +704,21 @@ class CheckCopy:
     version_id: bytes
 
 
-@dataclass(slots=True)
-class AnnounceReplicas:
+class AnnounceReplicas(Struct):
     """Send the tracker the complete list of replicas.
 
     It goes in ``Replicas`` messages with ``more`` set. The first is sent before the index is read.
     """
 
 
-@dataclass(slots=True)
-class AnswerCached:
+class AnswerCached(Struct):
     """Reply to this request with the cached copy."""
 
     request: int
     version_id: bytes
 
 
-@dataclass(slots=True)
-class AnswerOriginal:
+class AnswerOriginal(Struct):
     """Reply to this request with the original path.
 
     ``unreadable``: a file of a pack could not be read.
@@ -810,8 +739,7 @@ class AnswerOriginal:
         return self.reason_code == ReasonCode.SOURCE_CHANGED
 
 
-@dataclass(slots=True)
-class AnswerSlot:
+class AnswerSlot(Struct):
     """Allow a client to write until ``until_s`` on this node's clock; None if it is still queued.
 
     The client acknowledges each one with ``WriterAnswered``. Earlier deadlines stay valid.
@@ -823,16 +751,14 @@ class AnswerSlot:
     queued: bool = True
 
 
-@dataclass(slots=True)
-class AnswerNoSlot:
+class AnswerNoSlot(Struct):
     """The final reply to a writer: the tracker is unavailable, so continue without a slot."""
 
     request: int
     reason: str
 
 
-@dataclass(slots=True)
-class AnswerStatus:
+class AnswerStatus(Struct):
     """Reply to ``StatusWanted``. ``cluster`` is None if the tracker is unavailable."""
 
     request: int
@@ -840,8 +766,7 @@ class AnswerStatus:
     reason: str = ""
 
 
-@dataclass(slots=True)
-class AnswerScan:
+class AnswerScan(Struct):
     """Answer a ``ScanWanted`` with a snapshot whose scan began at ``began_s`` or later.
 
     Without one the client scans, under a slot if there is a ``tracker``; ``ScanEnded`` follows.
@@ -853,8 +778,7 @@ class AnswerScan:
     tracker: bool = True
 
 
-@dataclass(slots=True)
-class AnswerHolders:
+class AnswerHolders(Struct):
     """Reply to ``HoldersWanted`` with the holders of each file version, in request order.
 
     ``holders`` is None if the tracker is unavailable.
@@ -865,8 +789,7 @@ class AnswerHolders:
     reason: str = ""
 
 
-@dataclass(slots=True)
-class AnswerPacks:
+class AnswerPacks(Struct):
     """Reply to ``PacksWanted``. Without a tracker there are no groups. ``later``: ask again."""
 
     request: int
@@ -874,8 +797,7 @@ class AnswerPacks:
     later: bool = False
 
 
-@dataclass(slots=True)
-class AnswerFiles:
+class AnswerFiles(Struct):
     """Reply to ``FilesWanted``: no more of its files are on their way.
 
     ``timed_out``: the files whose group made no progress for too long, for ``reason``. The client
@@ -888,16 +810,14 @@ class AnswerFiles:
     reason_code: str = ""
 
 
-@dataclass(slots=True)
-class DetachReader:
+class DetachReader(Struct):
     """Keep the hung reader of a group from storing further files, so that they can be downloaded
     singly. Ends in ``ReaderDetached``, unless the read ends first."""
 
     lease_id: int
 
 
-@dataclass(slots=True)
-class KeepGroup:
+class KeepGroup(Struct):
     """Serve these replicas or ``packs`` as a group, until ``ForgetGroup``."""
 
     version_id: bytes
@@ -905,15 +825,13 @@ class KeepGroup:
     packs: bool = False
 
 
-@dataclass(slots=True)
-class ForgetGroup:
+class ForgetGroup(Struct):
     """Stop serving a group. Its files stay."""
 
     version_id: bytes
 
 
-@dataclass(slots=True)
-class DistrustPeer:
+class DistrustPeer(Struct):
     """Log that a peer delivered corrupt data.
 
     The state machine itself stops asking that peer for ``DISTRUST_S``; connections stay open.
@@ -922,8 +840,7 @@ class DistrustPeer:
     node: str
 
 
-@dataclass(slots=True)
-class WarnUnreachable:
+class WarnUnreachable(Struct):
     """Log that a peer cannot be reached, although the tracker has introduced it.
 
     ``lost``: there was a connection, which has ended.
@@ -934,8 +851,7 @@ class WarnUnreachable:
     lost: bool = False
 
 
-@dataclass(slots=True)
-class WarnHung:
+class WarnHung(Struct):
     """Log that a file server has stopped responding on this node."""
 
     file_server: str

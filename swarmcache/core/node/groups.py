@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.core.groups import Group
 
@@ -20,8 +21,7 @@ SERVED_S = 20.0
 SERVED_MAX = 512
 
 
-@dataclass(slots=True)
-class _Open:
+class _Open(Struct):
     """A group that is being downloaded. ``arrived``: the ids of its complete files."""
 
     group: Group

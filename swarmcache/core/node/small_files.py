@@ -6,7 +6,8 @@ Invariant: a file version is fetched either on its own or in a batch, never both
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from swarmcache.core.groups import BaseGroup, Group, group_id
 from swarmcache.core.node import events as ev

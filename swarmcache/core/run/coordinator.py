@@ -12,9 +12,10 @@ the addresses that the tracker's node offers. To *tell* is to print a line for t
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TYPE_CHECKING
+
+from msgspec import Struct, field
 
 from swarmcache.core.run import events, handover
 from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
@@ -58,8 +59,7 @@ class Phase(IntEnum):
     DONE = 4
 
 
-@dataclass(slots=True)
-class _Node:
+class _Node(Struct):
     """What the coordinator knows of one node.
 
     ``heard_s``, ``advanced_s``: when it last sent a line other than ``Alive``, and last made
@@ -96,8 +96,7 @@ class _Node:
         return self.launched and not self.exited
 
 
-@dataclass(slots=True)
-class _Launcher:
+class _Launcher(Struct):
     """A launcher and its nodes.
 
     ``replaced``: why it has started no agent, if its fallback takes its place.

@@ -5,18 +5,16 @@ A *launcher* is an srun or ssh process with the agents of some nodes. Launchers 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from swarmcache.protocol.run import Order, Plan, Report
 
 
-@dataclass(slots=True)
-class TimePassed:
+class TimePassed(Struct):
     """The time of ``wake_at_s`` may have come."""
 
 
-@dataclass(slots=True)
-class Launched:
+class Launched(Struct):
     """A launcher runs. ``has_fallback``: another can take its place if it starts no agent."""
 
     launcher: int
@@ -24,8 +22,7 @@ class Launched:
     has_fallback: bool = False
 
 
-@dataclass(slots=True)
-class Heard:
+class Heard(Struct):
     """A line from the launcher's node with this ``index``: a report, or other output."""
 
     launcher: int
@@ -33,31 +30,27 @@ class Heard:
     line: Report | str
 
 
-@dataclass(slots=True)
-class LauncherEnded:
+class LauncherEnded(Struct):
     """A launcher has ended. ``output``: its own last line, or why it could not be run."""
 
     launcher: int
     output: str
 
 
-@dataclass(slots=True)
-class ActivationWanted:
+class ActivationWanted(Struct):
     """The first node is to activate the job's environment."""
 
     request: bytes
 
 
-@dataclass(slots=True)
-class CommandDue:
+class CommandDue(Struct):
     """The command is about to start, with this ``PATH``, and the nodes are to observe it."""
 
     command: list[bytes]
     search_path: bytes
 
 
-@dataclass(slots=True)
-class StopWanted:
+class StopWanted(Struct):
     """The agents are to stop.
 
     Unless ``at_once``, each agent first waits for the job's processes on its node.
@@ -68,31 +61,27 @@ class StopWanted:
     wait: bool
 
 
-@dataclass(slots=True)
-class Send:
+class Send(Struct):
     """Write to a launcher's stdin; None closes it."""
 
     launcher: int
     message: Plan | Order | None
 
 
-@dataclass(slots=True)
-class LaunchFallback:
+class LaunchFallback(Struct):
     """Start a launcher's fallback under the same number, and answer with ``Launched``."""
 
     launcher: int
 
 
-@dataclass(slots=True)
-class EndLauncher:
+class EndLauncher(Struct):
     """Make a launcher end its agents or, with ``force``, kill it."""
 
     launcher: int
     force: bool
 
 
-@dataclass(slots=True)
-class Tell:
+class Tell(Struct):
     """A line for the user."""
 
     line: str

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.core.run.problems import Problems
 from swarmcache.protocol.run import Input
 
 
-@dataclass(slots=True)
-class NodeInputs:
+class NodeInputs(Struct):
     """What a node has reported about the inputs.
 
     ``directories``: those of its links, best first. ``unusable``: the reason for each index of an

@@ -13,7 +13,8 @@ Invariant: without the order to stop, an agent stays while the job has a process
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 HEARTBEAT_S = 0.5
 ALIVE_S = 2.0  # between the heartbeats of an agent
@@ -21,8 +22,7 @@ ALIVE_S = 2.0  # between the heartbeats of an agent
 SILENCE_MAX_S = 3.0
 
 
-@dataclass(slots=True)
-class Lifetime:
+class Lifetime(Struct):
     """What an agent knows. ``stopped``: the coordinator has sent ``Stop``.
 
     ``heard_s``: when it last heard from the coordinator. ``terminated``: SIGTERM has arrived.

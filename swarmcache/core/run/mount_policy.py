@@ -7,9 +7,10 @@ its results. So in doubt an entry stays the original. All paths are absolute.
 from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from swarmcache.core.directories.layout import Layout, is_in_any
 from swarmcache.core.directories.lock_files import may_be_lock
@@ -35,8 +36,7 @@ class Candidate(NamedTuple):
     is_excluded: bool = False  # it matches ``--exclude`` or ``--writable``, or is the job's log
 
 
-@dataclass(frozen=True)
-class Project:
+class Project(Struct, frozen=True):
     """A mounted directory that contains the working directory. By default there is none."""
 
     recent_work: AbstractSet[bytes] = frozenset()  # its top-level entries with recent changes

@@ -9,14 +9,14 @@ Invariant: no chosen directory is blocked, or lies inside another.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 BUDGET = 3000  # mounts for one directory input
 MOUNTS_MAX = 20_000  # for a job; a container's binds multiply them, and Linux allows 100,000
 
 
-@dataclass(slots=True)
-class Directory:
+class Directory(Struct):
     """A directory of a copy. ``choose`` passes ``blocked`` and ``has_links`` on to its parents."""
 
     path: bytes

@@ -9,7 +9,8 @@ Invariant: a swarm leaves the network of the host name only for one that no node
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 # Their addresses must fit on one line of srun.
 OFFERS_MAX = 12
@@ -17,8 +18,7 @@ OFFERS_MAX = 12
 _FABRICS, _FABRIC_MBIT, _UNKNOWN_MBIT = ("ib", "hsn"), 100_000, 10_000
 
 
-@dataclass(frozen=True, slots=True)
-class Interface:
+class Interface(Struct, frozen=True):
     """A network interface of a node.
 
     ``speed_mbit``: None if unknown; 0 without hardware, as for a bridge of containers.
@@ -61,8 +61,7 @@ def _nccl_uses(name: str, value: str) -> bool:
     return matches != value.startswith("^")
 
 
-@dataclass(frozen=True, slots=True)
-class Trial:
+class Trial(Struct, frozen=True):
     """The tracker's ``offers``, best first. ``default`` is the one at its host name."""
 
     offers: Sequence[str]

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.core.run import observations
 from swarmcache.core.run.events import CommandDue
@@ -25,8 +26,7 @@ _WORDS_MAX = 64
 NodeId = tuple[int, int]  # its launcher, and its index there
 
 
-@dataclass(slots=True)
-class Outcome:
+class Outcome(Struct):
     """What the coordinator has learnt of a job.
 
     ``has_gaps``: an observer has begun after the command, or the job has lost copies.

@@ -10,7 +10,8 @@ Invariant: a portion leaves ``RESERVE_SHARE`` of the room free, for the job's ow
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.core.directories.portion import Piece, in_order, stored_bytes
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
@@ -22,8 +23,7 @@ RESERVE_SHARE = 0.1
 _SIGNIFICANT_BITS = 6
 
 
-@dataclass(frozen=True)
-class Room:
+class Room(Struct, frozen=True):
     """The room when it is the turn of a bulky input.
 
     ``available_bytes``: what it could take, with what it has in the cache already.

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from itertools import groupby
 from typing import Generic, Protocol, TypeVar
+
+from msgspec import Struct
 
 from swarmcache.core.run.retries import pauses_s
 
@@ -37,72 +38,61 @@ Input = TypeVar("Input", bound=Wanted)
 # --- events --------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Began:
+class Began(Struct):
     """The daemon accepts requests."""
 
 
-@dataclass(slots=True)
-class JobStarted:
+class JobStarted(Struct):
     """The job has started without waiting for this node."""
 
 
-@dataclass(slots=True)
-class Arrived(Generic[Input]):
+class Arrived(Struct, Generic[Input]):
     """These inputs have copies. With ``switch_last``, they wait for the rest of the round."""
 
     inputs: Sequence[Input]
     switch_last: bool
 
 
-@dataclass(slots=True)
-class FellBack(Generic[Input]):
+class FellBack(Struct, Generic[Input]):
     """These inputs lack a copy, or a part of it, for a transient cause."""
 
     inputs: Sequence[Input]
 
 
-@dataclass(slots=True)
-class Postponed(Generic[Input]):
+class Postponed(Struct, Generic[Input]):
     """These inputs may not fit beside the others, and want the room that those leave."""
 
     inputs: Sequence[Input]
 
 
-@dataclass(slots=True)
-class RequestsEnded:
+class RequestsEnded(Struct):
     """All requests of the round have their answers."""
 
 
-@dataclass(slots=True)
-class Switched:
+class Switched(Struct):
     """The result of a ``Switch`` that is ``last``."""
 
 
-@dataclass(slots=True)
-class RoundClosed:
+class RoundClosed(Struct):
     """The result of ``CloseRound``."""
 
     had_new_problems: bool
 
 
-@dataclass(slots=True)
-class ReadyReported(Generic[Input]):
+class ReadyReported(Struct, Generic[Input]):
     """The result of ``ReportReady``, with the late inputs that are directories."""
 
     directories: Collection[Input]
 
 
-@dataclass(slots=True)
-class TimePassed:
+class TimePassed(Struct):
     """The time of ``wake_at_s`` may have come."""
 
 
 # --- effects -------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class StartRound(Generic[Input]):
+class StartRound(Struct, Generic[Input]):
     """Request these inputs side by side. ``may_postpone``: other inputs still need room."""
 
     inputs: Sequence[Input]
@@ -110,28 +100,24 @@ class StartRound(Generic[Input]):
     may_postpone: bool = False
 
 
-@dataclass(slots=True)
-class Switch(Generic[Input]):
+class Switch(Struct, Generic[Input]):
     """Give the job the copies of these inputs. With ``last``, the round's requests have ended."""
 
     inputs: Sequence[Input]
     last: bool
 
 
-@dataclass(slots=True)
-class CloseRound:
+class CloseRound(Struct):
     """Release what the round holds."""
 
 
-@dataclass(slots=True)
-class ReportReady:
+class ReportReady(Struct):
     """Let the job start."""
 
     more_to_come: bool
 
 
-@dataclass(slots=True)
-class ReportRecovery:
+class ReportRecovery(Struct):
     """Tell the user that a retry has brought all missing copies."""
 
 

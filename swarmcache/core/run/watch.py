@@ -11,8 +11,9 @@ disk is mounted again.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from random import Random
+
+from msgspec import Struct
 
 from swarmcache.core.run.retries import pauses_s
 from swarmcache.protocol.run import Link, Mount
@@ -20,54 +21,46 @@ from swarmcache.protocol.run import Link, Mount
 INSPECTION_PERIOD_S = 2.0
 
 
-@dataclass(slots=True)
-class Added:
+class Added(Struct):
     """The fetcher has made these mounts and links."""
 
     switches: Sequence[Mount | Link]
 
 
-@dataclass(slots=True)
-class DiskFailed:
+class DiskFailed(Struct):
     """A cache disk returns errors."""
 
     disk: bytes
 
 
-@dataclass(slots=True)
-class MountsListed:
+class MountsListed(Struct):
     """The job's namespace has these mount points."""
 
     points: Collection[bytes]
 
 
-@dataclass(slots=True)
-class Remounted:
+class Remounted(Struct):
     """The result of ``Remount``. The points in neither list could not be reached."""
 
     restored: Collection[bytes]
     outdated: Collection[bytes]
 
 
-@dataclass(slots=True)
-class TimePassed:
+class TimePassed(Struct):
     """The time of ``wake_at_s`` may have come."""
 
 
-@dataclass(slots=True)
-class Inspect:
+class Inspect(Struct):
     """Look for new switches, failed disks and changes in the mount table."""
 
 
-@dataclass(slots=True)
-class Remount:
+class Remount(Struct):
     """Make these mounts again, unless their originals have changed."""
 
     mounts: list[Mount]
 
 
-@dataclass(slots=True)
-class Abandon:
+class Abandon(Struct):
     """Give the job the originals in place of its copies on a disk."""
 
     disk: bytes

@@ -15,7 +15,8 @@ module.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.core.tracker.events import SendMessage, TrackerEffect
 from swarmcache.protocol.control import (
@@ -53,8 +54,7 @@ NOTIFY_DELAY_MAX_S = 1.0
 _EXPENSIVE = (DividePacks, Join, Leave, Locate, Missing, Replicas, WhoHas)
 
 
-@dataclass(slots=True)
-class _Queue:
+class _Queue(Struct):
     """One session's messages, encoded: version ids take a third of the memory that way."""
 
     messages: deque[bytes] = field(default_factory=deque)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.errors import TurnedAway
 from swarmcache.protocol.control import FromTracker, ToTracker
 from swarmcache.protocol.status import Statistics
 
 
-@dataclass(slots=True)
-class NodeConnected:
+class NodeConnected(Struct):
     """An authenticated connection is up. ``session`` is its id, never reused; ``remote`` is its
     address, for messages."""
 
@@ -19,39 +19,34 @@ class NodeConnected:
     remote: str = ""
 
 
-@dataclass(slots=True)
-class NodeRejected:
+class NodeRejected(Struct):
     """The handshake has authenticated the daemon with this address, but refused its connection."""
 
     node: str
     why: TurnedAway
 
 
-@dataclass(slots=True)
-class MessageReceived:
+class MessageReceived(Struct):
     """A message arrived on this session."""
 
     session: int
     message: ToTracker
 
 
-@dataclass(slots=True)
-class NodeLost:
+class NodeLost(Struct):
     """The connection of this session has ended."""
 
     session: int
 
 
-@dataclass(slots=True)
-class TimePassed:
+class TimePassed(Struct):
     """The timer set for ``wake_at_s`` has fired."""
 
 
 TrackerEvent: TypeAlias = NodeConnected | NodeRejected | MessageReceived | NodeLost | TimePassed
 
 
-@dataclass(slots=True)
-class SendMessage:
+class SendMessage(Struct):
     """Send a message on this session. It is dropped if the connection has ended. It may wait
     ``delay_max_s`` to share a frame with later messages."""
 
@@ -60,8 +55,7 @@ class SendMessage:
     delay_max_s: float = 0.0
 
 
-@dataclass(slots=True)
-class CloseSession:
+class CloseSession(Struct):
     """Flush and close this connection: the node registered again, violated the protocol, or was
     rejected. ``NodeLost`` follows."""
 
@@ -69,8 +63,7 @@ class CloseSession:
     reason: str
 
 
-@dataclass(slots=True)
-class JournalGrant:
+class JournalGrant(Struct):
     """Journal a lease before it is sent: a restarted tracker must know which leases may be
     outstanding."""
 
@@ -78,28 +71,24 @@ class JournalGrant:
     node: str
 
 
-@dataclass(slots=True)
-class JournalEnd:
+class JournalEnd(Struct):
     """Journal the end of a lease."""
 
     lease_id: int
 
 
-@dataclass(slots=True)
-class JournalPresent:
+class JournalPresent(Struct):
     """Journal the current time, from which a restarted tracker computes its downtime."""
 
 
-@dataclass(slots=True)
-class JournalNode:
+class JournalNode(Struct):
     """Journal that a node enters or leaves the roster; see ``roster.py``."""
 
     node: str
     listed: bool
 
 
-@dataclass(slots=True)
-class ReportStatistics:
+class ReportStatistics(Struct):
     """Log the statistics of the last interval; see ``TrackerStatistics``."""
 
     report: Statistics

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
-from dataclasses import dataclass
 from typing import TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmcache.base.file_servers import file_server_of
@@ -28,8 +28,7 @@ IDLE_SERVERS_MAX = 256
 Claim = TypeVar("Claim", bound=HeldLease | HeldWrite | Join | WantWrite)
 
 
-@dataclass(slots=True)
-class FileServer:
+class FileServer(Struct):
     """One file server: its slots, and the last measured rate of one slot."""
 
     ledger: SlotLedger

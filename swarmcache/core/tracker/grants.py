@@ -17,7 +17,8 @@ from __future__ import annotations
 import itertools
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import mask_from_bytes, range_mask
 from swarmcache.core.tracker import events as ev
@@ -54,8 +55,7 @@ CHUNK_COUNT_MAX = 1 << 21
 CANDIDATES_MAX = 256
 
 
-@dataclass(slots=True)
-class LeasedRange:
+class LeasedRange(Struct):
     """Chunks that a node is reading. ``void``: the lease keeps its slot, but the swarm no longer
     expects its chunks."""
 

@@ -14,10 +14,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import islice
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct
 
 from swarmcache.chunks import chunks_in, mask_from_bytes, mask_of, mask_to_bytes
 from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, group_id
@@ -38,8 +37,7 @@ SEEDS_MAX = 4
 SEED_CANDIDATES_MAX = 8
 
 
-@dataclass(slots=True)
-class _Claim:
+class _Claim(Struct):
     """A group's sole right to read its members from the file server.
 
     ``joined``: the group has had a swarm. ``until_s``: when the claim ends if it has no swarm, or

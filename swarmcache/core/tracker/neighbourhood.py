@@ -17,9 +17,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
 from itertools import chain
 from random import Random
+
+from msgspec import Struct, field
 
 # A new member gets ``peers_max / FAR_PART`` neighbours in other racks. Four simulated racks of 16
 # nodes did equally well with 2, 4 and 8 of 40: efficiency 0.81, 0.81 and 0.80, and 1.03 copies into
@@ -35,8 +36,7 @@ DOWNLOADS_WITH_ALL_NEIGHBOURS = 4
 FEW_NEIGHBOURS = 3
 
 
-@dataclass(slots=True)
-class Position:
+class Position(Struct):
     """A member's rack and neighbours. ``far`` counts the neighbours in other racks."""
 
     rack: str

@@ -16,8 +16,9 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from itertools import islice
+
+from msgspec import Struct, field
 
 from swarmcache.core.tracker.events import CloseSession, SendMessage, TrackerEffect
 from swarmcache.errors import EncryptionMismatch, TurnedAway
@@ -42,8 +43,7 @@ LOST_S = 24 * 3600.0
 LOST_MAX = 1 << 14
 
 
-@dataclass(slots=True)
-class Node:
+class Node(Struct):
     """A connected node. Its clock showed at least ``clock_s`` when ours showed ``clock_at_s``.
 
     ``silent``: it missed a query's deadline and has sent nothing since. ``since_s``: when this

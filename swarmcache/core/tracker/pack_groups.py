@@ -14,7 +14,8 @@ It downloads any other pack singly. That finds holders which serve no groups, an
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.chunks import mask_from_bytes, mask_of, mask_to_bytes
 from swarmcache.core.groups import group_id
@@ -35,8 +36,7 @@ JOINED_MAX = PACK_GROUPS_MAX - BATCH_HOLDERS_MAX - 1  # leaves room for the new 
 REMEMBERED_MAX = 1024  # groups, of up to 70 kB each
 
 
-@dataclass(slots=True)
-class _Group:
+class _Group(Struct):
     """A group that this tracker has formed. ``split``: its packs travel in parts.
 
     ``until_s``: when it is forgotten, unless it has a swarm then.

@@ -19,9 +19,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
 from itertools import islice
 from random import Random
+
+from msgspec import Struct
 
 from swarmcache.chunks import mask_of, mask_to_bytes
 from swarmcache.core.tracker.nodes import TrackerNodes
@@ -45,8 +46,7 @@ SHARDS = 256  # by the first byte of the version id, which is a hash
 REPLACED_MAX = 128
 
 
-@dataclass(slots=True)
-class _Holder:
+class _Holder(Struct):
     """One node. Of its ``count`` replicas, ``unconfirmed`` are still under ``previous``."""
 
     code: str

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.core.timers import Timers
 from swarmcache.core.tracker.events import TrackerEffect
@@ -27,14 +28,12 @@ SNAPSHOTS_MAX = 1 << 15  # about 15 MB; the least recently used one is forgotten
 Requester = tuple[str, int]  # node, request id
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(Struct, frozen=True):
     received_s: float
     oldest_s: float  # the earliest acceptable start of a scan
 
 
-@dataclass(slots=True)
-class Scan:
+class Scan(Struct):
     """A running scan and the requests that wait for it or for the next one, oldest first."""
 
     scanner: Requester

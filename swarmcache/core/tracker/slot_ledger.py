@@ -17,7 +17,8 @@ is then granted until enough have ended.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.protocol.control import HungMount
 
@@ -25,8 +26,7 @@ from swarmcache.protocol.control import HungMount
 HUNG_COUNTED_S = 300.0
 
 
-@dataclass(slots=True)
-class SlotLease:
+class SlotLease(Struct):
     """One slot in use. ``until_s`` is on the tracker's clock, later than on the holder's."""
 
     lease_id: int

@@ -22,8 +22,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass, field
 from random import Random
+
+from msgspec import Struct, field
 
 from swarmcache.chunks import ChunkLayout, full_mask, mask_from_bytes, mask_to_bytes
 from swarmcache.core.timers import Timers
@@ -59,8 +60,7 @@ REREAD_SPREAD_S = 0.75
 STRANDED_REPORT_MAX_S = 2.0
 
 
-@dataclass(slots=True)
-class Member:
+class Member(Struct):
     """One node in one swarm.
 
     ``trusted``: no peer has reported a corrupt chunk of this file from it. An untrusted member
@@ -90,8 +90,7 @@ class Member:
             self.failed_s = now_s
 
 
-@dataclass(slots=True)
-class Search:
+class Search(Struct):
     """Chunks without a guardian, and the queried nodes that have not replied yet.
 
     ``suspect`` is set when the guardian itself is queried because a member cannot get its chunks.
@@ -104,16 +103,14 @@ class Search:
     suspect: str | None = None
 
 
-@dataclass(slots=True)
-class Stranded:
+class Stranded(Struct):
     """The chunks that a member cannot get from their guardians, as of its last report."""
 
     chunks: int
     reported_s: float
 
 
-@dataclass(slots=True)
-class Swarm:
+class Swarm(Struct):
     """The nodes that hold or download chunks of one file version.
 
     ``users``: the users that want it; it is read on the turn of any of them. ``order``: the

@@ -13,7 +13,8 @@ occupies a slot.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.core.tracker.slot_ledger import SlotLedger
 from swarmcache.protocol.control import WAITING_MAX, HeldWrite, WantWrite
@@ -23,8 +24,7 @@ from swarmcache.protocol.control import WAITING_MAX, HeldWrite, WantWrite
 TURN_S = 10.0
 
 
-@dataclass(slots=True)
-class Write:
+class Write(Struct):
     """A requested write. With a lease, it has been running since ``since_s``."""
 
     write_id: bytes

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.base.clock import now_s
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
@@ -53,8 +54,7 @@ def examine_limit(wait_s: float | None) -> tuple[float, Callable[[], NotCached]]
     return wait_s + LATE_S, lambda: late(wait_s, file_server())
 
 
-@dataclass(slots=True)
-class _Wait:
+class _Wait(Struct):
     """A watched request: it gets ``keep_alive`` at ``keep_alive_s``, and ``final()`` at the end."""
 
     request: AnyRequest

@@ -15,7 +15,8 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.commands import report
 from swarmcache.commands.run.coordinator.launcher import Launcher
@@ -30,8 +31,7 @@ from swarmcache.protocol import run as messages
 _LABEL = re.compile(rb" *(\d+): (.*)")
 
 
-@dataclass(slots=True)
-class _Channel:
+class _Channel(Struct):
     """A running launcher, which leads a process group. ``output``: its own last line."""
 
     number: int

@@ -15,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from msgspec import Struct
+
 from swarmcache.base.paths import is_below, is_within
 from swarmcache.client.answers import Answer
 from swarmcache.client.directories.get import DirectoryAnswer
@@ -43,8 +45,7 @@ class Recipient(Protocol):
         """How many mounts a further directory may have."""
 
 
-@dataclass(frozen=True)
-class Channel:
+class Channel(Struct, frozen=True):
     """A round's access to the daemon and to the user.
 
     ``wait_for_turn`` returns once the job's other inputs have their room, or at once with False if
@@ -58,8 +59,7 @@ class Channel:
     rivals: int
 
 
-@dataclass(frozen=True)
-class _Claim:
+class _Claim(Struct, frozen=True):
     """A directory or a set of ``files`` that needs room in the cache."""
 
     name: bytes

@@ -13,10 +13,11 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.client.answers import Answer
@@ -40,8 +41,7 @@ if TYPE_CHECKING:  # a job without mounts does not import it
     from swarmcache.commands.run.fetcher.mounting import Mounting
 
 
-@dataclass(frozen=True)
-class Context:
+class Context(Struct, frozen=True):
     """What the rounds of a fetcher share."""
 
     order: Fetch

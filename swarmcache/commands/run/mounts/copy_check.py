@@ -9,15 +9,15 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Container
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from swarmcache.base.copies import user_directory_of
 
 _SHARED_LIBRARY = re.compile(rb"\.so(\.\d+)*$")
 
 
-@dataclass(slots=True)
-class Listing:
+class Listing(Struct):
     """What a directory of a copy has."""
 
     names_hash: int = 0  # the sum over its names, which saves keeping a million of them

@@ -11,7 +11,8 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_within, with_ancestors
@@ -29,8 +30,7 @@ _PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
 _FILE_KINDS = (Kind.FILE, Kind.HARD_LINK)
 
 
-@dataclass(frozen=True)
-class Job:
+class Job(Struct, frozen=True):
     """What the planning of mounts needs from its job."""
 
     exclusions: Exclusions

@@ -6,8 +6,9 @@ import mmap
 import os
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from swarmcache.base import procfs
 from swarmcache.base.job_mounts import namespace_of
@@ -43,8 +44,7 @@ class OpenFile(NamedTuple):
     sees_mounts: bool
 
 
-@dataclass(slots=True)
-class _Member:
+class _Member(Struct):
     """A process of the job."""
 
     command_line: bytes = b""

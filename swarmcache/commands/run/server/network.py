@@ -14,9 +14,9 @@ import socket
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 
 import msgspec
+from msgspec import Struct
 
 from swarmcache.base.units import HostPort
 from swarmcache.commands import interfaces
@@ -29,8 +29,7 @@ from swarmcache.runtime.lifecycle import bind
 _CONNECT_MAX_S = 1.5  # TCP repeats a lost SYN after one second
 
 
-@dataclass(frozen=True, slots=True)
-class Networks:
+class Networks(Struct, frozen=True):
     """This node's interfaces, best first, and the one that it uses without a trial."""
 
     default: Interface

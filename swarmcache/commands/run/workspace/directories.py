@@ -21,8 +21,9 @@ import os
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
 from swarmcache.base.path_expansion import expand_path
@@ -42,8 +43,7 @@ _CACHE_SUFFIX = ".cache"
 _PATH_SHOWN_MAX_BYTES = 250  # for one line of srun
 
 
-@dataclass(frozen=True, slots=True)
-class Directories:
+class Directories(Struct, frozen=True):
     """A swarm's directories on this node.
 
     ``own`` has the socket and the log. ``kept``: the cache outlasts the job. ``in_memory``: it is

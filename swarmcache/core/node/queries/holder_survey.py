@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from swarmcache.core.node.events import TimePassed
 from swarmcache.protocol.control import Holders, NodeAddress, ReplicaPlace
@@ -27,21 +28,18 @@ ANSWER_S = 3.0
 SURVEY_S = 8.0
 
 
-@dataclass(slots=True)
-class SurveyWanted:
+class SurveyWanted(Struct):
     """Start the survey."""
 
 
-@dataclass(slots=True)
-class HolderAnswered:
+class HolderAnswered(Struct):
     """A node's reply: the location of each file version, or None where it has no replica."""
 
     node: str
     places: list[ReplicaPlace | None]
 
 
-@dataclass(slots=True)
-class HolderSilent:
+class HolderSilent(Struct):
     """A node is unreachable, or its reply is invalid."""
 
     node: str
@@ -51,22 +49,19 @@ class HolderSilent:
 SurveyEvent: TypeAlias = SurveyWanted | HolderAnswered | HolderSilent | TimePassed
 
 
-@dataclass(slots=True)
-class AskHolder:
+class AskHolder(Struct):
     """Query this node. Ends in ``HolderAnswered`` or ``HolderSilent``, or with ``StopAsking``."""
 
     address: NodeAddress
 
 
-@dataclass(slots=True)
-class StopAsking:
+class StopAsking(Struct):
     """Cancel the query to this node."""
 
     node: str
 
 
-@dataclass(slots=True)
-class SurveyEnded:
+class SurveyEnded(Struct):
     """``found``, ``more`` and ``silent`` are final, and no query is pending."""
 
 

@@ -1,8 +1,7 @@
 """The attempts, timeouts and memory of a directory request."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
