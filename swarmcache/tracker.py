@@ -108,9 +108,17 @@ async def run_tracker(config: Config) -> None:
             from swarmcache.net.metrics import serving_metrics, tracker_metrics
 
             listen, label = config.tracker.metrics, config.cluster.label
-            pages = await stack.enter_async_context(dashboard_routes(label, tracker.view))
+            show_paths = config.tracker.show_site_paths
+            pages = await stack.enter_async_context(
+                dashboard_routes(label, tracker.view, show_paths=show_paths)
+            )
             url = await stack.enter_async_context(
-                serving_metrics("tracker", listen, lambda: tracker_metrics(tracker.status()), pages)
+                serving_metrics(
+                    "tracker",
+                    listen,
+                    lambda: tracker_metrics(tracker.status(), show_paths=show_paths),
+                    pages,
+                )
             )
             announce(f"tracker dashboard at {url.removesuffix('metrics')}")
         notify_ready("tracker", address)

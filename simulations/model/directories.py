@@ -45,7 +45,8 @@ DRIFT_MAX = 0.002  # between any two clocks
 @dataclass(slots=True, eq=False)
 class DirectoryJob:
     """``dies``: the client is killed during its first scan or pack, and the job starts again.
-    ``stall_s``: the client is suspended for so long in the middle of its first pack."""
+    ``stall_s``: the client is suspended for so long in the middle of its first pack.
+    ``scanned_s``: when the scan that it was answered with began, on its node's clock."""
 
     node: Node
     scan_s: float
@@ -53,6 +54,7 @@ class DirectoryJob:
     dies: bool = False
     stall_s: float = 0.0
     since_s: float = 0.0
+    scanned_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -175,6 +177,7 @@ class _Request:
         daemon = self._daemon
         match effect:
             case ev.Recall():
+                self.job.scanned_s = daemon.scanned_s
                 self._answer_if(daemon.scanned_s >= effect.oldest_s)
             case ev.FindSnapshot():
                 self._turn = self._model.builds.expect(self._scan_answered)
@@ -268,6 +271,7 @@ class _Request:
 
     def look_up(self, scanned: ev.Scanned) -> None:
         """This request has got the lock."""
+        self.job.scanned_s = max(self._daemon.scanned_s, scanned.began_s)
         copy, later = self._daemon.copy, self._daemon.scanned_s >= scanned.began_s
         self._answer_if(copy is not None and (later or copy.digest == scanned.digest))
 

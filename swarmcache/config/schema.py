@@ -68,7 +68,8 @@ class TrackerSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields
     """Tracker settings.
 
     ``state_dir`` holds the lease journal, ``metrics`` is the address of the Prometheus endpoint,
-    and ``statistics_interval`` is the time between statistics lines in the log.
+    and ``statistics_interval`` is the time between statistics lines in the log. With
+    ``show_site_paths``, the dashboard and the metrics name the paths of the site list.
     """
 
     listen: Annotated[HostPort, parse_tracker_address] = HostPort("127.0.0.1", TRACKER_PORT)
@@ -77,6 +78,7 @@ class TrackerSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields
     statistics_interval_s: Annotated[float | None, or_none(parse_duration_above_zero, *NEVER)] = (
         field(name="statistics_interval", default=600.0)
     )
+    show_site_paths: Annotated[bool, parse_truth] = False
 
 
 class DaemonSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -97,10 +97,16 @@ class SharedDocument:
 
 @asynccontextmanager
 async def dashboard_routes(
-    cluster: str, view: Callable[[], TrackerView]
+    cluster: str, view: Callable[[], TrackerView], *, show_paths: bool = False
 ) -> AsyncIterator[list[web.RouteDef]]:
-    """Yield the dashboard's routes, and record the tracker's history until the end of the block."""
-    overview = Overview(cluster, software_version(), view(), time.time() - now_s(), now_s())
+    """Yield the dashboard's routes, and record the tracker's history until the end of the block.
+
+    ``show_paths``: the setting ``tracker.show_site_paths``.
+    """
+    wall_offset_s = time.time() - now_s()
+    overview = Overview(
+        cluster, software_version(), view(), wall_offset_s, now_s(), show_paths=show_paths
+    )
     document = SharedDocument(lambda: msgspec.json.encode(overview.describe(view(), now_s())))
 
     async def record() -> None:

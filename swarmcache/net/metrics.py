@@ -1,7 +1,8 @@
 """The Prometheus endpoint, ``GET /metrics``.
 
 It is unauthenticated, so it has its own address and is off by default. It exposes only totals per
-process, file server and disk, and names no source, user or job.
+process, file server and disk, and names no source, user or job, unless the admin allows the paths
+of the site list.
 
 Import this module only when metrics are enabled: the library doubles a daemon's start-up time.
 """
@@ -28,9 +29,10 @@ from swarmcache.base.clock import now_s
 from swarmcache.base.file_servers import metric_label
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
+from swarmcache.core.site_list.coverage import public_names
 from swarmcache.errors import LocalError
 from swarmcache.net.http import serving_http
-from swarmcache.protocol.status import Cluster, Directory, Evictions, Histogram, Node
+from swarmcache.protocol.status import Cluster, Directory, Evictions, Histogram, Node, SitePath
 from swarmcache.runtime.logs import announce
 
 Describe = Callable[[], Iterable[Metric]]
@@ -178,13 +180,18 @@ def _disks(directories: Sequence[Directory]) -> Iterator[Metric]:
     )
 
 
-def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
-    """The metrics for ``TrackerState.status``."""
+def tracker_metrics(document: Mapping[str, Any], *, show_paths: bool = False) -> Iterator[Metric]:
+    """The metrics for ``TrackerState.status``. ``show_paths``: ``tracker.show_site_paths``."""
     status = cast(Cluster, document)
     statistics = status["statistics"]
     yield _gauge("nodes", "Nodes that are connected.", len(status["nodes"]))
     plain = sum(not node.get("encrypted") for node in status["nodes"])
     yield _gauge("plain_nodes", "Nodes whose connection to the tracker is not encrypted.", plain)
+    lost = sum(bool(node["disks_lost"]) for node in status["nodes"])
+    yield _gauge("lost_disk_nodes", "Nodes with a cache directory that is out of use.", lost)
+    full = sum(node["disk_full"] for node in status["nodes"])
+    yield _gauge("full_disk_nodes", "Nodes whose cache can make no room.", full)
+    yield from _site(status["site"], show_paths=show_paths)
     yield _connections("tracker_connections", status.get("connections", {}))
     yield _gauge("files", "File versions with at least one replica.", statistics["files"])
     yield _gauge("replicas", "Replicas on all nodes.", statistics["replicas"])
@@ -223,6 +230,20 @@ def tracker_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     }.items():
         servers = statistics["file_servers"]
         yield _of_servers(CounterMetricFamily, name, text, servers, field)
+
+
+def _site(paths: Sequence[SitePath], *, show_paths: bool) -> Iterator[Metric]:
+    named: list[tuple[str, Mapping[str, Any]]]
+    named = list(zip(public_names(paths, show_paths=show_paths), paths, strict=True))
+    for field, (name, text) in {
+        "size_bytes": ("size_bytes", "Size of a path of the site list."),
+        "nodes": ("nodes", "Nodes that should have the path."),
+        "holders": ("holders", "Nodes that have a complete, pinned copy of the path."),
+        "gaps": ("gap_nodes", "Nodes that do not list the path, or whose checks of it fail."),
+        "oldest_check_s": ("oldest_check_age_seconds", "Age of the oldest check of a copy."),
+    }.items():
+        rows = [([label], path[field]) for label, path in named if path[field] is not None]
+        yield _labelled(GaugeMetricFamily, f"site_{name}", text, ["path"], rows)
 
 
 def _number(row: Mapping[str, Any], field: str) -> float:

@@ -10,8 +10,11 @@ from typing import Literal, NotRequired, TypedDict
 
 Encryption = Literal["off", "prefer", "require"]  # the values of ``cluster.encryption``
 SITE_PATHS_MAX = 128  # so that a node's report on all of them fits into one message
-# The problem of a listed path that is missing, empty or denied. The others are ``ReasonCode``.
-UNREADABLE = "unreadable"
+# The values of ``SiteNode.state``, besides those of ``errors.ReasonCode``.
+UNREADABLE = "unreadable"  # the path is missing, empty or denied
+FETCHING = "fetching"
+UNLISTED = "unlisted"
+DOWN = "down"
 
 
 class Disk(TypedDict):
@@ -175,6 +178,8 @@ class ConnectedNode(Disk):
     name: str
     connected_s: float
     disks_lost: int  # its cache directories that are out of use
+    disk_full: bool  # not even eviction would make room
+    version: str  # empty if the node does not report it
     replicas: int
     leases: int
     key_tags: list[str]
@@ -272,6 +277,33 @@ class Statistics(TypedDict):
     file_servers: list[ServerReport]
 
 
+class SiteNode(TypedDict):
+    """A node that lacks a listed path, or cannot check its copy."""
+
+    node: str
+    name: str
+    state: str
+    reason: str  # empty if the client may not see it
+    holds: bool  # it still has a complete copy
+    gap: bool  # see ``core/site_list/coverage.py``
+    failing_s: float | None  # for how long its checks have been failing
+
+
+class SitePath(TypedDict):
+    """A path of the site list. The figures of its content are those of the latest check."""
+
+    path: str
+    size_bytes: int | None  # None while no node has it, like ``files`` and ``oldest_check_s``
+    files: int | None
+    originals: int  # its entries that are not cached, but links to the source
+    nodes: int  # connected, or lost within a day
+    holders: int  # those with a complete, pinned copy
+    oldest_check_s: float | None  # the age of the oldest check among the holders
+    gaps: int
+    states: dict[str, int]  # counts all of the ``others``
+    others: list[SiteNode]  # in a large cluster only some, those with a gap first
+
+
 class Cluster(TypedDict):
     """The tracker's part."""
 
@@ -281,6 +313,7 @@ class Cluster(TypedDict):
     swarms: list[Swarm]
     corrupt: list[CorruptNode]
     turned_away: list[RejectedNode]
+    site: list[SitePath]
     # Added by the tracker's server; as in ``Node``.
     key_tags: NotRequired[list[str]]
     encryption: NotRequired[Encryption]

@@ -20,6 +20,9 @@ tests:
       - { series: swarmcache_corrupt_nodes, values: 0x60 }
       - { series: swarmcache_turned_away_nodes, values: 0x10 1x2 0x50 }
       - { series: swarmcache_disk_lost, values: 0x10 1x2 0x50 }
+      - { series: swarmcache_lost_disk_nodes, values: 0x10 1x2 0x50 }
+      - { series: swarmcache_full_disk_nodes, values: 0x10 1x10 0x40 }
+      - { series: swarmcache_site_gap_nodes, values: 0x10 40x10 0x40 }
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }
 
@@ -40,6 +43,9 @@ tests:
       - { series: swarmcache_corrupt_nodes, values: 1x40 }
       - { series: swarmcache_turned_away_nodes, values: 1x40 }
       - { series: 'swarmcache_disk_lost{instance="node1:9380", directory="/ssd"}', values: 1x40 }
+      - { series: swarmcache_lost_disk_nodes, values: 1x40 }
+      - { series: swarmcache_full_disk_nodes, values: 1x40 }
+      - { series: 'swarmcache_site_gap_nodes{path="path 1"}', values: 2x40 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 40m
@@ -48,6 +54,9 @@ tests:
           - { labels: '{alertname="SwarmcacheCorruptChunks"}', value: 1 }
           - { labels: '{alertname="SwarmcacheDaemonDown"}', value: 1 }
           - { labels: '{alertname="SwarmcacheDiskLost"}', value: 1 }
+          - { labels: '{alertname="SwarmcacheNodeDisksFull"}', value: 1 }
+          - { labels: '{alertname="SwarmcacheNodeDisksLost"}', value: 1 }
+          - { labels: '{alertname="SwarmcacheSiteGap"}', value: 1 }
           - { labels: '{alertname="SwarmcacheFallbacksHigh"}', value: 1 }
           - { labels: '{alertname="SwarmcacheLeasesExpiring"}', value: 1 }
           - { labels: '{alertname="SwarmcacheMountHangs"}', value: 1 }

@@ -20,6 +20,7 @@ from swarmcache.protocol.control import (
     NodeAddress,
     NodeIncrease,
     Register,
+    SiteCopy,
 )
 from testbed.box import wait_until
 from testbed.dashboard import busy_tracker, serving
@@ -110,6 +111,29 @@ async def test_the_page_shows_evictions_and_their_ages(browser):
         assert browser.texts("#eviction-figures b") == ["8.0 GiB", "3.0 GiB"]
         assert browser.texts("#eviction-figures span")[1].startswith("37.5")
         assert browser.texts("#eviction-ages li")[2].split() == ["Up", "to", "1", "h", "5"]
+        assert browser.console() == []
+
+
+async def test_the_page_shows_the_site_list_without_its_paths(browser):
+    state, path = busy_tracker(3, 0), SECRET_NAME.encode()
+    held = SiteCopy(path, checked_s=now_s() - 600, size_bytes=5 << 30)
+    failing = SiteCopy(path, "no_space", f"no room for {SECRET_NAME}", now_s())
+
+    async with serving(state) as url:
+        await asyncio.to_thread(browser.open, url)
+        await asyncio.to_thread(browser.wait_for_text, "#connection", "Live")
+        assert browser.texts("#site") == []
+
+        for session, copy in enumerate((held, held, failing)):
+            heartbeat = Heartbeat(now_s(), site=[copy], disk_full=copy is failing)
+            state.handle(MessageReceived(session, heartbeat), now_s())
+        await asyncio.to_thread(browser.wait_for_text, "#site", "2 of 3 nodes")
+
+        facts = ["5.0 GiB, oldest check 10 min ago", "1 no_space"]
+        assert browser.texts("#site-paths .muted span") == facts
+        warnings = " ".join(browser.texts("#warnings strong"))
+        assert "1 listed path missing" in warnings and "1 node with a full cache" in warnings
+        assert SECRET_NAME not in browser.texts("body")[0]
         assert browser.console() == []
 
 

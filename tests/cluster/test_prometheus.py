@@ -93,6 +93,7 @@ def test_every_query_returns_data_with_the_documented_scrape(alerts, tmp_path):
     with LocalDaemons(tmp_path) as local:
         tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
         settings = f"{SMALL_CACHE_WITH_METRICS}min_age = '0s'\n"
+        settings += f"[site]\npaths = ['{tmp_path}/missing']\n"
         a, b = (local.start_daemon(name, settings) for name in "ab")
         servers = {"head:9381": tracker, "node1:9380": a, "node2:9380": b}
         with prometheus(alerts.parent, servers) as query:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from swarmcache.base.units import HostPort
+from swarmcache.commands.doctor.coverage_checks import check_disks, check_site_list
 from swarmcache.commands.doctor.encryption_checks import refusing_nodes
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.config import START_TRACKER, Config, load_secrets
@@ -147,6 +148,7 @@ def check_daemon(config: Config, status: Document) -> Found:
 
     if cluster := status.get("cluster"):
         yield from check_rejected(cluster)
+        yield from check_site_list(cluster)
 
     for directory in node.get("directories", []):
         if directory["lost"]:
@@ -176,6 +178,8 @@ def check_rejected(cluster: Cluster) -> Found:
 def check_members(status: Document) -> Found:
     """Check the gossip records of the other nodes: disks, versions and liveness."""
     members = status.get("members") or []
+    yield from check_disks(status.get("cluster"), members, status["node"].get("address", ""))
+
     alive = [member for member in members if member["state"] in ("alive", "suspect")]
     sick = [member["node"] for member in alive if member["disk"] == "sick"]
     if sick:
@@ -206,9 +210,6 @@ def check_members(status: Document) -> Found:
     dead = [member["node"] for member in members if member["state"] == "dead"]
     if dead:
         yield Note("these nodes are dead", name_list(dead))
-    full = [member["node"] for member in alive if member["disk"] == "full"]
-    if full:
-        yield Note("the caches of these nodes are full", name_list(full))
 
 
 def check_ports(status: Document) -> Found:

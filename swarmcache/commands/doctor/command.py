@@ -42,7 +42,8 @@ def doctor(
     Checks the settings, the secret, the daemon and the tracker. As root or the daemon's user, it
     also checks the cache directories. Works without a running daemon.
 
-    Exit code 0: no problems were found. 1: at least one was.
+    Exit code 0: no problems were found. 1: at least one was. A warning about the disks of other
+    nodes does not count.
     """
     if clean:
         from swarmcache.commands.doctor.clean import clean as clean_up

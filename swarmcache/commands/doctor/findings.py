@@ -32,6 +32,13 @@ class Note:
     where: str
 
 
+@dataclass(frozen=True)
+class Caution(Note):
+    """A warning about other nodes. Like any note, it does not change the exit code."""
+
+    do: str
+
+
 Found = Iterator[Finding | Note]
 
 
@@ -41,6 +48,10 @@ class Report:
 
     findings: list[Finding] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
+
+    @property
+    def cautions(self) -> list[Caution]:
+        return [note for note in self.notes if isinstance(note, Caution)]
 
     def add(self, found: Iterable[Finding | Note]) -> None:
         for each in found:
@@ -62,11 +73,21 @@ class Report:
             yield f"wrong: {finding.what}"
             yield f"   in: {finding.where}"
             yield f"   do: {finding.do}"
+        for caution in self.cautions:
+            yield f"warning: {caution.what}"
+            yield f"   in: {caution.where}"
+            yield f"   do: {caution.do}"
         for note in self.notes:
-            yield f"note: {note.what}"
-            yield f"   in: {note.where}"
-        count = len(self.findings)
-        yield f"wrong: {count} in all" if count else "nothing is wrong"
+            if not isinstance(note, Caution):
+                yield f"note: {note.what}"
+                yield f"   in: {note.where}"
+
+        if self.findings:
+            yield f"wrong: {len(self.findings)} in all"
+        elif self.cautions:
+            yield f"warnings: {len(self.cautions)} in all"
+        else:
+            yield "nothing is wrong"
 
 
 def error_finding(

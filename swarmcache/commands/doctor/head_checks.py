@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from swarmcache.commands.doctor.cluster_checks import check_rejected, check_secret, connect_error
+from swarmcache.commands.doctor.coverage_checks import check_disks, check_site_list
 from swarmcache.commands.doctor.encryption_checks import (
     check_connections,
     check_encryption_setting,
@@ -63,6 +64,8 @@ def _check_cluster(config: Config, cluster: Cluster) -> Found:
     yield from check_connections(None, cluster)
     yield from check_tracker_encryption(config, cluster)
     yield from check_hung_nodes(cluster)
+    yield from check_disks(cluster)
+    yield from check_site_list(cluster)
     for server in cluster["file_servers"]:
         if server["slots_max"] != (configured := config.slots_max(server["name"])):
             yield Finding(

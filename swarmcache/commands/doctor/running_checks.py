@@ -11,6 +11,9 @@ from swarmcache.config.running import differences
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.status import Node
 
+RESTART = "restart the daemon, or undo the change"
+RELOAD = "reload the daemon (systemctl reload swarmcache), or undo the change"
+
 
 def check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found:
     """Report the settings in which the running daemon differs from a settings file.
@@ -29,7 +32,7 @@ def check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found
     if file is None:
         return
 
-    remedy = "restart the daemon, or undo the change"
+    remedy = RESTART
     if daemon_file is None:
         remedy = "restart the daemon, which started without a settings file"
     elif os.path.realpath(daemon_file) != os.path.realpath(file):
@@ -46,6 +49,6 @@ def check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found
         if override:
             yield Note(f"the daemon's {override} sets {name} to {value}, not {in_file}", file)
         else:
-            yield Finding(
-                f"the daemon runs with {name} = {value}, the file gives {in_file}", file, remedy
-            )
+            is_reloaded = name.startswith("site.") and remedy == RESTART
+            what = f"the daemon runs with {name} = {value}, the file gives {in_file}"
+            yield Finding(what, file, RELOAD if is_reloaded else remedy)

@@ -69,6 +69,30 @@ groups:
           summary: The tracker rejects some nodes.
           description: Run "swarmcache doctor" for their names and the cause.
 
+      - alert: SwarmcacheSiteGap
+        expr: swarmcache_site_gap_nodes > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} nodes cannot keep {{ $labels.path }} of the site list."
+          description: Run "swarmcache status" for their names and reasons.
+
+      - alert: SwarmcacheNodeDisksLost
+        expr: swarmcache_lost_disk_nodes > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A cache disk is out of use on {{ $value }} nodes.
+          description: Run "swarmcache doctor" for their names.
+
+      - alert: SwarmcacheNodeDisksFull
+        expr: swarmcache_full_disk_nodes > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The cache can make no room on {{ $value }} nodes.
+          description: Run "swarmcache doctor" for their names.
+
   - name: swarmcache-daemon
     rules:
       # Jobs on such a node get original paths, and nothing can count those.

@@ -57,7 +57,7 @@ def status(
     socket: SocketOption = None,
     config_file: ConfigOption = None,
 ) -> None:
-    """Show this node and the cluster: nodes, disks, transfers, slots.
+    """Show this node and the cluster: nodes, disks, transfers, slots, the site list.
 
     On a terminal, a table has the columns that fit and at most 20 rows. Nodes with a problem come
     first. Each node reports its own figures; "updated" is the age of that report. Transfers and

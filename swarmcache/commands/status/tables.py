@@ -73,6 +73,7 @@ def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
         if hung := [names.get(it["node"], it["node"]) for it in server.get("hung", [])]:
             text = f"The mount of {server.get('name')} hangs on: {', '.join(hung)}"
             yield from limits.text(text, ERROR)
+    yield from _site_list(cluster.get("site", []), names, limits)
     yield from limits.table(CORRUPT_COLUMNS, corrupt)
     yield from limits.table(FILE_SERVER_COLUMNS, [_file_server_row(it, names) for it in servers])
     yield from _transfers(node or {}, cluster.get("swarms", []), limits)
@@ -204,6 +205,8 @@ def _all_nodes(members: Sequence[Fields], connected: Sequence[Fields], own: Fiel
     for each in connected:
         node = nodes.setdefault(each.get("node"), {"state": "connected"})
         node.update({key: value for key, value in each.items() if node.get(key) is None})
+        if node.get("disk") is None and "disk_full" in each:
+            node["disk"] = "full" if each["disk_full"] else "ok"
     if own.get("address") in nodes:
         lost = [each for each in own.get("directories", []) if each.get("lost")]
         nodes[own["address"]]["disks_lost"] = len(lost)
@@ -277,6 +280,70 @@ def _node_row(node: Fields, names: Mapping[str, str]) -> Row:
         None if names[address] == address else address,
     ]
     return Row(cells, PROBLEMS.get(_problem(node), ""))
+
+
+# --- the site list --------------------------------------------------------------------------------
+
+SITE_COLUMNS = (
+    Column("listed path", left=True),
+    Column("size"),
+    Column("cached on"),
+    Column("oldest check"),
+    Column("files", optional=True),
+    Column("not cached", optional=True),
+    Column("number", optional=True),
+)
+SITE_NAMES_MAX = 8  # in one line about a reason, on a terminal
+
+
+def _site_list(paths: Sequence[Fields], names: Mapping[str, str], limits: Limits) -> Iterator[Line]:
+    """The table of the listed paths, and then the nodes that lack each, with their reasons."""
+    numbered = sorted(enumerate(paths, 1), key=lambda item: not item[1]["gaps"])
+    yield from limits.table(SITE_COLUMNS, [_site_row(*item) for item in numbered])
+
+    lines = [line for _, path in numbered for line in _site_reasons(path, names, limits)]
+    for text, style in lines[: limits.rows_max]:
+        yield from limits.text(text, style)
+    if hidden := len(lines) - len(lines[: limits.rows_max]):
+        yield from limits.text(f"and {hidden} more; --all shows them")
+
+
+def _site_row(number: int, path: Fields) -> Row:
+    age_s = path["oldest_check_s"]
+    cells = [
+        path["path"],
+        *_sizes(path, "size_bytes"),
+        f"{path['holders']} of {_count(path['nodes'], 'node')}",
+        None if age_s is None else f"{duration_text(age_s)} ago",
+        path["files"],
+        path["originals"] or None,
+        number,
+    ]
+    return Row(cells, WARNING if path["gaps"] else "")
+
+
+def _site_reasons(
+    path: Fields, names: Mapping[str, str], limits: Limits
+) -> Iterator[tuple[str, str]]:
+    """A text and its style for each group of nodes that lack a path for the same reason."""
+    groups: dict[tuple[str, bool, bool], list[Fields]] = {}
+    for node in path["others"]:
+        key = (node["reason"] or node["state"], node["holds"], node["gap"])
+        groups.setdefault(key, []).append(node)
+
+    for (reason, holds, is_gap), nodes in groups.items():
+        shown = nodes if limits.rows_max is None else nodes[:SITE_NAMES_MAX]
+        where = ", ".join(names.get(it["node"], it["node"]) for it in shown)
+        if len(shown) < len(nodes):
+            where += f" and {len(nodes) - len(shown)} more"
+        if failing_s := max(node["failing_s"] or 0.0 for node in nodes):
+            where += f", for {duration_text(failing_s)}"
+        what = "cannot be checked on" if holds else "is not on"
+        yield f"{path['path']} {what} {where}: {reason}", WARNING if is_gap else ""
+
+    if unnamed := sum(path["states"].values()) - len(path["others"]):
+        states = ", ".join(f"{count} {state}" for state, count in path["states"].items())
+        yield f"{path['path']}: {_count(unnamed, 'more node')} not named; in all {states}", ""
 
 
 # --- file servers and transfers -------------------------------------------------------------------

@@ -1,7 +1,8 @@
 """The JSON document that the dashboard's page polls.
 
-Anyone can read it, so no field holds a path, a user or a version id. The page ships with the
-tracker, so the format is private to the two. Times that end in ``at_s`` are Unix times.
+Anyone can read it, so no field holds a user, a version id or a path, except that the admin may
+allow those of the site list. The page ships with the tracker, so the format is private to the two.
+Times that end in ``at_s`` are Unix times.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ class NodeCondition(StrEnum):
     SILENT = "silent"
     DISK_FAILED = "disk_failed"
     MOUNT_HANGS = "mount_hangs"
+    DISK_FULL = "disk_full"
     TRANSFERRING = "transferring"
     IDLE = "idle"
 
@@ -55,6 +57,18 @@ class FileServerRow(Struct):
     waiting: int = 0
     waiting_longest_s: float = 0.0
     read_bytes: int = 0
+
+
+class SiteRow(Struct):
+    """One path of the site list; see ``status.SitePath``. ``name``: the path, or its number."""
+
+    name: str
+    size_bytes: int | None
+    nodes: int
+    holders: int
+    gaps: int
+    oldest_check_s: float | None
+    states: dict[str, int]
 
 
 class Transfer(Struct):
@@ -116,4 +130,5 @@ class Document(Struct):
     transfers: list[Transfer]
     transfer_count: int
     nodes: list[NodeRow]
+    site: list[SiteRow]
     eviction_ages_s: tuple[int, ...] = EVICTION_AGES_S

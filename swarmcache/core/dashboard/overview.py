@@ -5,24 +5,43 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmcache.base.file_servers import metric_label
-from swarmcache.core.dashboard.document import Document, FileServerRow, NodeCondition, NodeRow
+from swarmcache.core.dashboard.document import (
+    Document,
+    FileServerRow,
+    NodeCondition,
+    NodeRow,
+    SiteRow,
+)
 from swarmcache.core.dashboard.history import History
 from swarmcache.core.dashboard.transfers import Transfers
 from swarmcache.core.dashboard.warnings import current_warnings
 from swarmcache.core.node.session import HEARTBEAT_IDLE_S
+from swarmcache.core.site_list.coverage import public_names
 from swarmcache.core.tracker.nodes import Node
 from swarmcache.core.tracker.view import TrackerView
+from swarmcache.protocol.status import SitePath
 
 # A node counts as not responding after this long without a heartbeat.
 OVERDUE_S = 1.5 * HEARTBEAT_IDLE_S
 
 
 class Overview:
-    """The dashboard's state for one tracker. ``wall_offset_s``: Unix time minus ``now_s``."""
+    """The dashboard's state for one tracker. ``wall_offset_s``: Unix time minus ``now_s``.
+
+    ``show_paths``: the setting ``tracker.show_site_paths``.
+    """
 
     def __init__(
-        self, cluster: str, version: str, view: TrackerView, wall_offset_s: float, now_s: float
+        self,
+        cluster: str,
+        version: str,
+        view: TrackerView,
+        wall_offset_s: float,
+        now_s: float,
+        *,
+        show_paths: bool = False,
     ) -> None:
+        self._show_paths = show_paths
         self._cluster = cluster
         self._version = version
         self._wall_offset_s = wall_offset_s
@@ -41,17 +60,20 @@ class Overview:
         nodes = list(self._nodes(view, now_s))
         file_servers = _file_servers(view)
         recent = self._history.recent()
+        listed = view.site(now_s)
+        site = dict(zip(public_names(listed, show_paths=self._show_paths), listed, strict=True))
         return Document(
             cluster=self._cluster,
             version=self._version,
             at_s=at_s,
             started_at_s=self._started_at_s,
             periods=self._history.describe(),
-            warnings=current_warnings(view, nodes, file_servers, recent, now_s, at_s),
+            warnings=current_warnings(view, nodes, file_servers, site, recent, now_s, at_s),
             file_servers=file_servers,
             transfers=self._transfers.describe(view),
             transfer_count=len(view.swarms),
             nodes=nodes,
+            site=[_site_row(name, path) for name, path in site.items()],
         )
 
     def _nodes(self, view: TrackerView, now_s: float) -> Iterator[NodeRow]:
@@ -62,6 +84,8 @@ class Overview:
                 condition = NodeCondition.DISK_FAILED
             elif node.hung:
                 condition = NodeCondition.MOUNT_HANGS
+            elif node.disk_full:
+                condition = NodeCondition.DISK_FULL
             elif node.leases or view.swarms.of(node.address.node):
                 condition = NodeCondition.TRANSFERRING
             else:
@@ -84,6 +108,19 @@ class Overview:
             disk.used_bytes,
             disk.file_count,
         )
+
+
+def _site_row(name: str, path: SitePath) -> SiteRow:
+    """The figures of a listed path, without the nodes' reasons, which may name files."""
+    return SiteRow(
+        name,
+        path["size_bytes"],
+        path["nodes"],
+        path["holders"],
+        path["gaps"],
+        path["oldest_check_s"],
+        path["states"],
+    )
 
 
 def _file_servers(view: TrackerView) -> list[FileServerRow]:

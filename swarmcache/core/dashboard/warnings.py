@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from swarmcache.core.dashboard.document import Alert, FileServerRow, NodeCondition, NodeRow
 from swarmcache.core.dashboard.history import Step
 from swarmcache.core.tracker.view import TrackerView
+from swarmcache.protocol.status import SitePath
 
 SUBJECTS_MAX = 5
 # A lost node stays in the table for longer, but may have been switched off on purpose.
@@ -37,6 +38,10 @@ _OF_CONDITION = {
         "with a hung mount",
         "Run swarmcache doctor for the file server. If many nodes hang, that server is down.",
     ),
+    NodeCondition.DISK_FULL: (
+        "with a full cache",
+        "Free space on the disk, remove pins, or raise cache.max_usage.",
+    ),
 }
 
 
@@ -44,17 +49,20 @@ def current_warnings(
     view: TrackerView,
     nodes: Sequence[NodeRow],
     file_servers: Sequence[FileServerRow],
+    site: Mapping[str, SitePath],
     recent: Step,
     now_s: float,
     at_s: float,
 ) -> list[Alert]:
     """All warnings, the severe ones first.
 
-    ``recent``: the counters of the last five minutes. ``at_s``: ``now_s`` as Unix time.
+    ``site``: the listed paths, by their public names. ``recent``: the counters of the last five
+    minutes. ``at_s``: ``now_s`` as Unix time.
     """
     found = [
         *_of_conditions(nodes, at_s),
         *_of_tracker(view, now_s),
+        *_of_site(site),
         *_of_recent(recent),
         *_of_file_servers(file_servers),
         *_of_versions(nodes),
@@ -84,6 +92,12 @@ def _of_tracker(view: TrackerView, now_s: float) -> Iterator[Alert]:
         what = "reported for corrupt chunks since the tracker started"
         advice = "The chunks were discarded. If this recurs, check memory and disks."
         yield _about(view.corrupt, "node", what, advice)
+
+
+def _of_site(site: Mapping[str, SitePath]) -> Iterator[Alert]:
+    if names := [name for name, path in site.items() if path["gaps"]]:
+        advice = "Run swarmcache status for the nodes and their reasons."
+        yield _about(names, "listed path", "missing or unchecked on some nodes", advice)
 
 
 def _of_recent(recent: Step) -> Iterator[Alert]:

@@ -18,7 +18,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import islice
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, UnsetType, field
 
 from swarmcache.core.tracker.events import CloseSession, SendMessage, TrackerEffect
 from swarmcache.errors import EncryptionMismatch, TurnedAway
@@ -29,6 +29,7 @@ from swarmcache.protocol.control import (
     FromTracker,
     NodeAddress,
     Refused,
+    SiteCopy,
 )
 
 NODE_SILENT_S = 30.0
@@ -72,6 +73,8 @@ class Node(Struct):
     version: str = ""
     progress: dict[bytes, int] | None = None
     disks_lost: int = 0
+    disk_full: bool = False
+    site: dict[bytes, SiteCopy] | None = None  # its site list by path, if it keeps one
     hung: tuple[str, ...] = ()
     serves_groups: bool = False
     serves_pack_groups: bool = False
@@ -85,6 +88,11 @@ class Node(Struct):
         progress = self.progress or {}
         reports_all = self.version and len(progress) < PROGRESS_MAX
         return progress.get(version_id, 0 if reports_all else None)
+
+    def report_site(self, copies: list[SiteCopy] | UnsetType) -> None:
+        """Record the state of its site list, if a message has it."""
+        if copies is not UNSET:
+            self.site = {copy.path: copy for copy in copies}
 
     def met(self, other: str, remembered_max: int) -> None:
         """Remember that this node has been introduced to another, in any swarm."""

@@ -286,6 +286,7 @@ class TrackerState:
         node.version = message.version or ""
         node.serves_groups = message.groups is True
         node.serves_pack_groups = message.pack_groups is True
+        node.report_site(message.site)
         if not self._replace_former(node, now_s, effects):
             return
 
@@ -348,6 +349,8 @@ class TrackerState:
         node.clock_at_s = now_s
         node.disk = message.disk
         node.disks_lost = message.disks_lost or 0
+        node.disk_full = message.disk_full is True
+        node.report_site(message.site)
         node.progress = message.progress or None
         node.key_tags = message.key_tags
         self._statistics.add_node_totals(node.address.node, message.totals)

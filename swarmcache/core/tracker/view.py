@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from swarmcache.core.site_list.coverage import coverage
 from swarmcache.core.tracker.file_servers import (
     FileServer,
 )
@@ -51,7 +52,12 @@ class TrackerView:
                 {"node": node, "reason": str(why), "remedy": why.remedy}
                 for node, why in self.nodes.rejected(now_s)
             ],
+            "site": self.site(now_s),
         }
+
+    def site(self, now_s: float) -> list[doc.SitePath]:
+        """How many nodes have each path of the site list."""
+        return coverage(self.nodes, (node for node, _ in self.nodes.lost(now_s)), now_s)
 
     def _node_status(self, node: Node, now_s: float) -> doc.ConnectedNode:
         return {
@@ -63,6 +69,8 @@ class TrackerView:
             "used_bytes": node.disk.used_bytes,
             "file_count": node.disk.file_count,
             "disks_lost": node.disks_lost,
+            "disk_full": node.disk_full,
+            "version": node.version,
             "replicas": self.replicas.count(node.address.node),
             "leases": len(node.leases),
             "key_tags": node.key_tags,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from typing import Any
 
 import msgspec
 
@@ -101,7 +102,9 @@ class StatusHandler:
         node["directory_downloads"] = self._directory_downloads(owner)
         if node["shortage"]:
             node["shortage"] = node["shortage"] | {"users": ""}
-        return NodeStatus(node, answer.cluster, answer.reason, answer.members)
+        return NodeStatus(
+            node, _without_site_reasons(answer.cluster), answer.reason, answer.members
+        )
 
     def node_status(self) -> doc.Node:
         """This node's status, with the disks as last measured."""
@@ -186,6 +189,17 @@ class StatusHandler:
         for key in ("done_bytes", "from_peers_bytes", "from_file_server_bytes"):
             total[key] += sum(file[key] for file in large)
         return total
+
+
+def _without_site_reasons(cluster: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Hide why nodes lack a listed path, since a reason may name a file below it."""
+    if not cluster or not cluster.get("site"):
+        return cluster
+    site = [
+        path | {"others": [node | {"reason": ""} for node in path["others"]]}
+        for path in cluster["site"]
+    ]
+    return cluster | {"site": site}
 
 
 def _text(path: bytes) -> str:

@@ -4,6 +4,7 @@ import { showActivity } from "./activity.js";
 import { byId, html, render } from "./dom.js";
 import { clock, duration } from "./format.js";
 import { parseNode, showNodes } from "./nodes.js";
+import { showSite } from "./site.js";
 import { showTraffic } from "./traffic.js";
 
 const POLL_MS = 1000;
@@ -35,6 +36,7 @@ function show(data) {
     `Tracker ${data.version}, running for ${duration(data.at_s - data.started_at_s)}.`);
   showActivity(shown);
   showTraffic(shown);
+  showSite(shown);
   showNodes(shown);
 }
 

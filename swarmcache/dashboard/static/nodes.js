@@ -10,6 +10,7 @@ const CONDITIONS = {
   silent: { label: "Not responding", kind: "bad" },
   disk_failed: { label: "Disk failed", kind: "bad" },
   mount_hangs: { label: "Mount hangs", kind: "bad" },
+  disk_full: { label: "Disk full", kind: "bad" },
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
 };

@@ -3,6 +3,7 @@
 import json
 import os
 import pwd
+import re
 import shutil
 import signal
 import tempfile
@@ -10,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from testbed import fork_server
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
 from tests.integration.directories.test_site_copies import get
-from tests.support.local_daemons import PATIENCE_S, LocalDaemons
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.users import ANN, BEN
 
 pytestmark = pytest.mark.slow
@@ -92,6 +94,42 @@ def test_a_node_that_returns_empty_gets_the_list_from_its_peer(site):
     assert b.status()["node"]["read_bytes"] == 0
 
 
+def test_a_head_without_a_daemon_sees_a_gap_and_a_full_disk(site):
+    tree = site.tree("data")
+    site.start("a", tree)
+    site.start("b", tree, more='[cache]\nmax_usage = "1MiB"\n')
+    head = site.directory / "head.toml"
+    address = site.daemons.tracker.address
+    head.write_text(f'[cluster]\ntracker = "{address}"\n[daemon]\nsocket = "{head}.sock"\n')
+
+    def status():
+        command = [*COMMAND, "status", "--config", head]
+        return fork_server.run(command, capture_output=True, env={}, cwd="/").stdout.decode()
+
+    def shows(*patterns):
+        text = status()
+        return all(re.search(pattern, text) for pattern in patterns)
+
+    gap = (r"2\.0 ?MiB +1 of 2 nodes", "is not on .*max_usage", "connected +full")
+    wait_until(lambda: shows(*gap), PATIENCE_S, "the gap")
+
+    site.daemons.tracker.kill()
+    site.daemons.start_tracker(listen=address)
+    wait_until(lambda: shows(*gap), PATIENCE_S, "the gap after a restart of the tracker")
+
+
+@pytest.mark.as_root
+def test_only_root_sees_the_reasons_of_a_gap(site):
+    node = site.start("a", site.sources / "missing")
+
+    def doctor(uid=None):
+        return node.run("doctor", uid=uid).stdout.decode()
+
+    wait_until(lambda: "No such file" in doctor(), PATIENCE_S, "the reason")
+    of_ann = doctor(ANN)
+    assert "missing is on 0 of 1 nodes" in of_ann and "No such file" not in of_ann
+
+
 @pytest.mark.as_root
 def test_users_share_the_listed_files(site):
     tree = site.tree("data")
@@ -119,7 +157,7 @@ def test_a_path_that_leaves_the_list_loses_only_the_pin_of_the_list(site):
 
     wait_for_pins(node, {by_hand: [ME], at_restart: [LIST]})
     assert contents(copy_of(node, dropped)) == contents(dropped)
-    assert LIST not in node.run("doctor").stdout.decode()
+    assert "the daemon runs with site." not in node.run("doctor").stdout.decode()
 
     node.end()
     wait_for_pins(site.start("a"), {by_hand: [ME]})
