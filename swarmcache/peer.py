@@ -326,6 +326,7 @@ class Daemon:
         local_server = LocalServer(
             path, dispatcher.dispatch, queued, self._passed, context.outcomes.answered
         )
+        local_server.own_pids = context.own_pids
         stack.callback(local_server.close)
         stack.callback(redirect_waiting_clients, local_server)
 

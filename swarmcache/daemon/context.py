@@ -102,6 +102,7 @@ class Context:
     directory_downloads: DirectoryDownloads = field(default_factory=DirectoryDownloads)
     source_waits: SourceWaits = field(default_factory=SourceWaits)
     disk_restored: asyncio.Event = field(default_factory=asyncio.Event)  # pulsed, never left set
+    own_pids: set[int] = field(default_factory=set)  # the clients that get the site list
     started_s: float = field(default_factory=now_s)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     _hits_lock: threading.Lock = field(default_factory=threading.Lock)
@@ -112,8 +113,10 @@ class Context:
         self.outcomes = Outcomes(self.submit_from_thread)
         self.packs = PackMemory(self.cache, self.submit)
 
-    def count_hits(self, count: int, size_bytes: int) -> None:
-        """Add cache hits to the node's statistics. Thread-safe."""
+    def count_hits(self, connection: LocalConnection, count: int, size_bytes: int) -> None:
+        """Add a client's cache hits to the node's statistics, if it counts. Thread-safe."""
+        if not connection.is_counted:
+            return
         with self._hits_lock:
             self.state.session.count_hits(count, size_bytes)
 

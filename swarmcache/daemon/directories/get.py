@@ -34,6 +34,7 @@ class DirectoryGet:
     ) -> None:
         self._context = shared.context
         self._channel = channel
+        self._connection = connection
         self._wait_s = math.inf if request.wait_s is None else request.wait_s
         self._file_server = directory.file_server
         self._prefix = os.path.join(directory.source.root, b"")
@@ -87,7 +88,7 @@ class DirectoryGet:
             done.originals = copy.originals
             done.files = copy.files
             done.size_bytes = copy.size_bytes
-            self._context.count_hits(done.hit, done.size_bytes if done.hit else 0)
+            self._context.count_hits(self._connection, done.hit, done.size_bytes if done.hit else 0)
         return done, listing
 
     def _progress(self) -> Tick:

@@ -63,7 +63,8 @@ class DirectoryHandler:
             async with asyncio.TaskGroup() as group:
                 serving = group.create_task(channel.serve())
                 answer, payload = await self._answer(connection, channel, opened, directory)
-                self._context.outcomes.answered_directory(opened, answer, now_s() - began_s)
+                if connection.is_counted:
+                    self._context.outcomes.answered_directory(opened, answer, now_s() - began_s)
                 await channel.send_last(answer, payload)
                 serving.cancel()
         except* (OSError, BadMessage) as errors:
@@ -110,7 +111,7 @@ class DirectoryHandler:
 
             root = directory.source.root
             if self._context.cache.contains(root + b"/"):
-                return self._answer_in_cache(opened, root, user), b""
+                return self._answer_in_cache(opened, root, connection), b""
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
@@ -125,9 +126,11 @@ class DirectoryHandler:
             log.exception("cannot cache a directory")
             return Fallback(f"internal error: {error}", reason_code=ReasonCode.DAEMON_FAILED), b""
 
-    def _answer_in_cache(self, opened: Open, path: bytes, user: User) -> Done | Fallback:
+    def _answer_in_cache(
+        self, opened: Open, path: bytes, connection: LocalConnection
+    ) -> Done | Fallback:
         """Answer for a directory of the cache itself. It is its own copy, and stays as it is."""
-        cache = self._context.cache
+        cache, user = self._context.cache, connection.user
         own = [os.fsencode(f"{disk.path}/{user.name}") for disk in cache.all_directories]
         if not any(is_within(path, directory) for directory in own):
             reason = "it is inside the cache directory but is not among your copies"
@@ -144,7 +147,7 @@ class DirectoryHandler:
         done = Done(path, 0, 0, [])
         if path == disk.copy_path(record):
             done.files, done.size_bytes = record.files, record.size_bytes
-        self._context.count_hits(1, done.size_bytes)
+        self._context.count_hits(connection, 1, done.size_bytes)
         return done
 
 

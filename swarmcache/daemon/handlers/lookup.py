@@ -206,7 +206,7 @@ class Lookup:
         """Hold the missing files, start their batches, and set the timers."""
         context, connection = self._context, self._connection
         if not connection.is_open:
-            context.count_hits(len(self._hits), self._hit_bytes)
+            context.count_hits(connection, len(self._hits), self._hit_bytes)
             self._end_without_batch()
             return
         context.source_waits.forget(connection)
@@ -275,7 +275,7 @@ class Lookup:
 
     def _end(self, fetched: dict[int, bytes]) -> None:
         """Release the files and reply. Runs in the user's thread, since closing files may block."""
-        self._context.count_hits(len(self._hits), self._hit_bytes)
+        self._context.count_hits(self._connection, len(self._hits), self._hit_bytes)
         self._closer = threading.get_ident()
         self._release()
         self._closer = None

@@ -21,7 +21,7 @@ import socket
 import threading
 from array import array
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -82,6 +82,7 @@ class LocalConnection:
     def __init__(self, server: LocalServer, sock: socket.socket, pid: int, uid: int) -> None:
         self.user = User(uid, str(uid))  # ``begin`` sets the name
         self.pid = pid  # 0 if the client is in another PID namespace
+        self.is_counted = pid not in server.own_pids  # in the hits and fallbacks of jobs
         self.credentials = Credentials.of_peer(sock)
         self.on_closed: dict[object, Callable[[], object]] = {}
         self._server = server
@@ -109,7 +110,7 @@ class LocalConnection:
     def _end_request(self, answer: Answer | None) -> None:
         """Mark the connection as free, and report the last answer to the server's observer."""
         request, self.request = self.request, None
-        if request is not None and answer is not None and self.is_open:
+        if request is not None and answer is not None and self.is_open and self.is_counted:
             self._server.observer(request, answer, now_s() - self.request_began_s)
 
     def send(self, *answers: Answer) -> None:
@@ -355,6 +356,7 @@ class LocalServer:
         disconnected clients. ``passed``: the socket at ``path``, if systemd holds it.
         """
         self.handler = handler
+        self.own_pids: Container[int] = ()  # the clients that the daemon has started itself
         self.observer = observer
         # One thread per user, kept when idle: starting one per small file took an eighth of the
         # time.

@@ -65,9 +65,10 @@ class Outcomes:
         if not client_goes_on:
             self._fell_back(answer.reason_code, elapsed_s)
 
-    def reported(self, _connection: LocalConnection, report: FellBack, _fds: list[int]) -> None:
+    def reported(self, connection: LocalConnection, report: FellBack, _fds: list[int]) -> None:
         """Count the fallbacks that a client has decided itself and reports with ``FellBack``."""
-        self._submit(FallbacksCounted(report.counts))
+        if connection.is_counted:
+            self._submit(FallbacksCounted(report.counts))
 
     def durations(self) -> dict[str, Histogram]:
         """The durations since the daemon started, by outcome."""

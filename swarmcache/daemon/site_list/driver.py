@@ -96,9 +96,10 @@ class SiteList:
     def _carry_out(self, effect: ev.SiteEffect) -> None:
         match effect:
             case ev.Get():
-                socket = self._context.config.daemon.socket
-                self._processes[effect.path] = GetProcess(effect, socket, self._handle_from_thread)
-                self._processes[effect.path].start()
+                socket, own_pids = self._context.config.daemon.socket, self._context.own_pids
+                process = GetProcess(effect, socket, own_pids, self._handle_from_thread)
+                self._processes[effect.path] = process
+                process.start()
             case ev.Abandon():
                 self._processes.pop(effect.path).kill()
             case ev.Pin():

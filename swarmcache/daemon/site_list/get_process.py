@@ -22,11 +22,15 @@ class GetProcess:
     """Carries out one ``Get``. ``submit`` receives its events in another thread.
 
     That thread also starts the process, because Python itself may be on a mount that hangs.
+    ``own_pids`` has the process while it runs.
     """
 
-    def __init__(self, get: ev.Get, socket: Path, submit: Callable[[ev.SiteEvent], None]) -> None:
+    def __init__(
+        self, get: ev.Get, socket: Path, own_pids: set[int], submit: Callable[[ev.SiteEvent], None]
+    ) -> None:
         self._path = get.path
         self._arguments = [os.fsencode(socket), get.path, repr(get.max_stale_s).encode()]
+        self._own_pids = own_pids
         self._submit = submit
         self._process: subprocess.Popen[bytes] | None = None
         self._killed = False
@@ -48,6 +52,9 @@ class GetProcess:
             ended = self._follow()
         except (OSError, msgspec.DecodeError) as error:
             ended = self._broken(error)
+
+        if self._process is not None:
+            self._own_pids.discard(self._process.pid)
         self._submit(ended)
 
     def _follow(self) -> ev.Got | ev.Failed:
@@ -61,6 +68,7 @@ class GetProcess:
             process_group=0,  # Ctrl-C is for the daemon, which then kills it
         ) as process:
             self._process = process
+            self._own_pids.add(process.pid)
             if self._killed:
                 process.kill()
 

@@ -225,3 +225,18 @@ def test_a_path_that_does_not_fit_blocks_neither_the_others_nor_a_job(site):
     wait_for_log(node, "will be retried")
     wait_for_pins(node, {tree: [LIST]})
     assert node.get(of_job) == [bytes(copy_of(node, of_job))]
+    assert not any(node.status()["node"]["fallbacks"].values())
+
+
+def test_a_check_is_not_a_hit(site):
+    tree, file = site.tree("data"), site.sources / "model"
+    put(file, 5000)
+    node = site.start("a", tree, file)
+    wait_for_log(node, "is cached and pinned", 2)
+    assert node.run("unpin", "--all-users", tree, file).returncode == 0
+
+    node.process.send_signal(signal.SIGHUP)
+
+    wait_for_pins(node, {tree: [LIST], file: [LIST]})
+    status = node.status()["node"]
+    assert (status["totals"]["hits"], status["hit_bytes"]) == (0, 0)
