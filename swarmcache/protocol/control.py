@@ -234,7 +234,7 @@ class HungMount(Struct, frozen=True):
 
 HungMounts = Annotated[list[HungMount], Meta(max_length=LOADS_MAX)]
 
-SITE_REASON_MAX = 300  # characters
+SITE_REASON_MAX = 600  # characters; enough to explain a lack of room
 
 
 class SiteCopy(Struct, omit_defaults=True):
