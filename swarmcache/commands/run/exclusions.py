@@ -52,6 +52,12 @@ class Exclusions:
             return True
         return (real_path or root + b"/" + name) in self._logs
 
+    def excluded_among(self, root: bytes, paths: list[bytes]) -> set[bytes]:
+        """Those of some paths below ``root``, and behind no link, that this ``excludes``."""
+        if not self.globs:
+            return self._logs.intersection(paths)
+        return {path for path in paths if self.excludes(root, path[len(root) + 1 :])}
+
     def excludes_path(self, path: bytes) -> bool:
         """Whether an argument names this path, or a directory above it."""
         is_excluded = False

@@ -9,6 +9,7 @@ from __future__ import annotations
 LMDB_LOCK = b"lock.mdb"
 LOCK_SUFFIX = b".lock"
 _DATABASE_LOCK_ENDINGS = (b"/" + LMDB_LOCK, b"/LOCK", b".lck")
+LOCK_ENDINGS = (*_DATABASE_LOCK_ENDINGS, LOCK_SUFFIX)  # of all paths that ``may_be_lock``
 
 
 def is_library_lock(name: bytes, *, is_empty: bool) -> bool:

@@ -6,6 +6,7 @@ its results. So in doubt an entry stays the original. All paths are absolute.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto
 from typing import NamedTuple
@@ -13,10 +14,11 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from swarmcache.core.directories.layout import Layout, is_in_any
-from swarmcache.core.directories.lock_files import may_be_lock
+from swarmcache.core.directories.lock_files import LOCK_ENDINGS, may_be_lock
 
 RECENT_DAYS = 30
 GIT = b".git"
+_TELLING_ENDINGS = (b"/" + GIT, *LOCK_ENDINGS)
 
 
 class Verdict(Enum):
@@ -62,3 +64,15 @@ def decide(entry: Candidate, layout: Layout, project: Project) -> Verdict:
     if is_in_any(path, project.named) or layout.is_software(path):
         return Verdict.COPY
     return Verdict.RECENT_WORK
+
+
+def exceptional_among(paths: Iterable[bytes], layout: Layout, project: Project) -> set[bytes]:
+    """Those of some files for which ``decide`` has a rule of their own.
+
+    The others get the same verdict as each other if they have the same parent and are not excluded.
+    """
+    paths = set(paths)
+    exceptional = {path for path in paths if path.endswith(_TELLING_ENDINGS)}
+    for listed in (layout.open_databases, project.recent_work, project.named):
+        exceptional |= paths & listed
+    return exceptional

@@ -3,14 +3,18 @@
 A verdict says whether the job sees the copy or the original. The verdicts fill a tree of
 ``Directory`` objects, from which the caller chooses those to mount *whole*. Other files are mounted
 singly. A *blocked* directory cannot be mounted whole.
+
+Nearly all entries of a dataset are *ordinary* files, for which no rule has an exception. Those of
+one directory are judged together.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import groupby
 
 from msgspec import Struct
 
@@ -21,13 +25,14 @@ from swarmcache.commands.run.mounts.copy_check import is_noexec, list_copy, need
 from swarmcache.core.directories.layout import is_in_any, layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
 from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
-from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
+from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
 from swarmcache.core.run.mounts import Directory
 from swarmcache.protocol.run import Mount
 
 # uv installs a project again if the ctime of one of these has changed.
 _PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
 _FILE_KINDS = (Kind.FILE, Kind.HARD_LINK)
+_DIRECTORY = Kind.DIRECTORY  # on Python 3.11, looking a member up costs more than a call
 
 
 class Job(Struct, frozen=True):
@@ -57,15 +62,31 @@ class Tree:
         self._originals: set[bytes] = set()
         self._linked_files: dict[bytes, bytes] = {}  # the cached file that each leads to
         self._private_files: dict[bytes, Entry] = {}  # one for each directory that has any
+        self._segments: dict[bytes, set[int]] = defaultdict(set)  # with each directory's entries
 
-        kinds = ((path, entry.kind is Kind.DIRECTORY) for path, entry in self.entries())
-        self.layout = layout_of(kinds)
+        start = root + b"/"
+        self.layout = layout_of(
+            (start + entry.name, entry.kind is _DIRECTORY)
+            for index in range(len(snapshot.segments))
+            for entry in self._decode(index)
+        )
 
     def entries(self) -> Iterator[tuple[bytes, Entry]]:
-        for segment in self._snapshot.segments:
-            self._job.on_progress()
-            for entry in segment.entries():
+        return self._entries_of(range(len(self._snapshot.segments)))
+
+    def _entries_around(self, directories: Iterable[bytes]) -> Iterator[tuple[bytes, Entry]]:
+        """The entries of these directories, and the others in the same segments."""
+        indexes = {index for path in directories for index in self._segments.get(path, ())}
+        return self._entries_of(sorted(indexes))
+
+    def _entries_of(self, segments: Iterable[int]) -> Iterator[tuple[bytes, Entry]]:
+        for index in segments:
+            for entry in self._decode(index):
                 yield self.root + b"/" + entry.name, entry
+
+    def _decode(self, segment: int) -> list[Entry]:
+        self._job.on_progress()
+        return self._snapshot.segments[segment].entries()
 
     def copy_of(self, path: bytes) -> bytes:
         return self._copy + path.removeprefix(self.root)
@@ -82,11 +103,9 @@ class Tree:
         """What packages have outside of whole mounts, unless the job is meant to write it."""
         visible = {each.path for each in self.top.visible() if not (each.whole or each.one_mount)}
         parents = {path for path in visible if is_in_any(path, self.layout.packages)}
-        if not parents:
-            return
 
         written = self._originals - self.noexec_programs
-        for path, entry in self.entries():
+        for path, entry in self._entries_around({*parents, *map(os.path.dirname, parents)}):
             is_inside = path in parents or os.path.dirname(path) in parents
             is_left = path in written or _is_compiler_cache(path)
             if is_inside and entry.kind is not Kind.ORIGINAL and not is_left:
@@ -98,20 +117,63 @@ class Tree:
         names_hashes: Counter[bytes] = Counter()
         expected_links: set[bytes] = set()
 
-        for path, entry in self.entries():
-            parent_path, _, name = path.rpartition(b"/")
-            parent = self._directories.get(parent_path)
-            if parent is None:  # it is in an original
-                continue
+        for parent, entries in self._siblings():
+            name_start = len(parent.path) - len(self.root)
+            names = [entry.name[name_start:] for entry in entries]
+            names_hashes[parent.path] += sum(map(hash, names))
 
-            names_hashes[parent_path] += hash(name)
-            if entry.kind in (Kind.SYMLINK, Kind.ORIGINAL):
-                expected_links.add(self.copy_of(path))
-            self._add(parent, path, entry, project)
+            for entry in self._add_ordinary_files(parent, entries, project):
+                path = self.root + b"/" + entry.name
+                if entry.kind in (Kind.SYMLINK, Kind.ORIGINAL):
+                    expected_links.add(self.copy_of(path))
+                self._add(parent, path, entry, project)
 
         for directory in self._directories.values():
             self._job.on_progress()
             self._check_copy(directory, names_hashes[directory.path], expected_links)
+
+    def _siblings(self) -> Iterator[tuple[Directory, list[Entry]]]:
+        """Each run of entries with the same parent, unless that is in an original."""
+        for index in range(len(self._snapshot.segments)):
+            runs = groupby(self._decode(index), lambda entry: entry.name.rpartition(b"/")[0])
+            for parent_name, entries in runs:
+                parent_path = self.root + b"/" + parent_name if parent_name else self.root
+                self._segments[parent_path].add(index)
+                if parent_path in self._directories:
+                    yield self._directories[parent_path], list(entries)
+
+    def _add_ordinary_files(
+        self, parent: Directory, entries: list[Entry], project: Project
+    ) -> list[Entry]:
+        """Count the ordinary files among siblings if they are copies. Returns the other entries."""
+        if self._is_noexec:  # the content of each file matters
+            return entries
+
+        start = self.root + b"/"
+        files = [entry for entry in entries if entry.kind in _FILE_KINDS and not entry.source]
+        paths = [start + entry.name for entry in files]
+        apart = exceptional_among(paths, self.layout, project)
+        apart |= self._job.exclusions.excluded_among(self.root, paths)
+        if apart:
+            files = [entry for entry in files if start + entry.name not in apart]
+        if not files or self._verdict(start + files[0].name, files[0], project) is not Verdict.COPY:
+            return entries
+
+        self._add_copies(parent, files)
+        if len(files) == len(entries):
+            return []
+        added = {entry.name for entry in files}
+        return [entry for entry in entries if entry.name not in added]
+
+    def _add_copies(self, parent: Directory, files: list[Entry]) -> None:
+        """Count files that may be mounted, and note the first that is private."""
+        parent.files += len(files)
+
+        modes = {entry.mode for entry in files}
+        private_modes = {mode for mode in modes if mode and exposes(READABLE_BY_ALL, mode)}
+        if private_modes:
+            first = next(entry for entry in files if entry.mode in private_modes)
+            self._private_files.setdefault(parent.path, first)
 
     def _add(self, parent: Directory, path: bytes, entry: Entry, project: Project) -> None:
         """Judge one entry, and record what follows for its parent directory."""
@@ -136,9 +198,7 @@ class Tree:
             if entry.source:
                 self._real_paths[path] = entry.source
         elif verdict is Verdict.COPY:
-            parent.files += 1
-            if entry.mode and exposes(READABLE_BY_ALL, entry.mode):
-                self._private_files.setdefault(parent.path, entry)
+            self._add_copies(parent, [entry])
         else:
             self._originals.add(path)
 
@@ -201,10 +261,7 @@ class Tree:
     def single_mounts(self) -> Iterator[Mount]:
         """The mounts of the files that are in no directory that is mounted whole."""
         parents = {directory.path for directory in self.top.visible() if directory.has_singles}
-        if not parents:
-            return
-
-        for path, entry in self.entries():
+        for path, entry in self._entries_around(parents):
             parent, _, name = path.rpartition(b"/")
             if parent not in parents or entry.kind not in _FILE_KINDS:
                 continue
