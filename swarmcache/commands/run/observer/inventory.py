@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import zlib
 from array import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from itertools import compress
@@ -37,16 +37,15 @@ class Inventory:
         self._files = 0
         self._stride = 1  # one in this many files is listed
 
-    def add_files(self, directory: bytes, names: Iterable[bytes], disk: bytes) -> None:
+    def add_files(self, directory: bytes, names: Sequence[bytes], disk: bytes) -> None:
         """Watch a directory, and list those of the named files that fall into the sample."""
         watch = self._watch(directory)
         original_directory = behind_view(directory).removeprefix(disk)
-        for name in names:
-            self._files += 1
-            key = _key_of(original_directory + b"/" + name)
-            if key % self._stride == 0:
-                self._keys.append(key)
-                self.events.append(open_event(watch, name))
+        sample = _sample_of(original_directory, names, self._stride)
+
+        self._files += len(names)
+        self._keys.extend(sample.values())
+        self.events += [open_event(watch, name) for name in sample]
 
     def add_file(self, copy: bytes, disk: bytes) -> None:
         directory, _, name = copy.rpartition(b"/")
@@ -57,8 +56,8 @@ class Inventory:
         pending = [root]
         while pending:
             directory = pending.pop()
-            names = []
-            for entry in self._entries_of(directory):
+            names, others = self._list(directory)
+            for entry in others:
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(entry.path)
                 elif entry.is_symlink():
@@ -70,14 +69,21 @@ class Inventory:
                 self.thin()
             self.add_files(directory, names, disk)
 
-    def _entries_of(self, directory: bytes) -> Iterable[os.DirEntry[bytes]]:
+    def _list(self, directory: bytes) -> tuple[list[bytes], list[os.DirEntry[bytes]]]:
+        """The names of a directory's regular files, and its other entries."""
+        names, others = [], []
         try:
             with os.scandir(directory) as entries:
                 for entry in entries:
-                    if not entry.name.startswith(_OWN_PREFIX):
-                        yield entry
+                    if entry.name.startswith(_OWN_PREFIX):
+                        continue
+                    if entry.is_file(follow_symlinks=False):
+                        names.append(entry.name)
+                    else:
+                        others.append(entry)
         except OSError:
             self.has_gaps = True
+        return names, others
 
     def _add_link(self, link: bytes, root: bytes, disk: bytes) -> None:
         """List a link's target if that is a cached file outside the tree."""
@@ -121,9 +127,19 @@ class Inventory:
         return InputUse(index, files, len(keys), *bitmap_of(keys, opened_keys), self.has_gaps)
 
 
-def _key_of(original: bytes) -> int:
-    """A 64-bit hash of an original's path, which identifies the file on all nodes."""
-    return zlib.crc32(original) << 32 | zlib.crc32(original[::-1])
+def _sample_of(directory: bytes, names: Iterable[bytes], stride: int) -> dict[bytes, int]:
+    """The key of each file whose key is a multiple of ``stride``, a power of two, by name.
+
+    A key is a 64-bit hash of an original's path, which identifies the file on all nodes: the CRC-32
+    of the path, and that of its reverse. The latter alone decides about the sample.
+    """
+    start = directory + b"/"
+    start_crc, reversed_start = zlib.crc32(start), start[::-1]
+    return {
+        name: zlib.crc32(name, start_crc) << 32 | low_half
+        for name in names
+        if (low_half := zlib.crc32(name[::-1] + reversed_start)) % stride == 0
+    }
 
 
 def _target_of(link: bytes) -> bytes:
