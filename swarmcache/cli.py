@@ -14,7 +14,8 @@ import sys
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from typing import NoReturn
+    from collections.abc import Callable
+    from typing import Any, NoReturn
 
 # These handle signals themselves or start other programs, so they need the main thread.
 _IN_MAIN_THREAD = (
@@ -100,7 +101,7 @@ def _run_command() -> int:
 
     if (values := fast_parser.parse(sys.argv[1:])) is not None:
         try:
-            return fast_parser.prepare(sys.argv[1], values)()
+            return _prepare(sys.argv[1], values)()
         except BadOption:
             pass  # nothing has run yet; typer reports it with the usage line
         except SwarmcacheError as error:
@@ -118,6 +119,19 @@ def _run_command() -> int:
 
         app = build_app(*sys.argv[1:2])
     return run(sys.argv[1:], app)
+
+
+def _prepare(command: str, values: dict[str, Any]) -> Callable[[], int]:
+    """Import a command of the fast parser, and return the function that runs it."""
+    from swarmcache.commands import fast_parser
+
+    if command not in ("run", "start"):  # the others import too little to gain
+        return fast_parser.prepare(command, values)
+
+    from swarmcache.commands.start_up import lasting_imports
+
+    with lasting_imports():
+        return fast_parser.prepare(command, values)
 
 
 def plain_get(arguments: list[str]) -> list[str]:

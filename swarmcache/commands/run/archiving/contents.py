@@ -36,6 +36,7 @@ _PARTS = {
         "swarmcache.client.bundles",
         "swarmcache.client.directories.*",
         "swarmcache.client.environments.*",
+        "swarmcache.commands.start_up",
         "swarmcache.commands.run.*",
         "swarmcache.commands.run.coordinator.*",
         "swarmcache.commands.run.fetcher.*",

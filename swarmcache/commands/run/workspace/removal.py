@@ -89,6 +89,8 @@ def _unlink(batch: _Batch) -> None:
 
 
 def _unlink_concurrently(batches: Iterator[_Batch]) -> None:
+    first_batches = list(islice(batches, _THREADS))  # a small tree needs fewer threads
+    batches = chain(first_batches, batches)
     lock = threading.Lock()
 
     def unlink_batches() -> None:
@@ -102,7 +104,7 @@ def _unlink_concurrently(batches: Iterator[_Batch]) -> None:
     with ExitStack() as stack:
         stack.callback(threading.stack_size, threading.stack_size(_STACK_BYTES))
         with suppress(RuntimeError):  # a limit on processes or memory is reached
-            for _ in range(_THREADS - 1):
+            for _ in first_batches[1:]:
                 (thread := threading.Thread(target=unlink_batches, daemon=True)).start()
                 stack.callback(thread.join)
         unlink_batches()
