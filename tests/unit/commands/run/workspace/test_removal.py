@@ -44,7 +44,8 @@ def no_threads(monkeypatch):
 
 def test_a_tree_is_removed_at_the_limit_of_processes(tmp_path, no_threads):
     (tmp_path / "top").mkdir()
-    (tmp_path / "top/file").touch()
+    for number in range(2 * removal._BATCH_FILES):  # enough for a second thread
+        (tmp_path / f"top/{number}").touch()
 
     remove_tree(tmp_path / "top")
 
@@ -104,7 +105,8 @@ def test_a_random_tree_is_removed_whole_and_nothing_else(tmp_path, seed):
 def test_the_threads_fit_where_stacks_are_as_large_as_the_memory_limit(tmp_path):
     """Grid Engine sets both limits to ``h_vmem``."""
     (top := tmp_path / "top").mkdir()
-    (top / "file").touch()
+    for number in range(removal._THREADS * removal._BATCH_FILES):
+        (top / str(number)).touch()
     program = (
         "import pathlib, sys, threading\n"
         "from swarmcache.commands.run.workspace.removal import remove_tree\n"
