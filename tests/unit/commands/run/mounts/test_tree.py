@@ -14,7 +14,7 @@ from swarmcache.core.run.mounts import choose
 from swarmcache.protocol.run import Options
 
 ROOT = b"/nfs/project"
-FILES = b"a b c.log d.out db db-wal LOCK lock.mdb x.lck x.lock .git pyvenv.cfg z".split()
+FILES = b"-a a b c.log d.out db db-wal LOCK lock.mdb x.lck x.lock .git pyvenv.cfg z".split()
 DIRECTORIES = b"a.d data site-packages tool".split()
 
 
@@ -59,7 +59,7 @@ def plan(kind, copy, entries, options, project):
     return tree.top, mounts, in_packages, set(tree._private_files), job.exclusions.unmatched()
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(150))
 def test_ordinary_files_get_the_verdicts_that_each_would_get_alone(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(snapshot, "SEGMENT_ENTRIES_MEAN", 8)
     rng, copy = random.Random(seed), bytes(tmp_path)
