@@ -317,13 +317,15 @@ class Fetching(Message):
     """The progress of the node's inputs. ``total_bytes`` is None while it is unknown.
 
     ``advanced``: it has got bytes, or has waited for a slot or a scan, since the last such message.
-    ``waiting_for``: what delays it, in words.
+    ``waiting_for``: what delays it, in words. The files are those in directories.
     """
 
     advanced: bool
     done_bytes: int
     total_bytes: int | None
     waiting_for: str
+    done_files: int = 0
+    total_files: int = 0
 
 
 class Cached(Message):

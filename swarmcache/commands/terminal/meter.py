@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from swarmcache.base.quantities import rounded_size
 from swarmcache.commands import report
+from swarmcache.commands.terminal.estimate import time_left_s
 
 if TYPE_CHECKING:
     from swarmcache.commands.terminal.progress import TransferDisplay
@@ -24,27 +25,31 @@ class ProgressLines:
     """
 
     def __init__(self) -> None:
-        self._since: tuple[float, int] | None = None  # a time, and the bytes done by then
+        self._since: tuple[float, Figures] | None = None  # a time, and what was done by then
 
     def line(self, figures: Figures, now_s: float) -> str | None:
         """The line for these figures, or None if the next one is not due yet."""
         if self._since is None:
-            self._since = (now_s, figures.done_bytes)
-        since_s, before_bytes = self._since
-        if figures.done_bytes < before_bytes:  # the next phase, such as unpacking
-            self._since = (since_s, 0)
-            before_bytes = 0
+            self._since = (now_s, figures)
+        since_s, before = self._since
+        if figures.done_bytes < before.done_bytes:  # the next phase, such as unpacking
+            before = before._replace(done_bytes=0, done_files=0)
+            self._since = (since_s, before)
         if now_s < since_s + LINE_EVERY_S:
             return None
-        self._since = (now_s, figures.done_bytes)
+        self._since = (now_s, figures)
 
-        rate = (figures.done_bytes - before_bytes) / max(now_s - since_s, 1e-3)
+        elapsed_s = now_s - since_s
+        rate = (figures.done_bytes - before.done_bytes) / max(elapsed_s, 1e-3)
         text = f"{figures.what}: {rounded_size(figures.done_bytes)}"
         if figures.total_bytes is not None:
             text += f" of {rounded_size(figures.total_bytes)}"
         text += f", {rounded_size(int(rate))}/s"
-        if rate >= 1 and (left_bytes := (figures.total_bytes or 0) - figures.done_bytes) > 0:
-            text += f", about {_rounded_duration(left_bytes / rate)} left"
+
+        recent_bytes = figures.done_work_bytes - before.done_work_bytes
+        left_bytes = (figures.total_work_bytes or 0) - figures.done_work_bytes
+        if left_s := time_left_s(recent_bytes, elapsed_s, left_bytes):
+            text += f", about {_rounded_duration(left_s)} left"
         return f"{text} ({figures.details})" if figures.details else text
 
 

@@ -20,6 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from swarmcache.base.quantities import rounded_size
+from swarmcache.commands.terminal.estimate import work_bytes
 
 
 class _RateColumn(ProgressColumn):
@@ -28,6 +29,13 @@ class _RateColumn(ProgressColumn):
     def render(self, task: Task) -> Text:
         rate = task.finished_speed or task.speed
         return Text("?" if rate is None else f"{rounded_size(int(rate))}/s", "progress.data.speed")
+
+
+class _TimeLeftColumn(TimeRemainingColumn):
+    """The remaining time of the hidden task that counts work; see ``estimate.py``."""
+
+    def render(self, task: Task) -> Text:
+        return super().render(task.fields["work"])
 
 
 class TransferDisplay(RichProgress):
@@ -42,18 +50,32 @@ class TransferDisplay(RichProgress):
             BarColumn(bar_width=None),
             DownloadColumn(binary_units=True),
             _RateColumn(),
-            TimeRemainingColumn(),
+            _TimeLeftColumn(),
             console=console or Console(stderr=True),
             transient=True,
             expand=True,
             redirect_stdout=False,  # stdout is reserved for paths
             redirect_stderr=False,
         )
-        self._task = self.add_task("", total=None, more="")
+        self._work = self.add_task("", total=None, visible=False)
+        self._task = self.add_task("", total=None, more="", work=self.tasks[0])
 
-    def show(self, what: str, done_bytes: int, total_bytes: int | None, more: str = "") -> None:
+    def show(
+        self,
+        what: str,
+        done_bytes: int,
+        total_bytes: int | None,
+        more: str = "",
+        done_files: int = 0,
+        total_files: int = 0,
+    ) -> None:
+        """Draw the bar. The arguments are the fields of ``Figures``."""
         if self.finished and done_bytes < (total_bytes or 0):  # a further file, or the next phase
-            self.reset(self._task, more=more)
+            self.reset(self._work)
+            self.reset(self._task)
+
+        total_work = None if total_bytes is None else work_bytes(total_bytes, total_files)
+        self.update(self._work, completed=work_bytes(done_bytes, done_files), total=total_work)
         self.update(
             self._task, description=what, completed=done_bytes, total=total_bytes, more=more
         )
@@ -81,7 +103,7 @@ class TransferDisplay(RichProgress):
             sys.stderr = None  # otherwise the flush at exit fails too, giving exit code 120
 
     def make_tasks_table(self, tasks: Iterable[Task]) -> Table:
-        tasks = list(tasks)
+        tasks = [task for task in tasks if task.visible]
         table = Table.grid(expand=True)
         table.add_row(super().make_tasks_table(tasks))
         for task in tasks:

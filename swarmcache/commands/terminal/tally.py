@@ -7,6 +7,7 @@ from operator import neg
 from typing import TYPE_CHECKING, NamedTuple
 
 from swarmcache.base.quantities import rounded_size
+from swarmcache.commands.terminal.estimate import work_bytes
 
 if TYPE_CHECKING:
     from swarmcache.client.answers import Progress
@@ -16,12 +17,25 @@ NAME_COLUMNS_MAX = 28
 
 
 class Figures(NamedTuple):
-    """The progress of a whole command. ``total_bytes`` is None while it is unknown."""
+    """The progress of a whole command. ``total_bytes`` is None while it is unknown.
+
+    ``done_files`` and ``total_files`` count the files in directories.
+    """
 
     what: str
     done_bytes: int
     total_bytes: int | None
     details: str = ""
+    done_files: int = 0
+    total_files: int = 0
+
+    @property
+    def done_work_bytes(self) -> int:
+        return work_bytes(self.done_bytes, self.done_files)
+
+    @property
+    def total_work_bytes(self) -> int | None:
+        return None if self.total_bytes is None else work_bytes(self.total_bytes, self.total_files)
 
 
 class _ByteCounts(NamedTuple):
@@ -62,17 +76,18 @@ class GetTally:
         latest = self._files[key] = _byte_counts(progress)
         # Update incrementally: summing 100,000 files on every update would be quadratic.
         self._all = _ByteCounts(*map(sum, zip(self._all, latest, map(neg, previous), strict=True)))
+
+        done_files = sum(done for done, _ in self._entries.values())
+        total_files = sum(total for _, total in self._entries.values())
+        files_text = f"{done_files:,} of {total_files:,} files, " if total_files else ""
         return Figures(
             _name_text(progress.asked, len(self._files), "paths" if self._entries else "files"),
             sum(self._all[1:]),  # the bytes from all origins
             self._all.size_bytes or None,  # unknown during the scan of a directory
-            self._files_text() + _sources_text(self._all, progress),
+            files_text + _sources_text(self._all, progress),
+            done_files,
+            total_files,
         )
-
-    def _files_text(self) -> str:
-        done = sum(done for done, _ in self._entries.values())
-        total = sum(total for _, total in self._entries.values())
-        return f"{done:,} of {total:,} files, " if total else ""
 
 
 class CopyTally:

@@ -216,7 +216,7 @@ class Coordinator:
             return handover.progress(self.inputs) if self._fetching else None
         saved_bytes = sum(node.saving.saved_bytes for node in self._nodes)
         total_bytes = sum(node.saving.total_bytes for node in self._nodes)
-        return (_SAVING, saved_bytes, total_bytes, "") if saved_bytes < total_bytes else None
+        return (_SAVING, saved_bytes, total_bytes, "", 0, 0) if saved_bytes < total_bytes else None
 
     # --- phases -----------------------------------------------------------------------------------
 
@@ -431,6 +431,8 @@ class Coordinator:
             case messages.Fetching():
                 node.inputs.done_bytes = message.done_bytes
                 node.inputs.total_bytes = message.total_bytes
+                node.inputs.done_files = message.done_files
+                node.inputs.total_files = message.total_files
                 node.inputs.waiting_for = message.waiting_for
                 node.advanced_s = now_s if message.advanced else node.advanced_s
                 node.fetches = self._fetching = True

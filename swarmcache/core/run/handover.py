@@ -27,13 +27,16 @@ class NodeInputs(Struct):
     unusable: dict[int, str] = field(default_factory=dict)
     done_bytes: int = 0
     total_bytes: int | None = None
+    done_files: int = 0
+    total_files: int = 0
     waiting_for: str = ""
     fetched: bool = False
     unfit: str = ""
 
 
-# What is being done, the bytes so far, their total if it is known, and details.
-Progress = tuple[str, int, int | None, str]
+# What is being done, the bytes so far, their total if it is known, details, the files so far, and
+# their total.
+Progress = tuple[str, int, int | None, str, int, int]
 Nodes = Sequence[tuple[str, NodeInputs]]
 Bind = tuple[bytes, bytes]  # a source, and its destination in a container
 
@@ -128,11 +131,16 @@ def _directory_counts(nodes: Nodes) -> Counter[str]:
 
 
 def progress(nodes: Nodes) -> Progress:
-    """The bytes of all nodes. One that does not know its total yet counts as the largest."""
+    """The sums over all nodes. One that does not know its totals yet counts as the largest."""
     largest = max((node.total_bytes or 0 for _, node in nodes), default=0)
     total_bytes = sum(
         node.done_bytes if node.fetched else node.total_bytes or largest for _, node in nodes
     )
+    most_files = max((node.total_files for _, node in nodes), default=0)
+    total_files = sum(
+        node.done_files if node.fetched else node.total_files or most_files for _, node in nodes
+    )
+
     ready = sum(node.fetched for _, node in nodes)
     details = [f"{ready} of {len(nodes)} nodes ready"] if len(nodes) > 1 else []
     waits = [node.waiting_for for _, node in nodes if node.waiting_for and not node.fetched]
@@ -142,4 +150,6 @@ def progress(nodes: Nodes) -> Progress:
         sum(node.done_bytes for _, node in nodes),
         total_bytes if largest else None,
         ", ".join(details),
+        sum(node.done_files for _, node in nodes),
+        total_files,
     )

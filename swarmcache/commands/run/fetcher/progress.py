@@ -62,7 +62,14 @@ class NodeProgress:
             total_bytes = sum(step.total_bytes or 0 for step in steps)
 
         waits = (request.waiting_for for request in self._requests if request.waiting_for)
-        return Fetching(has_advanced, done_bytes, total_bytes, next(waits, "")[:_WAIT_COLUMNS_MAX])
+        return Fetching(
+            has_advanced,
+            done_bytes,
+            total_bytes,
+            next(waits, "")[:_WAIT_COLUMNS_MAX],
+            done_files=sum(step.done_files for step in steps),
+            total_files=sum(step.total_files for step in steps),
+        )
 
     def _note(self, request: RequestProgress, tally: GetTally, progress: Progress) -> None:
         step = "unpacking" if hasattr(progress, "unpacked_bytes") else "copying"

@@ -149,11 +149,12 @@ def test_a_prefetch_path_that_only_some_nodes_have_is_a_warning():
 
 
 def test_progress_counts_a_node_that_has_not_begun():
-    reports = [NodeInputs(done_bytes=8, total_bytes=8, fetched=True), NodeInputs(waiting_for="x")]
+    done = NodeInputs(done_bytes=8, total_bytes=8, done_files=3, total_files=3, fetched=True)
+    reports = [done, NodeInputs(waiting_for="x")]
 
     figures = handover.progress(list(zip("ab", reports, strict=True)))
 
-    assert figures == ("copying to 2 nodes", 8, 16, "1 of 2 nodes ready, waiting for x")
+    assert figures == ("copying to 2 nodes", 8, 16, "1 of 2 nodes ready, waiting for x", 3, 6)
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """The progress bar, and the lines that replace it in a log."""
 
 import io
+from itertools import islice
 
 from rich.console import Console
 
@@ -87,3 +88,36 @@ def test_a_line_has_no_negative_rate_when_unpacking_follows_the_download():
     line = lines.line(Figures("f", 30 * MIB, 90 * MIB, "unpacking: 5 files"), 30)
 
     assert line == "f: 30.0 MiB of 90.0 MiB, 1.0 MiB/s, about 60 s left (unpacking: 5 files)"
+
+
+def small_files_first():
+    """Each second of a copy: 200 s for a million files of 200 bytes, then 20 s for 10 GiB."""
+    tally = GetTally()
+    for now_s in range(221):
+        done_files = min(now_s, 200) * 5000
+        done_bytes = 200 * done_files + max(0, now_s - 200) * 512 * MIB
+        totals = {"size_bytes": 200 * 10**6 + 10240 * MIB, "files": 10**6 + 1}
+        yield tally.add(directory(from_peers_bytes=done_bytes, done_files=done_files, **totals))
+
+
+def test_a_line_counts_the_files_that_are_left_while_small_ones_come_first():
+    lines = ProgressLines()
+
+    said = [lines.line(figures, now_s) for now_s, figures in enumerate(small_files_first())]
+
+    assert "about 3 min left" in said[30]  # by the bytes alone, 2.9 h
+    assert "about 36 s left" in said[180]
+
+
+def test_the_bar_counts_the_files_that_are_left_too():
+    output, now_s = io.StringIO(), 0
+    console = Console(file=output, force_terminal=True, width=140, get_time=lambda: now_s)
+    display = TransferDisplay(console)
+
+    for figures in islice(small_files_first(), 31):
+        now_s += 1
+        display.show(*figures)
+    output.truncate(0)
+    display.clear()
+
+    assert "0:03:0" in output.getvalue()
