@@ -2,7 +2,6 @@
 
 import json
 import os
-import pwd
 import re
 import shutil
 import signal
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.daemon.local.user_names import user_name
 from testbed import fork_server
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
@@ -20,7 +20,7 @@ from tests.support.users import ANN, BEN
 
 pytestmark = pytest.mark.slow
 
-ME = pwd.getpwuid(os.geteuid()).pw_name
+ME = user_name(os.geteuid())
 LIST = "site.paths"
 
 
