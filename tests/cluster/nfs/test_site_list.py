@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from testbed.box import wait_until
 from tests.support.nfs import MARKS
 
 pytestmark = MARKS
@@ -46,16 +47,21 @@ def served(guest):
     return int(guest.run("served"))
 
 
-def coverage(guest):
-    status = json.loads(guest.run("swarmcache status --json"))
-    return {each["path"]: each for each in status["cluster"]["site"]}
+def wait_for_coverage(guest, path, holders, states):
+    """Return the status of a path once it has these figures. They follow with a heartbeat."""
+
+    def matching():
+        listed = json.loads(guest.run("swarmcache status --json"))["cluster"]["site"]
+        wanted = (path, holders, states)
+        return [it for it in listed if (it["path"], it["holders"], it["states"]) == wanted]
+
+    return wait_until(matching, 60, f"{path} on {holders} nodes, with the states {states}")[0]
 
 
 def test_two_nodes_cost_one_copy_and_report_what_root_may_not_read(guest):
     assert served(guest) == DATA_BYTES
 
-    denied = coverage(guest)["/nfs/of_root"]
-    assert (denied["holders"], denied["states"]) == (0, {"unreadable": 2})
+    denied = wait_for_coverage(guest, "/nfs/of_root", 0, {"unreadable": 2})
     assert "Permission denied" in denied["others"][0]["reason"]
 
 
@@ -77,7 +83,7 @@ def test_an_empty_node_gets_the_list_from_its_peer_and_its_users_read_nothing(gu
         as_user = f"setpriv --reuid {uid} --regid {uid} --clear-groups"
         assert guest.run(f"{as_user} bash -ec '{script}'") == expected
     assert served(guest) == before
-    assert coverage(guest)["/nfs/data"]["holders"] == 2
+    wait_for_coverage(guest, "/nfs/data", 2, {})
 
 
 def test_a_hung_server_is_reported_blocks_no_job_and_removes_no_copy(guest):
@@ -90,9 +96,8 @@ def test_a_hung_server_is_reported_blocks_no_job_and_removes_no_copy(guest):
             swarmcache get --strict /local/file
             wait_for 200 logged 1 '/nfs/data.*has not responded'
         """)
-        data = coverage(guest)["/nfs/data"]
+        wait_for_coverage(guest, "/nfs/data", 2, {"file_server_hangs": 1})
     finally:
         guest.run("server_start")
 
-    assert (data["holders"], data["states"]) == (2, {"file_server_hangs": 1})
     guest.run(f"{LOGGED} wait_for 200 logged 2 'is cached and pinned'")
