@@ -15,12 +15,13 @@ import os
 from asyncio import Semaphore
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.snapshot import Segment
+from swarmcache.core.directories.site import SITE_UID
+from swarmcache.core.directories.snapshot import DirectorySource, Segment
 from swarmcache.core.node.events import TimePassed
 from swarmcache.core.node.queries.holder_survey import (
     AskHolder,
@@ -119,7 +120,10 @@ class LocateHandler:
     async def _about_directory(
         self, connection: LocalConnection, request: PackLocationsOf | DirectoryPathOf, fd: int
     ) -> list[Answer]:
-        """Answer where a directory's copy is on this node, or which nodes have its packs."""
+        """Answer where a directory's copy is on this node, or which nodes have its packs.
+
+        The packs of a site copy count like the user's own.
+        """
         context, user = self._context, connection.user
         try:
             async with self._threads[user.uid]:
@@ -132,12 +136,14 @@ class LocateHandler:
         if isinstance(request, DirectoryPathOf):
             path = await self._in_thread(user, self._cache.trees.copy_path, source.root, user)
             return [CopyPath(path)]
-        packs = [
-            Sought(source.pack_version(Segment(b"", digest, size, 0)).version_id, source.root, size)
-            for digest, size in request.packs
-        ]
+
         async with self._surveys[user.uid]:
-            return [*await self._locate(packs, user, request.limit), End()]
+            answers = await self._locate(_packs(source, request), user, request.limit)
+            if os.geteuid() == SITE_UID != user.uid:  # this daemon shares site copies with users
+                site_packs = _packs(replace(source, uid=SITE_UID), request)
+                of_site = await self._locate(site_packs, user, request.limit)
+                answers = _united(answers, of_site, request.limit)
+        return [*answers, End()]
 
     async def _examine(self, connection: LocalConnection, fd: int) -> SourceFile | str:
         """The source behind a file descriptor, or why it is none. Closes the descriptor."""
@@ -354,6 +360,32 @@ async def run_survey(
         driver.stop()
         for task in asked.values():
             task.cancel()
+
+
+def _packs(source: DirectorySource, request: PackLocationsOf) -> list[Sought]:
+    return [
+        Sought(source.pack_version(Segment(b"", digest, size, 0)).version_id, source.root, size)
+        for digest, size in request.packs
+    ]
+
+
+def _united(first: list[Answer], second: list[Answer], limit: int | None) -> list[Answer]:
+    """Join two results of ``_locate`` for the same files. Each place and notice appears once."""
+    notices = {each.text: each for each in (*first, *second) if isinstance(each, Notice)}
+    answers: list[Answer] = list(notices.values())
+
+    files = ([each for each in result if isinstance(each, Locations)] for result in (first, second))
+    for ours, theirs in zip(*files, strict=True):
+        known = {(each.node, each.path) for each in ours.locations}
+        further = [each for each in theirs.locations if (each.node, each.path) not in known]
+        found = [*ours.locations, *further]
+        shown = found[:limit]
+
+        # The holders that were not queried may be the same nodes.
+        holders = max(len(found), *(len(each.locations) + each.more for each in (ours, theirs)))
+        reason = ours.reason or theirs.reason
+        answers.append(Locations(ours.path, ours.size_bytes, shown, holders - len(shown), reason))
+    return answers
 
 
 def _name(address: NodeAddress) -> str:
