@@ -18,6 +18,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
 from swarmcache.config import Config
+from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.failover import Candidate, Failover
 from swarmcache.core.gossip.records import DiskHealth, NodeProfile, NodeStatus
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, MEMBER_MAX_BYTES
@@ -48,6 +49,7 @@ from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.job_options import JobOptions
 from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.local.socket_activation import check_passed
+from swarmcache.daemon.local.user_names import user_name
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.sources.mounts import misplaced_cache
@@ -436,7 +438,11 @@ def open_cache(config: Config, durability: Durability = Durability.LASTING) -> C
         max_usage=cache.max_usage.resolve_bytes,
         min_age_s=cache.min_age_s,
         max_age_s=cache.max_age_s,
-        users=UserLimits(per_user.resolve_bytes if per_user else None, cache.min_age_above_share_s),
+        users=UserLimits(
+            per_user.resolve_bytes if per_user else None,
+            cache.min_age_above_share_s,
+            unlimited=user_name(SITE_UID),
+        ),
         durability=durability,
     )
 

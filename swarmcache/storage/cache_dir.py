@@ -579,7 +579,7 @@ class CacheDir:
         room_bytes = self.account.balance_bytes() + self.evictor.spare_bytes()
         if user:
             room_bytes += self.evictor.yielded_bytes(Demand(FileVersion(b"/", 0, 0), 0, user=user))
-            if (max_bytes := self.account.user_max_bytes()) is not None:
+            if (max_bytes := self.account.user_max_bytes(user)) is not None:
                 room_bytes = min(room_bytes, max_bytes)
         return max(0, room_bytes)
 

@@ -364,7 +364,7 @@ class PartialStore:
         account, evictor = self.account, self._evictor
         if (over_bytes := account.over_user_limit(demand)) <= 0:
             return
-        if demand.charged_bytes > (account.user_max_bytes() or 0):
+        if demand.charged_bytes > (account.user_max_bytes(demand.user) or 0):
             raise account.user_limit_error(demand, over_bytes, "it is larger than that limit")
         outdated = self._store.other_versions(demand.version)
         if (missing_bytes := account.missing_bytes(demand)[0] - over_bytes) > 0:

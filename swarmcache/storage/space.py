@@ -2,7 +2,7 @@
 
 Invariant: replicas and reservations together never exceed ``max_usage``, and if all reservations
 were used now, neither free space nor free inodes would fall below ``min_free``. No
-reservation takes a user above ``max_usage_per_user``.
+reservation takes an ordinary user above ``max_usage_per_user``.
 """
 
 from __future__ import annotations
@@ -58,10 +58,12 @@ class UserLimits:
 
     ``max_usage`` maps the capacity of the disk to the bytes that one user may take.
     ``min_age_s`` replaces ``SpaceLimits.min_age_s`` for a user above the share or at the limit.
+    ``unlimited``: the name of the user whose copies are the site's, and who has no limit.
     """
 
     max_usage: Callable[[int], int] | None = None
     min_age_s: float = math.inf
+    unlimited: str | None = None
 
 
 @dataclass(frozen=True)
@@ -340,14 +342,16 @@ class SpaceAccount:
             capacity = taken + max(0, wanted - missing)
             return Shares.of(self.charges(measure), demand.user, wanted, capacity)
 
-    def user_max_bytes(self) -> int | None:
-        """``max_usage_per_user`` for this disk, if it is set. Raises LocalError."""
-        max_usage = self.limits.users.max_usage
-        return None if max_usage is None else max_usage(self._capacity_bytes())
+    def user_max_bytes(self, user: str) -> int | None:
+        """``max_usage_per_user`` for this disk, if it is set and applies. Raises LocalError."""
+        limits = self.limits.users
+        if limits.max_usage is None or user == limits.unlimited:
+            return None
+        return limits.max_usage(self._capacity_bytes())
 
     def over_user_limit(self, demand: Demand) -> int:
         """By how many bytes ``demand`` would exceed ``max_usage_per_user``. Raises LocalError."""
-        if not demand.charged_bytes or (max_bytes := self.user_max_bytes()) is None:
+        if not demand.charged_bytes or (max_bytes := self.user_max_bytes(demand.user)) is None:
             return 0
         with self.lock:
             taken_bytes = self.charges()[demand.user] + demand.charged_bytes
@@ -361,7 +365,7 @@ class SpaceAccount:
         return NoSpace(
             f"{os.fsdecode(demand.version.path)} would put user {demand.user}"
             f" {rounded_size(over_bytes)} above cache.max_usage_per_user"
-            f" ({rounded_size(self.user_max_bytes() or 0)}) {self.where}"
+            f" ({rounded_size(self.user_max_bytes(demand.user) or 0)}) {self.where}"
             + (f": {why}" if why else ""),
             remedy="remove copies with 'swarmcache rm', or have the limit raised",
             reason_code=ReasonCode.USER_LIMIT,
