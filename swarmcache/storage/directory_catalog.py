@@ -10,12 +10,14 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from blake3 import blake3
 
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Entry
+from swarmcache.errors import DiskFailed
 from swarmcache.protocol.layers import LAYER_NAME
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_listing import Forgotten, forget_among
@@ -75,7 +77,25 @@ class Selected:
         return not self.part or is_within(name, self.part)
 
     def large_files(self) -> dict[bytes, LargeFile]:
-        """The selected large files by source path, which may lie outside the directory."""
+        """The selected large files by source path, which may lie outside the directory. Blocks."""
+        return self._prefetched_files() | self._linked_files()
+
+    def _prefetched_files(self) -> dict[bytes, LargeFile]:
+        """The large files of a staged copy, which it holds without a link."""
+        record, files = self.record, {}
+        if not record.staged:
+            return {}
+
+        for disk in self.directory.registry.holds.disks:
+            with suppress(DiskFailed), disk.gate.visit():
+                for replica in filter(None, map(disk.replicas.index.find, list(record.guests))):
+                    if self._selects(record.name_of(replica.path) or b""):
+                        copy = disk.replicas.tree.path(record.user, replica.path)
+                        size_bytes = replica.stamp.size_bytes
+                        files[replica.path] = LargeFile(replica.version_id, copy, size_bytes)
+        return files
+
+    def _linked_files(self) -> dict[bytes, LargeFile]:
         # The source path follows <cache.dir>/<user> in the path of the copy.
         user_bytes = len(os.fsencode(self.record.user.name)) + 1
         roots = [disk.replicas.root.path for disk in self.directory.registry.holds.disks]

@@ -81,9 +81,10 @@ class StoredDirectory:
         async for page in self._small_files():
             yield [Outcome(path, done, "", size_bytes) for path, size_bytes in page.files]
 
+        large_files = await self.context.on_disk(selected.large_files)
         large = {
             file.version_id: Outcome(path, done, "", file.size_bytes)
-            for path, file in selected.large_files().items()
+            for path, file in large_files.items()
             if file.version_id not in self.answered
         }
         self.answered.update(large)
@@ -157,7 +158,8 @@ class StoredDirectory:
             unpacked=record.scope is Scope.EXTRACTION or UNSET,
         )
         if whole and not selected.part:
-            self.answered.update(each.version_id for each in selected.large_files().values())
+            large_files = await self.context.on_disk(selected.large_files)
+            self.answered.update(each.version_id for each in large_files.values())
             line.files = record.files
             line.replicas_elsewhere = await self._holders(record.snapshot_id)
             yield [line]
