@@ -230,6 +230,13 @@ class Swarm(TypedDict):
     waiting: int
 
 
+class LostNode(TypedDict):
+    """A node that was connected to the tracker within the last day, but is not now."""
+
+    node: str
+    name: str
+
+
 class CorruptNode(TypedDict):
     node: str
     reports: int
@@ -309,6 +316,7 @@ class Cluster(TypedDict):
 
     statistics: Statistics
     nodes: list[ConnectedNode]
+    lost: list[LostNode]
     file_servers: list[FileServer]
     swarms: list[Swarm]
     corrupt: list[CorruptNode]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -12,10 +13,14 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from swarmcache.base.paths import is_within
 from swarmcache.base.quantities import parse_duration
 from swarmcache.base.units import rounded_size
+from swarmcache.client.calls import threads
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.source import real_path_of
+from swarmcache.commands import report
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
@@ -46,8 +51,10 @@ from swarmcache.protocol.local import (
 
 # The largest reply: a page of 256 replicas with paths of maximum length.
 REPLY_MAX_BYTES = 4 << 20
+RESOLVING_MAX_S = 2.0  # for a path of the site list, which only decides on a notice
 NodeReply = NodeReplicas | NodeForgot | NodeSilent
 PATH_HELP = "The path of a source file or directory, which need not exist any more. / selects all."
+_UNLIST = "take it off that list, reload the daemons, and repeat this command"
 
 app = typer.Typer()
 
@@ -121,6 +128,10 @@ def forget(
     A copy that is in use is kept and named on stderr; "swarmcache rm" on its node can remove it. A
     copy also counts as in use while its daemon sends it to a peer, or syncs it to disk after a
     download. A copy that "swarmcache pin" protects is kept and named too, unless you give --force.
+    The nodes then fetch a path in the setting site.paths again; stderr says so.
+
+    A node that is down keeps its copies, so repeat the command when it is back. Such a node is
+    named on stderr if the tracker has seen it within the last day.
 
     Exit code 0: all selected files were removed. 1: a file was kept, or a node could not be
     queried.
@@ -264,6 +275,10 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
     """Remove files on all nodes, print a line per node, and return the exit code."""
     status = client.status()
     nodes = Nodes(status)
+    for address, name in _down_nodes(status).items():
+        if address not in nodes.names:
+            nodes.fail(f"cannot query {name} ({address}): it is down, and keeps its copies")
+
     known: dict[str, bytes] = {}  # other nodes report only version ids
     for answer in nodes.ask(client, ReplicasOn(paths=request.paths), [status["node"]["address"]]):
         if isinstance(answer, NodeSilent):
@@ -293,7 +308,44 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
             elif node.dropped or node.kept:
                 size = rounded_size(node.dropped_bytes)
                 print(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
+
+    if request.force is True:  # otherwise the pins of the list have kept its paths
+        for listed in _listed_among(request.paths, status):
+            report(f"{listed!r} is in site.paths, so the nodes will fetch it again: {_UNLIST}")
     return nodes.code
+
+
+def _down_nodes(status: dict[str, Any]) -> dict[str, str]:
+    """The names of the nodes that gossip or the tracker has lost, by address."""
+    if not _permanent_settings(status):  # a node leaves a job's swarm with its job
+        return {}
+
+    gone = [each for each in status.get("members") or [] if each["state"] in ("dead", "left")]
+    gone += (status.get("cluster") or {}).get("lost", [])
+    return {each["node"]: each["name"] or each["node"] for each in gone}
+
+
+def _listed_among(paths: Sequence[bytes], status: dict[str, Any]) -> Iterator[str]:
+    """The paths of this node's site list that overlap with ``paths``; with none, all of them."""
+    text = _permanent_settings(status).get("site.paths", "[]")
+    for listed in tomllib.loads(f"paths = {text}")["paths"]:
+        real = _resolved(os.fsencode(listed))
+        if any(is_within(real, path) or is_within(path, real) for path in paths or [b"/"]):
+            yield listed
+
+
+def _resolved(path: bytes) -> bytes:
+    """The real path, or the path as it is if its mount hangs."""
+    try:
+        return threads.call(lambda _: real_path_of(path), [path], RESOLVING_MAX_S)
+    except threads.TimedOut:
+        return path
+
+
+def _permanent_settings(status: dict[str, Any]) -> dict[str, str]:
+    """The settings of a permanent daemon, as TOML values. A job's daemon reports none."""
+    values: dict[str, str] = (status["node"].get("settings") or {}).get("values", {})
+    return values
 
 
 def _request_paths(names: list[str] | None) -> list[bytes]:

@@ -40,6 +40,10 @@ class TrackerView:
         return {
             "statistics": self.statistics,
             "nodes": [self._node_status(node, now_s) for node in self.nodes.sorted()],
+            "lost": [
+                {"node": node.address.node, "name": node.address.name}
+                for node, _ in self.nodes.lost(now_s)
+            ],
             "file_servers": [
                 self._server_status(name, server, now_s)
                 for name, server in sorted(self.servers.items())
