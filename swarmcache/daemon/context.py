@@ -22,7 +22,7 @@ from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.directory_downloads import DirectoryDownloads
 from swarmcache.daemon.local.ipc import LocalConnection
-from swarmcache.daemon.local.outcomes import Outcomes
+from swarmcache.daemon.local.outcomes import Outcomes, is_counted
 from swarmcache.daemon.local.source_waits import SourceWaits
 from swarmcache.daemon.pack_memory import PackMemory
 from swarmcache.daemon.pending import PendingRequests
@@ -32,6 +32,8 @@ from swarmcache.errors import DiskHangs
 from swarmcache.net.rpc import Rpc
 from swarmcache.protocol.auth import Keyring
 from swarmcache.protocol.control import NodeAddress
+from swarmcache.protocol.directories import Open
+from swarmcache.protocol.local import Get, LookUp
 from swarmcache.runtime.background import Spawn
 from swarmcache.runtime.executor import BulkheadPool, ThreadPool
 
@@ -113,9 +115,11 @@ class Context:
         self.outcomes = Outcomes(self.submit_from_thread)
         self.packs = PackMemory(self.cache, self.submit)
 
-    def count_hits(self, connection: LocalConnection, count: int, size_bytes: int) -> None:
-        """Add a client's cache hits to the node's statistics, if it counts. Thread-safe."""
-        if not connection.is_counted:
+    def count_hits(
+        self, connection: LocalConnection, request: Get | LookUp | Open, count: int, size_bytes: int
+    ) -> None:
+        """Add a request's cache hits to the node's statistics, if it counts. Thread-safe."""
+        if not (connection.is_counted and is_counted(request)):
             return
         with self._hits_lock:
             self.state.session.count_hits(count, size_bytes)

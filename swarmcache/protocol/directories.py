@@ -104,6 +104,7 @@ class Reply(Message):
     changed: bool = False
     from_peers_bytes: int = 0
     from_file_server_bytes: int = 0
+    hit_bytes: Count = 0
     unreadable: bool = False
 
 

@@ -125,6 +125,7 @@ class SegmentFilled(Struct):
 class LargeFilesCached(Struct):
     from_peers_bytes: int
     from_file_server_bytes: int
+    hit_bytes: int = 0
 
 
 class Failed(Struct):

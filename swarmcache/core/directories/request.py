@@ -101,6 +101,7 @@ class DirectoryRequest:
     ``stall_s`` is the setting ``get.stall``.
 
     ``progress`` has the figures of the current build, and ``totals`` those of all attempts.
+    ``large_hit_bytes``: the large files that the copy lacked, but the cache had.
     """
 
     def __init__(self, goal: Goal, budget: PackBudget, stall_s: float) -> None:
@@ -108,6 +109,7 @@ class DirectoryRequest:
         self.phase = Phase.RECALLING
         self.progress = Tick({}, "")
         self.totals = Done(b"", 0, 0, [])
+        self.large_hit_bytes = 0
         self._budget = budget
         self._turn_timeout_s = turn_timeout_s(stall_s)
         self._scanned = goal.offered
@@ -316,6 +318,7 @@ class DirectoryRequest:
                 self._count_pack(snapshot, event)
             case ev.LargeFilesCached():
                 del self._large[:SEGMENT_ENTRIES_MAX]
+                self.large_hit_bytes += event.hit_bytes
                 self.totals.hit &= not (event.from_peers_bytes or event.from_file_server_bytes)
                 self.totals.from_peers_bytes += event.from_peers_bytes
                 self.totals.from_file_server_bytes += event.from_file_server_bytes

@@ -244,7 +244,9 @@ class RequestDriver:
                 reply, _ = await self._client.run(task, encode_segment(list(operation.entries)))
                 for entry in operation.entries:  # those that were hits
                     self._download.count(entry.real_path(self._source.root))
-                return ev.LargeFilesCached(reply.from_peers_bytes, reply.from_file_server_bytes)
+                return ev.LargeFilesCached(
+                    reply.from_peers_bytes, reply.from_file_server_bytes, reply.hit_bytes
+                )
             case ev.Commit():
                 return await self._in_thread(self._commit, operation.stage)
 

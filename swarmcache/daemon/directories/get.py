@@ -35,6 +35,7 @@ class DirectoryGet:
         self._context = shared.context
         self._channel = channel
         self._connection = connection
+        self._request = request
         self._wait_s = math.inf if request.wait_s is None else request.wait_s
         self._file_server = directory.file_server
         self._prefix = os.path.join(directory.source.root, b"")
@@ -88,7 +89,8 @@ class DirectoryGet:
             done.originals = copy.originals
             done.files = copy.files
             done.size_bytes = copy.size_bytes
-            self._context.count_hits(self._connection, done.hit, done.size_bytes if done.hit else 0)
+            hit_bytes = done.size_bytes if done.hit else self._driver.machine.large_hit_bytes
+            self._context.count_hits(self._connection, self._request, done.hit, hit_bytes)
         return done, listing
 
     def _progress(self) -> Tick:

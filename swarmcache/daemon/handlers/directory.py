@@ -147,7 +147,7 @@ class DirectoryHandler:
         done = Done(path, 0, 0, [])
         if path == disk.copy_path(record):
             done.files, done.size_bytes = record.files, record.size_bytes
-        self._context.count_hits(connection, 1, done.size_bytes)
+        self._context.count_hits(connection, opened, 1, done.size_bytes)
         return done
 
 

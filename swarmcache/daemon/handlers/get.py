@@ -179,7 +179,7 @@ class GetHandler:
             _fall_back(connection, fd, error)
         elif isinstance(result := done.result(), Hit):
             connection.close_files_here([fd])
-            self.context.count_hits(connection, 1, result.size_bytes)
+            self.context.count_hits(connection, get, 1, result.size_bytes)
             connection.finish_from_thread(Cached(os.fsencode(result.path), hit=True))
         else:
             self.context.loop.call_soon_threadsafe(self._on_miss, connection, get, fd, result)
@@ -216,7 +216,7 @@ class GetHandler:
         if path is None:
             self._fetch(connection, get, fd, miss)
             return
-        self.context.count_hits(connection, 1, version.size_bytes)
+        self.context.count_hits(connection, get, 1, version.size_bytes)
         connection.close_files([fd])
         connection.finish(Cached(os.fsencode(path), hit=True, held=held))
 

@@ -206,7 +206,7 @@ class Lookup:
         """Hold the missing files, start their batches, and set the timers."""
         context, connection = self._context, self._connection
         if not connection.is_open:
-            context.count_hits(connection, len(self._hits), self._hit_bytes)
+            self._count_hits()
             self._end_without_batch()
             return
         context.source_waits.forget(connection)
@@ -275,11 +275,14 @@ class Lookup:
 
     def _end(self, fetched: dict[int, bytes]) -> None:
         """Release the files and reply. Runs in the user's thread, since closing files may block."""
-        self._context.count_hits(self._connection, len(self._hits), self._hit_bytes)
+        self._count_hits()
         self._closer = threading.get_ident()
         self._release()
         self._closer = None
         self._reply(fetched)
+
+    def _count_hits(self) -> None:
+        self._context.count_hits(self._connection, self._request, len(self._hits), self._hit_bytes)
 
     def _end_without_batch(self) -> None:
         """Release the files and reply with the hits alone. Never blocks. Thread-safe."""

@@ -17,12 +17,32 @@ from itertools import accumulate
 from swarmcache.core.node.events import FallbacksCounted, NodeEvent
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.protocol.directories import Done, Fallback, Open
-from swarmcache.protocol.local import Answer, AnyRequest, Cached, FellBack, Found, Get, Original
+from swarmcache.protocol.local import (
+    Answer,
+    AnyRequest,
+    Cached,
+    FellBack,
+    Found,
+    Get,
+    LookUp,
+    Original,
+)
 from swarmcache.protocol.status import Histogram
 
 # From a hit to a terabyte. Every bound adds three time series per node.
 BOUNDS_S = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0)
 HIT, MISS, FALLBACK = OUTCOMES = ("hit", "miss", "fallback")
+
+
+def is_counted(request: Get | LookUp | Open) -> bool:
+    """Whether a request belongs in the statistics of hits and fallbacks.
+
+    A directory counts as a whole, without the requests for its large files. The requests that
+    ``locate`` and ``prefetch`` make for a snapshot do not count.
+    """
+    if isinstance(request, Open):
+        return request.for_job or not request.listing
+    return request.tree is None
 
 
 class Outcomes:
@@ -39,13 +59,14 @@ class Outcomes:
 
     def answered(self, request: AnyRequest, answer: Answer, elapsed_s: float) -> None:
         """Count a request on the local socket, whose last answer is about to be sent."""
+        if not (isinstance(request, Get | LookUp) and is_counted(request)):
+            return
+
         if isinstance(request, Get):
             if isinstance(answer, Cached):
                 self._observe(HIT if answer.hit else MISS, elapsed_s)
-            # A plain ``get`` follows a failed hold, and a directory counts as a whole.
-            elif isinstance(answer, Original) and not (
-                answer.retry or request.hold is not None or request.tree is not None
-            ):
+            # A plain ``get`` follows a failed hold.
+            elif isinstance(answer, Original) and not (answer.retry or request.hold is not None):
                 self._fell_back(answer.reason_code, elapsed_s)
         elif isinstance(answer, Found):  # a ``get`` follows for each missing file
             found = len(answer.paths) - answer.paths.count(None)
@@ -54,7 +75,7 @@ class Outcomes:
 
     def answered_directory(self, request: Open, answer: Done | Fallback, elapsed_s: float) -> None:
         """Count a request for a directory by its final answer."""
-        if request.listing and not request.for_job:  # ``locate`` or ``prefetch``
+        if not is_counted(request):
             return
 
         if isinstance(answer, Done):
