@@ -5,10 +5,10 @@ leaves the server once and none outside the range does. ``POSIX_FADV_WILLNEED`` 
 does nothing on Lustre, and on BeeGFS it fills a page cache that ``read`` bypasses. Lustre before
 2.17 also ignores ``POSIX_FADV_RANDOM``, so network file systems are read with ``O_DIRECT``.
 
-Stream threads read pieces and write them to the sink. The calling thread hashes the pieces in
-order. A chunk is committed only after a check, begun after its last byte was read, finds the source
-unchanged. That check costs a round trip, so it runs beside the reads and covers every chunk
-finished since the previous check (group commit).
+Each stream thread reads a piece, writes it to the sink and hashes it. The calling thread collects
+the digests in order. A chunk is committed only after a check, begun after its last byte was read,
+finds the source unchanged. That check costs a round trip, so it runs beside the reads and covers
+every chunk finished since the previous check (group commit).
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TypeVar
+from queue import SimpleQueue
+from typing import Any, TypeVar
 
 from blake3 import blake3
 
@@ -228,15 +229,21 @@ def read_range(
     return end - begin
 
 
+# Passes the hash of an unfinished chunk from one piece to the next; None if the first has failed.
+_Relay = SimpleQueue["blake3 | None"]
+
+
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """One read. ``in_flight_bytes`` includes it; ``elapsed_s`` is the duration of the read."""
+    """One read. ``in_flight_bytes`` includes it.
+
+    ``outcome``: the duration of the read, and the digests of the chunks that end in it.
+    """
 
     offset: int
-    size_bytes: int
     buffer: memoryview
     in_flight_bytes: int
-    elapsed_s: Future[float]
+    outcome: Future[tuple[float, dict[int, bytes]]]
 
 
 class _RangeReading:
@@ -257,7 +264,7 @@ class _RangeReading:
         self._window = window
         self._pieces: deque[_Piece] = deque()  # in flight, by offset
         self._base_latency_s = math.inf
-        self._hasher = blake3()
+        self._relay = _Relay()  # from the latest piece
         self._uncommitted: dict[int, bytes] = {}
         self._committing: Future[None] | None = None
         self._committed_s = time.monotonic()
@@ -272,7 +279,7 @@ class _RangeReading:
             while offset < end or self._pieces:
                 offset = self._fill_window(offset, end)
                 self._commit_in_background()
-                self._hash_next_piece()
+                self._collect_next_piece()
         except LeaseExpired:
             self._commit_rest()
             raise
@@ -280,7 +287,7 @@ class _RangeReading:
             self._commit_rest()
         finally:
             if self._pieces or self._committing:
-                wait([piece.elapsed_s for piece in self._pieces])
+                wait([piece.outcome for piece in self._pieces])
                 wait([self._committing] if self._committing else [])
 
     def _fill_window(self, offset: int, end: int) -> int:
@@ -290,43 +297,71 @@ class _RangeReading:
             in_flight_bytes = size_bytes + (offset - self._pieces[0].offset if self._pieces else 0)
             if self._pieces and in_flight_bytes > self._window.size_bytes:
                 break
-            buffer = _take_buffer()
             alone = not self._pieces and offset + size_bytes == end  # as for every small file
-            start = _call_now if alone else self._access.start
-            elapsed_s = start(self._transfer, offset, size_bytes, buffer)
-            self._pieces.append(_Piece(offset, size_bytes, buffer, in_flight_bytes, elapsed_s))
+            self._pieces.append(self._start_piece(offset, size_bytes, in_flight_bytes, alone=alone))
             offset += size_bytes
         return offset
 
-    def _transfer(self, offset: int, size_bytes: int, buffer: memoryview) -> float:
-        """Read a piece and write it to the sink; returns how long the read took."""
+    def _start_piece(
+        self, offset: int, size_bytes: int, in_flight_bytes: int, *, alone: bool
+    ) -> _Piece:
+        """Begin a piece in a stream thread, or do it here if it is ``alone``."""
+        buffer = _take_buffer()
+        before, after = self._relay, _Relay()
+        self._relay = after
+
+        start = _call_now if alone else self._access.start
+        outcome = start(self._transfer, offset, size_bytes, buffer, before, after)
+        outcome.add_done_callback(lambda _: after.put(None))  # also if its thread hangs
+        return _Piece(offset, buffer, in_flight_bytes, outcome)
+
+    def _transfer(
+        self, offset: int, size_bytes: int, buffer: memoryview, before: _Relay, after: _Relay
+    ) -> tuple[float, dict[int, bytes]]:
+        """Read a piece, write it to the sink and hash it; see ``_Piece.outcome``."""
         elapsed_s = self._access.read(self._source, offset, size_bytes, buffer)
         self._sink.write_piece(offset, buffer[:size_bytes])
-        return elapsed_s
+        return elapsed_s, self._hash(offset, buffer[:size_bytes], before, after)
 
-    def _hash_next_piece(self) -> None:
-        """Wait for the oldest piece in flight and hash it."""
+    def _hash(
+        self, start: int, data: memoryview, before: _Relay, after: _Relay
+    ) -> dict[int, bytes]:
+        """The digests of the chunks that end in a piece.
+
+        Its last part comes first: the next piece waits for that, and only the first part waits for
+        the previous piece.
+        """
+        digests = {}
+        for offset, part in reversed(list(self._split_by_chunk(start, data))):
+            chunk, within = divmod(offset, self._layout.chunk_size_bytes)
+            hasher = before.get() if within else blake3()
+            if hasher is None:
+                raise SourceFailed("the start of a chunk has not been read")
+
+            hasher.update(part)
+            if within + len(part) == self._layout.length_bytes(chunk):
+                digests[chunk] = hasher.digest()
+            else:
+                after.put(hasher)
+        return dict(reversed(digests.items()))
+
+    def _collect_next_piece(self) -> None:
+        """Wait for the oldest piece in flight, and take its digests."""
         piece = self._pieces[0]
-        while self._uncommitted and not piece.elapsed_s.done():
+        while self._uncommitted and not piece.outcome.done():
             # Finished chunks need not wait for a slow read: peers are waiting for them.
             if self._committing:
-                futures: list[Future[float] | Future[None]] = [piece.elapsed_s, self._committing]
-                wait(futures, return_when=FIRST_COMPLETED)  # type: ignore[misc]
+                futures: list[Future[Any]] = [piece.outcome, self._committing]
+                wait(futures, return_when=FIRST_COMPLETED)
             else:
                 left_s = self._committed_s + self._window.commit_interval_s - time.monotonic()
-                wait([piece.elapsed_s], max(left_s, 0.0))
+                wait([piece.outcome], max(left_s, 0.0))
             self._commit_in_background()
 
-        elapsed_s = piece.elapsed_s.result()
+        elapsed_s, digests = piece.outcome.result()
         self._base_latency_s = min(self._base_latency_s, elapsed_s)
         self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
-
-        for offset, part in self._split_by_chunk(piece.offset, piece.buffer[: piece.size_bytes]):
-            self._hasher.update(part)
-            chunk, within = divmod(offset, self._layout.chunk_size_bytes)
-            if within + len(part) == self._layout.length_bytes(chunk):
-                self._uncommitted[chunk] = self._hasher.digest()
-                self._hasher.reset()
+        self._uncommitted |= digests
         _idle_buffers.append(self._pieces.popleft().buffer)
 
     def _split_by_chunk(self, offset: int, data: memoryview) -> Iterator[tuple[int, memoryview]]:
