@@ -15,11 +15,11 @@ import os
 from collections.abc import Iterable
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.open_files import close_before_exit
 from swarmcache.client import branches, lanes  # noqa: F401 (a later import could outlast a timeout)
 from swarmcache.client import daemon_client as client
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
-from swarmcache.client.calls.open_files import close_before_exit
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.daemon_client import AnyPath
 from swarmcache.client.files.source import HUB_NAME_REFUSED, real_path_of

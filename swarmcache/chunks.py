@@ -16,6 +16,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Protocol
 
 from blake3 import blake3
 
@@ -136,7 +137,16 @@ def origin_with_identity(home: str, owner_uid: int, file_id: str, ctime_ns: int 
     return f"{home} {owner_uid} {file_id} {'-' if ctime_ns is None else ctime_ns}"
 
 
-def sparse_data_bytes(status: os.stat_result) -> int | None:
+class _Allocated(Protocol):
+    """The part of a file's status that tells whether it is sparse."""
+
+    @property
+    def st_size(self) -> int: ...
+    @property
+    def st_blocks(self) -> int: ...
+
+
+def sparse_data_bytes(status: _Allocated) -> int | None:
     """The allocated bytes of a file that looks sparse; None for any other file.
 
     Only an estimate of its data: compressed and archived (HSM) files also have fewer blocks than

@@ -15,6 +15,7 @@ from hypothesis import find, settings, strategies
 
 from swarmcache.client.connection import local_socket
 from swarmcache.commands.start_up import lasting_imports
+from swarmcache.runtime.file_workers import pool
 from swarmcache.storage.cache_dir import CacheDir
 from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache
@@ -113,6 +114,12 @@ def _no_settings_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def _no_swarms_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client without a daemon takes any swarm of its user, such as that of a parallel test."""
     monkeypatch.setattr(local_socket, "SWARMS_DIRS", ())
+
+
+@pytest.fixture(autouse=True)
+def _no_file_workers_of_earlier_tests() -> None:
+    """They would make system calls that this test may watch."""
+    pool._pool_of.cache_clear()
 
 
 @pytest.fixture

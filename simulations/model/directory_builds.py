@@ -23,7 +23,7 @@ from simulations.model.settings import FILE_SERVER, USER
 from simulations.model.source_directory import SOURCE, SourceDirectory
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.core.directories import events as ev
-from swarmcache.core.directories.pack_groups import segment_of_span
+from swarmcache.core.directories.pack_groups import reads_of, segment_of_read
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.directories.snapshot import Entry, Segment, Snapshot
 from swarmcache.core.groups import PackGroup
@@ -64,7 +64,11 @@ class _Download:
             return deque([(range(1), self.segments[0])])
         spans = self.version.layout.spans(effect.first, effect.count)
         return deque(
-            (span.chunks, segment_of_span(self.segments[span.member], span)) for span in spans
+            (
+                range(read[0].chunks.start, read[-1].chunks.stop),
+                segment_of_read(self.segments, read),
+            )
+            for read in reads_of(self.segments, spans)
         )
 
 
@@ -309,7 +313,9 @@ class Build:
         download.unpacking -= 1
         self._filled(download.indexes[member], download.segments[member])
         if not download.ended:
-            self._runtime.post(self._node, events.PackUnpacked(download.version.version_id, member))
+            self._runtime.post(
+                self._node, events.PacksUnpacked(download.version.version_id, [member])
+            )
         elif not download.unpacking:
             self._post(ev.GroupEnded())
 

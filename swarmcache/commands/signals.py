@@ -8,7 +8,7 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import os
 
-from swarmcache.client.calls.open_files import close_before_exit
+from swarmcache.base.open_files import close_before_exit
 from swarmcache.client.calls.threads import CLEANUP_S, Call
 
 TYPE_CHECKING = False  # avoids importing typing

@@ -36,6 +36,7 @@ from swarmcache.protocol.directories import Open
 from swarmcache.protocol.local import Get, LookUp
 from swarmcache.runtime.background import Spawn
 from swarmcache.runtime.executor import BulkheadPool, ThreadPool
+from swarmcache.runtime.file_workers.pool import worker_count
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +61,9 @@ class Threads:
         self.read = BulkheadPool("read", *limits)  # leased ranges of source files
         self.examine = BulkheadPool("examine", *limits)  # file descriptors of clients
         self.copy = BulkheadPool("copy", 1, 1)  # replicas for ``cp``, one per user at a time
-        self.directories = BulkheadPool("directories", 8, 2)  # per user and directory
+        # Per user and per directory. Each unpacking thread keeps a file worker busy.
+        per_directory = max(worker_count(), 2)
+        self.directories = BulkheadPool("directories", 4 * per_directory, per_directory)
 
     def close(self) -> None:
         """Cancel queued calls and wait briefly for running ones."""

@@ -116,13 +116,16 @@ class PackMemory:
 
     def _expire(self) -> None:
         """Drop the recent packs that are too old or exceed the limits, and set the timer."""
-        if self._timer is not None:
-            self._timer.cancel()
         while self._recent:
             version_id, since_s = next(iter(self._recent.items()))
             left_s = since_s + RECENT_S - now_s()
             fits = self._recent_bytes <= RECENT_MAX_BYTES and len(self._recent) <= RECENT_MAX
             if fits and left_s > 0:
-                self._timer = asyncio.get_running_loop().call_later(left_s, self._expire)
+                if self._timer is None:  # one that is set is due no later
+                    self._timer = asyncio.get_running_loop().call_later(left_s, self._on_timer)
                 return
             self.dropped(version_id)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._expire()

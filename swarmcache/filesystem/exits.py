@@ -21,7 +21,7 @@ from types import FrameType
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
-from swarmcache.client.calls.open_files import close_before_exit
+from swarmcache.base.open_files import close_before_exit
 
 
 class Unfinished(Protocol):

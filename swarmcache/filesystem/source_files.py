@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from swarmcache.client.calls import open_files
+from swarmcache.base import open_files
 from swarmcache.client.calls.threads import TimedOut, call
 
 STEP_BYTES = 1 << 20  # read or written per call

@@ -6,6 +6,8 @@ with ``Done`` or ``Fallback``. Each ``Tick`` is answered with ``Alive``.
 
 A frame is ``HEADER`` (two lengths), a msgpack message and a payload of raw bytes. Deadlines are on
 the client's clock, which may differ from the daemon's in a container.
+
+Packs travel through shared memory if both sides are later than 0.6.0, and otherwise as payloads.
 """
 
 from __future__ import annotations
@@ -64,6 +66,7 @@ class Open(Message):
     ``unneeded``: subdirectories that may be links to the original, unless they are cached already.
     ``excluded``: globs of further such entries, which daemons up to 0.5.0 copy nevertheless.
     Those daemons also ignore a ``quota``.
+    ``shares_memory``: the client understands ``InboxMade``.
     """
 
     clock_s: float
@@ -78,6 +81,7 @@ class Open(Message):
     excluded: list[bytes] = []
     quota: Quota | None = None
     for_job: bool = False  # with ``listing``: it counts in the statistics like a ``get``
+    shares_memory: bool = False
 
 
 class Alive(Message):
@@ -96,6 +100,7 @@ class Reply(Message):
 
     ``changed``: it failed because the source differs from the snapshot. ``unreadable``: the
     difference is that a file cannot be read. The byte counts are set only for ``GetFiles``.
+    ``in_inbox``: the pack is at the ``inbox_offset`` of its task, and there is no payload.
     """
 
     task: int
@@ -106,9 +111,16 @@ class Reply(Message):
     from_file_server_bytes: int = 0
     hit_bytes: Count = 0
     unreadable: bool = False
+    in_inbox: bool = False
 
 
 # --- daemon -> client ----------------------------------------------------------------------------
+
+
+class InboxMade(Message):
+    """The daemon's first message. It comes with the descriptor of shared memory of this size."""
+
+    size_bytes: int
 
 
 class Task(Message):
@@ -138,9 +150,13 @@ class Scan(Task):
 
 
 class ReadPack(Task):
-    """Read the pack of the segment in the payload, while the lease lasts."""
+    """Read the pack of the segment in the payload, while the lease lasts.
+
+    ``inbox_offset``: the place in the shared memory that is this task's until its reply.
+    """
 
     until_s: float
+    inbox_offset: int | None = None
 
 
 class GetFiles(Task):
@@ -194,7 +210,7 @@ class Fallback(Message):
 
 
 FromClient = Open | Alive | Reply
-FromDaemon = Scan | ReadPack | GetFiles | Tick | Done | Fallback
+FromDaemon = InboxMade | Scan | ReadPack | GetFiles | Tick | Done | Fallback
 
 
 def encode_frame(message: Message, payload_bytes: int = 0) -> bytes:

@@ -39,11 +39,11 @@ def test_old_packs_yield_every_small_file(release):
     packs = io.BytesIO(lzma.decompress((release / "packs.xz").read_bytes()))
     snapshot = adapter.open_snapshot((release / "snapshot").read_bytes())
 
-    files = {
-        entry.name: bytes(content)
-        for segment in snapshot.segments
-        for entry, content in segment.unpack(packs.read(segment.pack_bytes))
-    }
+    files = {}
+    for segment in snapshot.segments:
+        pack = packs.read(segment.pack_bytes)
+        for offset, entry in segment.packed_files():
+            files[entry.name] = pack[offset : offset + entry.size_bytes]
 
     assert packs.read() == b""
     assert files == {

@@ -18,13 +18,7 @@ from random import Random
 import pytest
 
 from swarmcache import Client
-from swarmcache.core.directories.snapshot import (
-    PACKED_FILE_MAX_BYTES,
-    SEGMENT_ENTRIES_MEAN,
-    Entry,
-    Kind,
-    _rank,
-)
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, _segments
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -96,8 +90,7 @@ def contents(directory):
 def pack_boundary(directory):
     """A name that ends a pack, so that a few hundred files make several."""
     names = (f"{directory}/end{number}" for number in itertools.count())
-    limit = 2**32 // SEGMENT_ENTRIES_MEAN
-    return next(name for name in names if _rank(Entry(name.encode(), Kind.FILE)) < limit)
+    return next(_segments(Entry(name.encode(), Kind.FILE) for name in names))[-1].name.decode()
 
 
 class Source:

@@ -23,6 +23,7 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, Protocol
 
+from swarmcache.base import confined
 from swarmcache.storage.fs import disk_calls
 
 # The functions of ``os`` that make system calls. ``close`` is omitted because it cannot fail on the
@@ -58,6 +59,7 @@ OS_CALLS = {
     "fdatasync",
     "read",
     "readlink",
+    "readv",
     "symlink",
     "write",
 }
@@ -145,8 +147,8 @@ def watched(watcher: Watcher) -> Iterator[None]:
     for name in LIBC_CALLS:
         real = vars(disk_calls)[f"_{name}"]
         replaced.append((disk_calls, f"_{name}", real, _of_libc(watcher, name, real)))
-    real = disk_calls._syscall
-    replaced.append((disk_calls, "_syscall", real, _of_openat2(watcher, real)))
+    real = confined._syscall
+    replaced.append((confined, "_syscall", real, _of_openat2(watcher, real)))
     for module, name, _, stand_in in replaced:
         setattr(module, name, stand_in)
     try:
@@ -187,7 +189,7 @@ def _of_openat2(watcher: Watcher, real: Callable[..., int]) -> Callable[..., int
                 raise OSError(code, os.strerror(code))
             return fd
 
-        flags, _, _ = disk_calls._HOW.unpack(how)
+        flags, _, _ = confined._HOW.unpack(how)
         try:
             fd: int = watcher.call("open", (name, flags), {"dir_fd": dir_fd}, do)
         except OSError as error:

@@ -12,12 +12,12 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
+from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.archives.streams import ArchiveFile, Limits
 from swarmcache.client.archives.unpack import Unpacker
 from swarmcache.client.archives.variants import SHARED, Variant
-from swarmcache.client.calls import open_files
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,

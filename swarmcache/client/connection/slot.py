@@ -120,6 +120,11 @@ class Slot:
         self._checked_at_s = at_s = now_s()
         return bool(self.reason) or at_s < self._until_s
 
+    @property
+    def valid_until_s(self) -> float:
+        """Until when operations may begin."""
+        return math.inf if self.reason else self._until_s
+
     def close(self) -> None:
         """Release the slot."""
         with self._lock:

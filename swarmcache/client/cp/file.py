@@ -29,9 +29,9 @@ from dataclasses import replace
 
 from blake3 import blake3
 
+from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.client.calls import open_files
 from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl

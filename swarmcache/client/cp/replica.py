@@ -7,8 +7,8 @@ import stat
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
-from swarmcache.client.calls import open_files
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.cp.run import CopyOutcome, Run

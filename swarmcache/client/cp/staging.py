@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
-from swarmcache.client.calls import open_files
 from swarmcache.client.cp.temp_files import (
     ABANDONED_AFTER_S,
     LOCK_NAME,

@@ -28,11 +28,10 @@ from itertools import islice
 from blake3 import blake3
 
 from swarmcache.base.clock import boot_uuid
+from swarmcache.base.confined import open_within, status_within
 from swarmcache.base.locations import COPY_PREFIX
 from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
-    open_within,
-    status_within,
     unlink_if_there,
 )
 

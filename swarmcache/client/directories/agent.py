@@ -18,7 +18,7 @@ from swarmcache.client.answers import Answer, NewCopy, Progress
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.directories.packs import Pack, read_pack
-from swarmcache.client.directories.root import FILE, Root
+from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.scan import scan_directory, scan_selection
 from swarmcache.client.directories.workers import Workers
 from swarmcache.client.files.exchanges import Exchanges
@@ -39,6 +39,9 @@ from swarmcache.protocol.directories import (
     Scan,
     Task,
 )
+from swarmcache.runtime.buffers import Mapping
+from swarmcache.runtime.file_workers.operations import FILE
+from swarmcache.runtime.file_workers.pool import file_workers, worker_count
 from swarmcache.runtime.server_stat import matches
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
@@ -72,14 +75,22 @@ class Agent:
         self._listen = listen
         self._session_thread = threading.get_ident()
         self._unstarted: list[tuple[Scan | ReadPack | GetFiles, bytes]] = []
-        self._workers = Workers(threads)
+        self._threads = max(threads, worker_count())
+        self._workers = Workers(self._threads)
+        self._working: set[int] = set()  # the running tasks that may use file workers
         self._changed = threading.Condition()
         self._leases: dict[int, float] = {}  # the deadline of each ``ReadPack``
         # By segment: the packs whose lease ended early. The next lease continues them.
         self._unfinished: dict[bytes, Pack] = {}
         self._large: dict[bytes, Progress] = {}
         self._large_done: set[bytes] = set()
+        self._inbox: memoryview | None = None
         self._closed = False
+
+    def use_inbox(self, fd: int, size_bytes: int) -> None:
+        """Read packs into the daemon's shared memory, if it can be mapped. Takes over ``fd``."""
+        with suppress(OSError, ValueError):
+            self._inbox = Mapping.shared(fd, size_bytes).view()
 
     def begin(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:
         """Start a task in a new thread, or else leave it to ``run_unstarted``."""
@@ -113,7 +124,10 @@ class Agent:
             self._closed = True
             self._leases.clear()
             self._changed.notify_all()
+
         self._workers.close()
+        if self._working:  # the daemon is about to give their slots to others
+            file_workers().interrupt()
 
     def add_progress(self, total: Progress) -> int:
         """Add the bytes of the large files, and return how many of them are complete."""
@@ -128,11 +142,16 @@ class Agent:
         """Carry out a task, and send the daemon its result or error."""
         reply = Reply(task.task)
         result: bytes | memoryview = b""
+        if not isinstance(task, GetFiles):
+            self._working.add(task.task)
         try:
             if isinstance(task, Scan):
                 result = self._scan(task)
             elif isinstance(task, ReadPack):
-                result = self._read_pack(task.task, payload)
+                place = self._place_for(task)
+                pack = self._read_pack(task.task, payload, place)
+                reply.in_inbox = place is not None
+                result = b"" if reply.in_inbox else pack
             else:
                 self._get_files(decode_segment(payload), reply)
         except Exception as error:
@@ -143,6 +162,8 @@ class Agent:
                 reply.reason_code = error.reason_code
             reply.changed = isinstance(error, SourceChanged)
             reply.unreadable = isinstance(error, EntryUnreadable)
+
+        self._working.discard(task.task)
         with suppress(OSError):  # the session has ended
             self._send(reply, result)
 
@@ -163,27 +184,34 @@ class Agent:
         self._require_open()
         self.steps += 1
 
+    def _place_for(self, task: ReadPack) -> memoryview | None:
+        """The inbox from the place of a task on; None if its pack must be sent."""
+        if self._inbox is None or task.inbox_offset is None:
+            return None
+        return self._inbox[task.inbox_offset :]
+
     def _scan(self, task: Scan) -> bytes:
         """Scan the source, each operation only while the slot is valid. Returns the snapshot."""
         no_slot = "" if task.use_slot else "no tracker"
         with closing(Slot(self._connections, self._root.fd, no_slot, scan=True)) as slot:
             slot.begin()
 
-            def gate() -> None:
+            def gate() -> float:
                 self._step()
                 while not (slot.is_valid() or slot.wait(self._step, now_s() + POLL_S)):
                     self._require_open()
+                return slot.valid_until_s
 
             workers = self._workers_for_task()
             if self._selection:
                 return scan_selection(self._root, self._selection, task, workers, gate)
             return scan_directory(self._root, task, workers, gate)
 
-    def _read_pack(self, task: int, segment: bytes) -> memoryview:
+    def _read_pack(self, task: int, segment: bytes, place: memoryview | None) -> memoryview:
         """Read the pack of an encoded segment, pausing whenever its deadline has passed."""
 
-        def gate() -> None:
-            while now_s() >= self._leases.get(task, 0.0):
+        def gate() -> float:
+            while now_s() >= (until_s := self._leases.get(task, 0.0)):
                 with self._changed:
                     if task not in self._leases:
                         raise LeaseExpired("the lease ended before the pack was read")
@@ -191,13 +219,21 @@ class Agent:
                         self._listen(True)
                     elif now_s() >= self._leases[task]:
                         self._changed.wait()
+            return until_s
 
         with self._changed:
             pack = self._unfinished.pop(segment, None)
-        pack = pack or Pack(decode_segment(segment))
+        if pack is None:
+            pack = Pack(decode_segment(segment), place)
+        else:
+            pack.move_to(place)
+
+        # With two tasks for each thread, none is idle between two packs.
+        tasks = max(2 * self._threads // max(len(self._leases), 1), 1)
         try:
-            return read_pack(self._root, pack, self._workers_for_task(), gate, self._step)
+            return read_pack(self._root, pack, self._workers_for_task(), tasks, gate, self._step)
         except LeaseExpired:
+            pack.move_to(None)  # the reply frees its place
             with self._changed:
                 self._unfinished[segment] = pack
                 if len(self._unfinished) > PACKS_IN_FLIGHT:  # the oldest has come from a peer

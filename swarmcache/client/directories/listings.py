@@ -34,6 +34,7 @@ FEW_ENTRIES = 2
 FAILURES_MAX = 4
 # About 1,000 entries, which must be examined before their attributes expire (3 s by default).
 BATCH_BYTES = 32 * 1024
+_UNPROVEN_BATCH = 1024  # names; a batch of all would double their memory
 _FIRST_BATCH_BYTES = 2048  # seven of the longest names: more than the dots and FEW_ENTRIES
 # With these options an ``lstat`` asks the server in any case.
 _UNCACHED = frozenset((b"noac", b"acregmin=0", b"acregmax=0", b"lookupcache=none"))
@@ -71,7 +72,7 @@ class Listed(NamedTuple):
 class Listings:
     """The listings of one scan or pack. ``gate`` is called before each batch. Thread-safe."""
 
-    def __init__(self, gate: Callable[[], None]) -> None:
+    def __init__(self, gate: Callable[[], object]) -> None:
         self._gate = gate
         self._failures: dict[int, int] = {}  # by device
 
@@ -82,10 +83,10 @@ class Listings:
             return False
         return self._failures.get(device, 0) < FAILURES_MAX
 
-    def read(self, fd: int, device: int, entries_max: int) -> Iterator[Listed]:
-        """List a directory that was just opened. Raises OSError.
+    def read(self, fd: int, device: int, entries_max: int) -> Iterator[list[Listed]]:
+        """List a directory that was just opened, in batches. Raises OSError.
 
-        Call ``current_status`` while iterating, since that keeps the kernel asking for attributes.
+        Examine each batch before the next, since that keeps the kernel asking for attributes.
         Of a directory with more than ``entries_max`` entries, only some more than that are listed.
         """
         first = _read_batch(fd, _FIRST_BATCH_BYTES)
@@ -102,10 +103,10 @@ class Listings:
                 break
 
         if is_small or len(names) > entries_max:
-            yield from map(Listed, names)
+            yield from _unproven(names)
         elif len(untyped) <= FEW_ENTRIES:
             self._count(device, proven=False)
-            yield from map(Listed, names)
+            yield from _unproven(names)
         else:
             del names
             yield from self._with_attributes(fd, device, untyped)
@@ -133,7 +134,7 @@ class Listings:
         _drop_pages(fd)
         yield from self._entries(fd)
 
-    def _with_attributes(self, fd: int, device: int, untyped: set[bytes]) -> Iterator[Listed]:
+    def _with_attributes(self, fd: int, device: int, untyped: set[bytes]) -> Iterator[list[Listed]]:
         """The second listing. An entry is proven if it was ``untyped`` and has a type now."""
         os.lseek(fd, 0, os.SEEK_SET)
         _drop_pages(fd)
@@ -142,15 +143,22 @@ class Listings:
             # In a directory that changes, each ``lstat`` needs a lookup. Those are faster in
             # parallel.
             is_steady = cached_stat(fd) == before
-            for entry in batch:
-                proven = entry.has_type and entry.name in untyped
+            listed = []
+            for name, inode, has_type, _ in batch:
+                proven = has_type and name in untyped
                 any_proven |= proven
-                yield Listed(entry.name, (device, entry.inode) if proven and is_steady else None)
+                listed.append(Listed(name, (device, inode) if proven and is_steady else None))
+            yield listed
         self._count(device, any_proven)
 
     def _count(self, device: int, proven: bool) -> None:
         """Count the directories in a row whose listing has proven nothing."""
         self._failures[device] = 0 if proven else self._failures.get(device, 0) + 1
+
+
+def _unproven(names: list[bytes]) -> Iterator[list[Listed]]:
+    for start in range(0, len(names), _UNPROVEN_BATCH):
+        yield list(map(Listed, names[start : start + _UNPROVEN_BATCH]))
 
 
 def _drop_pages(fd: int) -> None:

@@ -13,22 +13,24 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import accumulate, chain
 
 from swarmcache.chunks import FileVersion
-from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import nfs_options
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listings
-from swarmcache.client.directories.root import DIRECTORY, FILE, Root
+from swarmcache.client.directories.root import DIRECTORY, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.core.directories.snapshot import Entry, packed_among
+from swarmcache.core.directories.snapshot import Entry, marks_of, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
-from swarmcache.runtime.buffers import own_buffer
+from swarmcache.runtime.buffers import copy, private_buffer
+from swarmcache.runtime.file_workers.operations import CHANGED, read_sources
+from swarmcache.runtime.file_workers.pool import Gate, file_workers
 from swarmcache.runtime.server_stat import matches, refresh_attributes
 
-FILES_PER_TASK = 8
-TASKS_MIN = 8  # a part of a pack may have only a few files, which must not be read in turn
+FILES_PER_TASK_MAX = 64  # the last task of a pack must not keep it waiting
+CHECKS_PER_TASK = 8
 # A check by listing costs about four calls, and one more per 200 entries of the directory.
 LISTED_FILES_MIN = 6
 LISTED_ENTRIES_PER_FILE_MAX = 16
@@ -47,32 +49,44 @@ class Pack:
     ``unchecked``: by path, those that were read but not compared with the file server afterwards.
     """
 
-    def __init__(self, entries: list[Entry]) -> None:
-        self.unread: dict[int, Entry] = {}
+    def __init__(self, entries: list[Entry], place: memoryview | None = None) -> None:
+        """``place``: memory at whose start the pack lies. Without one it gets a buffer."""
+        files = [entry for entry in packed_among(entries) if entry.size_bytes]
+        *offsets, size_bytes = accumulate([entry.size_bytes for entry in files], initial=0)
+        self.unread = dict(zip(offsets, files, strict=True))
         self.unchecked: dict[bytes, Entry] = {}
-        size_bytes = 0
-        for entry in packed_among(entries):
-            if entry.size_bytes:
-                self.unread[size_bytes] = entry
-                size_bytes += entry.size_bytes
-        self.data = own_buffer(size_bytes)
+        self.data = _buffer(size_bytes, place)
+
+    def move_to(self, place: memoryview | None) -> None:
+        """Take what has been read to another place, or to a buffer."""
+        former, self.data = self.data, _buffer(len(self.data), place)
+        copy(former, self.data)
+
+
+def _buffer(size_bytes: int, place: memoryview | None) -> memoryview:
+    return private_buffer(size_bytes) if place is None else place[:size_bytes]
 
 
 def read_pack(
-    root: Root, pack: Pack, workers: Workers, gate: Callable[[], None], step: Callable[[], None]
+    root: Root, pack: Pack, workers: Workers, tasks: int, gate: Gate, step: Callable[[], None]
 ) -> memoryview:
-    """Read the rest of a pack. ``gate`` is called before each file, and may block or raise;
-    ``step`` is called after each.
+    """Read the rest of a pack, in at least so many ``tasks`` if it has the files for them.
+
+    No file is begun after the time that ``gate`` has returned. ``step`` is called whenever files
+    have been read.
 
     Raises SourceChanged if a file does not match its entry, SourceFailed.
     """
     _wait_until_settled(list(pack.unread.values()))
     group = TaskGroup(workers)
-    files_per_task = min(max(len(pack.unread) // TASKS_MIN, 1), FILES_PER_TASK)
-    for offsets in workers.batches(list(pack.unread), files_per_task):
-        group.submit(_read_files, root, pack, offsets, gate, step)
+    offsets = list(pack.unread)
+    per_task = min(max(-(-len(offsets) // tasks), 1), FILES_PER_TASK_MAX)
+    for start in range(0, len(offsets), per_task):
+        group.submit(_read_files, root, pack, offsets[start : start + per_task], gate, step)
     group.wait()
-    _check_unchecked(root, pack, group, gate, step)
+
+    if pack.unchecked:
+        _check_unchecked(root, pack, group, gate, step)
     return pack.data
 
 
@@ -86,40 +100,33 @@ def _wait_until_settled(files: list[Entry]) -> None:
 
 
 def _read_files(
-    root: Root, pack: Pack, offsets: list[int], gate: Callable[[], None], step: Callable[[], None]
+    root: Root, pack: Pack, offsets: list[int], gate: Gate, step: Callable[[], None]
 ) -> None:
-    buffer, nfs4 = pack.data, _Nfs4Devices()
-    for offset in offsets:
-        entry = pack.unread[offset]
-        gate()
-        try:
-            if not _read_file(root, entry, buffer[offset : offset + entry.size_bytes], nfs4):
-                pack.unchecked[entry.source or entry.name] = entry
-        except OSError as error:
-            raise _failed(entry, error) from error
-        del pack.unread[offset]
-        step()
+    """Read the files at these offsets, which ascend."""
+    entries = [pack.unread[offset] for offset in offsets]
+    start, end = offsets[0], offsets[-1] + entries[-1].size_bytes
+    files = [
+        (entry.source or entry.name, offset - start, marks_of(entry))
+        for offset, entry in zip(offsets, entries, strict=True)
+    ]
+    nfs4 = _Nfs4Devices()
+    nfs4_device = root.status.st_dev if nfs4[root.status.st_dev] else None
 
-
-def _read_file(root: Root, entry: Entry, buffer: memoryview, nfs4: _Nfs4Devices) -> bool:
-    """Fill the buffer, and return whether the file is known to match its entry afterwards.
-
-    Raises SourceChanged, OSError.
-    """
-    fd = open_files.track(os.open(entry.source or entry.name, FILE, dir_fd=root.fd))
+    buffer, read = pack.data[start:end], 0
+    slices = file_workers().run(read_sources, root.fd, files, nfs4_device, buffer=buffer, gate=gate)
     try:
-        # The open has refreshed the attributes, and the read invalidates the atime among them.
-        before = os.fstat(fd) if nfs4[root.status.st_dev] else None
-        while (count := os.readv(fd, [buffer])) < len(buffer):
-            if not count:
-                raise _changed(entry)
-            buffer = buffer[count:]
-        status = before if before and nfs4[before.st_dev] else os.fstat(fd)
-        if not matches(entry, status):
-            raise _changed(entry)
-        return not nfs4[status.st_dev]
-    finally:
-        open_files.close(fd)
+        for devices in slices:
+            for device in devices:
+                if device == CHANGED:
+                    raise _changed(entries[read])
+                if nfs4[device]:
+                    pack.unchecked[files[read][0]] = entries[read]
+                del pack.unread[offsets[read]]
+                read += 1
+            if devices:
+                step()
+    except OSError as error:
+        raise _failed(entries[read], error) from error
 
 
 class _Nfs4Devices(dict[int, bool]):
@@ -131,7 +138,7 @@ class _Nfs4Devices(dict[int, bool]):
 
 
 def _check_unchecked(
-    root: Root, pack: Pack, group: TaskGroup, gate: Callable[[], None], step: Callable[[], None]
+    root: Root, pack: Pack, group: TaskGroup, gate: Gate, step: Callable[[], None]
 ) -> None:
     """Compare the ``unchecked`` files with the server: by listings first, and the rest singly."""
 
@@ -148,8 +155,8 @@ def _check_unchecked(
     group.wait()
 
     paths = list(pack.unchecked)
-    for start in range(0, len(paths), FILES_PER_TASK):
-        group.submit(_check_each, root, pack, paths[start : start + FILES_PER_TASK], advance)
+    for start in range(0, len(paths), CHECKS_PER_TASK):
+        group.submit(_check_each, root, pack, paths[start : start + CHECKS_PER_TASK], advance)
     group.wait()
 
 
@@ -166,7 +173,7 @@ def _check_by_listing(
             is_huge = directory.st_size > entries_max * ENTRY_MAX_BYTES
             if is_huge or not listings.may_refresh(directory.st_dev):
                 return
-            for listed in listings.read(fd, directory.st_dev, entries_max):
+            for listed in chain.from_iterable(listings.read(fd, directory.st_dev, entries_max)):
                 if listed.name in by_name and (status := listed.current_status(fd)):
                     path = by_name.pop(listed.name)
                     _compare(pack.unchecked[path], status)

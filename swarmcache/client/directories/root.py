@@ -11,8 +11,6 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-# O_NONBLOCK, because the name may have become a FIFO since the scan.
-FILE = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 class Root:

@@ -11,24 +11,24 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any
+from itertools import chain, islice
+from typing import Any, NamedTuple
 
 import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
+from swarmcache.base import open_files
 from swarmcache.base.globs import Globs
 from swarmcache.base.paths import is_within
 from swarmcache.chunks import sparse_data_bytes
-from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import Names, nfs_options
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.directories.listings import Listings
-from swarmcache.client.directories.root import DIRECTORY, FILE, FileSystemTypes, Root
-from swarmcache.client.directories.workers import TaskGroup, Workers
+from swarmcache.client.directories.listings import Listed, Listings
+from swarmcache.client.directories.root import DIRECTORY, FileSystemTypes, Root
+from swarmcache.client.directories.workers import TASK_ITEMS_MAX, TaskGroup, Workers
 from swarmcache.client.files.transient import is_transient
 from swarmcache.core.copy_modes import source_mode
 from swarmcache.core.directories.snapshot import (
@@ -40,13 +40,14 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.errors import SourceChanged
 from swarmcache.protocol.directories import Scan
+from swarmcache.runtime.file_workers.operations import FILE, StatusFields, examine, fields_of
+from swarmcache.runtime.file_workers.pool import Gate, file_workers
 from swarmcache.runtime.server_stat import refresh_attributes
 from swarmcache.runtime.unneeded import is_unneeded
 
 SCANS_MAX = 3
 NAMES_PER_TASK = 16
-# A link to a directory with more entries than this stays a link to the original.
-LINKED_ENTRIES_MAX = 1_000_000
+NAMES_PER_READ = 256  # of a listing; the kernel fetches about 1,000 at once
 # On a local disk these belong to the node's system, even if the tree is on the same disk.
 SYSTEM_PREFIXES = (b"/bin/", b"/etc/", b"/lib/", b"/lib64/", b"/sbin/", b"/usr/")
 KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
@@ -54,12 +55,30 @@ KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
 _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READABLE_BY_ALL = stat.S_IRGRP | stat.S_IROTH
+_TYPE_AND_READ_BITS = 0o170444
+_READABLE_FILE = stat.S_IFREG | 0o444
+_TIME_END_NS = 2**63
 _FILE_KEY_BYTES = 16
 _UNIQUE = bytes(_FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 
 Marks = tuple[int, int, int]  # inode, mtime and ctime of a directory
+Examined = tuple[bytes, StatusFields]  # with the name in the tree
+
+
+class Status(NamedTuple):
+    """What a scan needs of an ``lstat``, in the order of ``fields_of``."""
+
+    st_mode: int
+    st_ino: int
+    st_dev: int
+    st_nlink: int
+    st_uid: int
+    st_size: int
+    st_blocks: int
+    st_mtime_ns: int
+    st_ctime_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +100,11 @@ class Region:
 
 
 class _TooLarge(Exception):
-    """The tree has more entries than the current limit."""
+    """The tree has more than ``ENTRIES_MAX`` entries."""
 
 
-def scan_directory(root: Root, task: Scan, workers: Workers, gate: Callable[[], None]) -> bytes:
-    """Return the snapshot. ``gate`` is called before each operation, and may block or raise.
+def scan_directory(root: Root, task: Scan, workers: Workers, gate: Gate) -> bytes:
+    """Return the snapshot. No operation begins after the time that ``gate`` has returned.
 
     Raises SourceChanged, OSError.
     """
@@ -100,7 +119,7 @@ def scan_directory(root: Root, task: Scan, workers: Workers, gate: Callable[[], 
 
 
 def scan_selection(
-    root: Root, names: Sequence[bytes], task: Scan, workers: Workers, gate: Callable[[], None]
+    root: Root, names: Sequence[bytes], task: Scan, workers: Workers, gate: Gate
 ) -> bytes:
     """Return a snapshot of those of the named files that can be packed. Raises OSError."""
     scanner = _Scanner(root, task, workers, gate)
@@ -115,21 +134,24 @@ class _Scanner:
     and take half the memory of objects.
     """
 
-    def __init__(self, root: Root, task: Scan, workers: Workers, gate: Callable[[], None]) -> None:
+    def __init__(self, root: Root, task: Scan, workers: Workers, gate: Gate) -> None:
         self._root = root
         self._task = task
         self._unneeded = Globs(task.unneeded)
         self._workers = workers
         self._gate = gate
+        self._file_workers = file_workers()
         self._group = TaskGroup(workers)
         self._types = FileSystemTypes()
         # NFS answers ``stat`` and lookups from a cache for up to a minute.
         self._refresh_first = nfs_options(root.status.st_dev) is not None
+        # The calls to a local disk are so short that only a long batch is worth a task.
+        is_local = self._is_local(root.status.st_dev)
+        self._names_per_task = TASK_ITEMS_MAX if is_local else NAMES_PER_TASK
         self._listings = Listings(gate)
         self._names = Names()  # not those of the request: they are older than the scan
         self._uid = os.geteuid()
         self._records: list[bytes] = []
-        self._records_max = ENTRIES_MAX
         self._directories: list[tuple[bytes, Marks]] = []
         self._regions = {root.path: Region(root.path, b"")}
         self._linked_directories: list[tuple[Entry, bytes]] = []  # with the real target
@@ -142,7 +164,6 @@ class _Scanner:
             self._group.wait()
         except _TooLarge:
             raise OSError(0, f"it has more than {ENTRIES_MAX} entries") from None
-        self._records_max = min(ENTRIES_MAX, len(self._records) + LINKED_ENTRIES_MAX)
         while self._linked_directories:  # in a fixed order, so that all scans agree
             links, self._linked_directories = self._linked_directories, []
             for link, target in sorted(links, key=lambda each: (each[1], each[0].name)):
@@ -211,21 +232,25 @@ class _Scanner:
             why = reason_of(why)
         self._add(Entry(name, Kind.ORIGINAL, target=why.encode()))
 
-    def _status(self, path: bytes, refreshed: bool = False) -> os.stat_result:
-        """``lstat`` with the file server's current attributes.
-
-        ``refreshed``: this scan has already refreshed the cached attributes.
-        """
+    def _status(self, path: bytes) -> Status:
+        """``lstat`` with the file server's current attributes."""
         self._gate()
-        if refreshed or not self._refresh_first:
-            status = os.lstat(path, dir_fd=self._root.fd)
-            device = status.st_dev
-            if refreshed or device == self._root.status.st_dev or nfs_options(device) is None:
+        if not self._refresh_first:
+            status = self._cached_status(path)
+            if status.st_dev == self._root.status.st_dev or nfs_options(status.st_dev) is None:
                 return status
         refresh_attributes(path, self._root.fd)
-        return os.lstat(path, dir_fd=self._root.fd)
+        return self._cached_status(path)
 
-    def _list(self, region: Region, name: bytes, status: os.stat_result) -> None:
+    def _cached_status(self, path: bytes) -> Status:
+        return Status._make(fields_of(os.lstat(path, dir_fd=self._root.fd)))
+
+    def _statuses(self, fd: int, paths: list[bytes], *, refresh: bool) -> list[StatusFields | int]:
+        """The status or error number of each path below a directory."""
+        slices = self._file_workers.run(examine, fd, paths, refresh, gate=self._gate)
+        return list(chain.from_iterable(slices))
+
+    def _list(self, region: Region, name: bytes, status: Status) -> None:
         """Record a directory, list it, and queue its entries to be examined."""
         source = region.source_of(name)
         path = source or name or b"."
@@ -246,8 +271,8 @@ class _Scanner:
             os.close(fd)
 
         for names, refreshed in ((stale, False), (current, True)):
-            for batch in self._workers.batches(names, NAMES_PER_TASK):
-                self._group.submit(self._examine, region, batch, refreshed)
+            for batch in self._workers.batches(names, self._names_per_task):
+                self._group.submit(self._examine, region, batch, status.st_dev, refreshed)
 
     def _read(
         self, region: Region, prefix: bytes, fd: int, device: int
@@ -261,69 +286,145 @@ class _Scanner:
             return self._read_names(prefix, fd), []
         stale: list[bytes] = []
         current: list[bytes] = []
-        for count, listed in enumerate(self._listings.read(fd, device, self._records_max + 1)):
-            if not count % NAMES_PER_TASK:
-                self._gate()
-            if max(count, len(self._records)) > self._records_max:
-                raise _TooLarge
-            name, status = prefix + listed.name, listed.current_status(fd)
-            if is_transient(listed.name):
-                continue
-            # An automount point has the device and inode of the listing, but is not refreshed.
-            if status is None or stat.S_ISDIR(status.st_mode):
-                stale.append(name)
-            elif self._needs_no_call(status) and not self._is_unneeded(name):
-                self._add_file(name, region.source_of(name), status)
-            else:
-                current.append(name)
+        for batch in self._listings.read(fd, device, ENTRIES_MAX + 1):
+            self._gate()
+            self._require_room(len(stale) + len(current) + len(batch))
+            lasting = [listed for listed in batch if not is_transient(listed.name)]
+            stale += [prefix + listed.name for listed in lasting if listed.refreshed is None]
+
+            proven = [listed for listed in lasting if listed.refreshed is not None]
+            for name, status in self._add_proven(region, prefix, fd, proven):
+                # An automount point has the device and inode of the listing, but is not refreshed.
+                if status is None or stat.S_ISDIR(status.st_mode):
+                    stale.append(name)
+                elif self._needs_no_call(status) and not self._is_unneeded(name):
+                    self._add_file(name, region.source_of(name), status)
+                else:
+                    current.append(name)
         return stale, current
+
+    def _add_proven(
+        self, region: Region, prefix: bytes, fd: int, proven: list[Listed]
+    ) -> Iterator[tuple[bytes, Status | None]]:
+        """Add the ordinary files among entries that a listing has refreshed, and yield the others.
+
+        The status is None if it is not as recent as the listing.
+        """
+        results = self._statuses(fd, [listed.name for listed in proven], refresh=False)
+        examined = []
+        for listed, fields in zip(proven, results, strict=True):
+            # Device and inode differ at a mount point, whose attributes no listing refreshes.
+            if isinstance(fields, int) or (fields[2], fields[1]) != listed.refreshed:
+                yield prefix + listed.name, None
+            elif self._is_unneeded(prefix + listed.name):
+                yield prefix + listed.name, Status._make(fields)
+            else:
+                examined.append((prefix + listed.name, fields))
+
+        for name, fields in self._add_ordinary_files(region, examined):
+            yield name, Status._make(fields)
 
     def _read_names(self, prefix: bytes, fd: int) -> list[bytes]:
         names: list[bytes] = []
         with os.scandir(fd) as listing:
-            while batch := [entry.name for entry in islice(listing, NAMES_PER_TASK)]:
+            while batch := [entry.name for entry in islice(listing, NAMES_PER_READ)]:
                 self._gate()
-                if max(len(names), len(self._records)) > self._records_max:
-                    raise _TooLarge
+                self._require_room(len(names))
                 encoded = os.fsencode("/".join(batch)).split(b"/")
                 names += [prefix + name for name in encoded if not is_transient(name)]
         return names
 
+    def _require_room(self, entries: int) -> None:
+        if len(self._records) + entries > ENTRIES_MAX:
+            raise _TooLarge
+
     def _is_unneeded(self, name: bytes) -> bool:
         return bool(self._task.unneeded) and is_unneeded(self._unneeded, self._root.path, name)
 
-    def _needs_no_call(self, status: os.stat_result) -> bool:
+    def _needs_no_call(self, status: Status) -> bool:
         """Whether ``_add_file`` neither waits nor fails."""
         plain = stat.S_ISREG(status.st_mode) and abs(status.st_mtime_ns) < 2**63
         return plain and not self._task.careful and self._mode_grants_reading(status)
 
-    def _examine(self, region: Region, names: list[bytes], refreshed: bool) -> None:
-        """Get the status of each name, and record it according to its type."""
-        if len(self._records) + len(names) > self._records_max:
-            raise _TooLarge
+    def _examine(self, region: Region, names: list[bytes], device: int, refreshed: bool) -> None:
+        """Get the status of names in a directory on ``device``, and record them.
+
+        ``refreshed``: this scan has already refreshed their cached attributes.
+        """
+        self._require_room(len(names))
+        if self._task.unneeded:
+            names = self._without_unneeded(names)
+
+        paths = list(map(region.source_of, names)) if region.name else names
+        refresh = not refreshed and (self._refresh_first or nfs_options(device) is not None)
+        results = self._statuses(self._root.fd, paths, refresh=refresh)
+        examined = []
+        for name, result in zip(names, results, strict=True):
+            if not isinstance(result, int):
+                examined.append((name, result))
+            elif result != errno.ENOENT:  # removed since the listing, which ``recheck`` notices
+                self._add_original(name, OSError(result, os.strerror(result)))
+
+        for name, fields in self._add_ordinary_files(region, examined):
+            status = Status._make(fields)
+            try:
+                if status.st_dev != device and not (refresh or refreshed):  # it may be on NFS
+                    status = self._status(region.source_of(name) or name)
+                self._add_by_type(region, name, status)
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                self._add_original(name, error)
+
+    def _without_unneeded(self, names: list[bytes]) -> list[bytes]:
+        """Record the unneeded names as links to the original, and return the others."""
+        needed = []
         for name in names:
             if self._is_unneeded(name):
                 self._add_original(name, "no request has needed it")
-                continue
-            source = region.source_of(name)
-            try:
-                status = self._status(source or name, refreshed)
-                if self._task.shared and self._is_other_local_disk(status):
-                    self._add_original(name, "a file system of this node is mounted there")
-                elif stat.S_ISREG(status.st_mode):
-                    self._add_file(name, source, status)
-                elif stat.S_ISDIR(status.st_mode):
-                    self._group.submit(self._list, region, name, status)
-                elif stat.S_ISLNK(status.st_mode):
-                    self._add_link(
-                        region, Entry(name, Kind.SYMLINK, mtime_ns=_mtime_ns(status)), source
-                    )
-                else:
-                    self._add_original(name, "it is a FIFO, socket or device")
-            except FileNotFoundError:
-                continue  # removed since the listing, which ``recheck`` notices
-            except OSError as error:
-                self._add_original(name, error)
+            else:
+                needed.append(name)
+        return needed
+
+    def _add_ordinary_files(self, region: Region, examined: list[Examined]) -> list[Examined]:
+        """Record the small files of the root's own file system that have one name and that anybody
+        may read. Returns the other entries.
+
+        A shortcut for most files of most trees: it gives the same records as ``_add_file``.
+        """
+        if region.name or self._task.careful:
+            return examined
+
+        root_device, stable = self._root.status.st_dev, self._task.stable_inodes
+        file_kind, separator = Kind.FILE, b"\0" + _UNIQUE
+        records, others = [], []
+        for name, fields in examined:
+            mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns = fields
+            is_ordinary = mode & _TYPE_AND_READ_BITS == _READABLE_FILE and links == 1
+            in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
+            if is_ordinary and in_range and device == root_device:
+                marks = (size_bytes, mtime_ns, ctime_ns, inode if stable else 0)
+                entry = Entry(name, file_kind, *marks, mode & 0o111 > 0, b"", b"", mode & 0o777)
+                records.append(name + separator + _encode(entry))
+            else:
+                others.append((name, fields))
+
+        self._records.extend(records)
+        return others
+
+    def _add_by_type(self, region: Region, name: bytes, status: Status) -> None:
+        """Record an entry, or queue a directory to be listed. Raises OSError."""
+        source = region.source_of(name)
+        if self._task.shared and self._is_other_local_disk(status):
+            self._add_original(name, "a file system of this node is mounted there")
+        elif stat.S_ISREG(status.st_mode):
+            self._add_file(name, source, status)
+        elif stat.S_ISDIR(status.st_mode):
+            self._group.submit(self._list, region, name, status)
+        elif stat.S_ISLNK(status.st_mode):
+            self._add_link(region, Entry(name, Kind.SYMLINK, mtime_ns=_mtime_ns(status)), source)
+        else:
+            self._add_original(name, "it is a FIFO, socket or device")
 
     def _select(self, names: Sequence[bytes]) -> None:
         for name in names:
@@ -336,7 +437,7 @@ class _Scanner:
             except OSError:
                 continue  # the request for the single file reports the error
 
-    def _add_file(self, name: bytes, source: bytes, status: os.stat_result) -> None:
+    def _add_file(self, name: bytes, source: bytes, status: Status) -> None:
         """Record a regular file. Raises OSError if it cannot be read."""
         if self._task.careful or not self._is_readable(source or name, status):
             fd = open_files.track(os.open(source or name, FILE, dir_fd=self._root.fd))
@@ -365,7 +466,7 @@ class _Scanner:
         linked = entry.packed if source else status.st_nlink > 1
         self._add(entry, _file_key(source, status) if linked else _UNIQUE)
 
-    def _is_readable(self, path: bytes, status: os.stat_result) -> bool:
+    def _is_readable(self, path: bytes, status: Status) -> bool:
         """Whether the user may read a file, judged without opening it.
 
         If an ACL denies it nevertheless, the pack fails and the next scan is ``careful``.
@@ -378,7 +479,7 @@ class _Scanner:
         is_own = status.st_uid == self._uid
         return not is_own and os.access(path, os.R_OK, dir_fd=self._root.fd, effective_ids=True)
 
-    def _mode_grants_reading(self, status: os.stat_result) -> bool:
+    def _mode_grants_reading(self, status: Status) -> bool:
         needed = stat.S_IRUSR if status.st_uid == self._uid else _READABLE_BY_ALL
         return status.st_mode & needed == needed
 
@@ -427,10 +528,10 @@ class _Scanner:
         fs_type = self._types.of(device)
         return not fs_type or fs_type in self._task.local_types
 
-    def _is_other_local_disk(self, status: os.stat_result) -> bool:
+    def _is_other_local_disk(self, status: Status) -> bool:
         return status.st_dev != self._root.status.st_dev and self._is_local(status.st_dev)
 
-    def _is_system(self, target: bytes, status: os.stat_result) -> bool:
+    def _is_system(self, target: bytes, status: Status) -> bool:
         """Whether a link leads to something that each node has for itself."""
         path = target + b"/"
         if path.startswith(KERNEL_PREFIXES) or self._is_other_local_disk(status):
@@ -466,11 +567,11 @@ class _Scanner:
             self._add_original(region.name, error if isinstance(error, OSError) else too_large)
 
 
-def _mtime_ns(status: os.stat_result) -> int:
+def _mtime_ns(status: Status) -> int:
     return status.st_mtime_ns if abs(status.st_mtime_ns) < 2**63 else 0
 
 
-def _file_key(real_path: bytes, status: os.stat_result) -> bytes:
+def _file_key(real_path: bytes, status: Status) -> bytes:
     """A key that is equal for all names of one file.
 
     It includes the size and times, since Btrfs subvolumes behind one export repeat inode numbers.
@@ -480,7 +581,7 @@ def _file_key(real_path: bytes, status: os.stat_result) -> bytes:
     return blake3(b"%d %d %d %d %d " % marks + only_name).digest(_FILE_KEY_BYTES)
 
 
-def _marks(status: os.stat_result) -> Marks:
+def _marks(status: Status) -> Marks:
     return status.st_ino, status.st_mtime_ns, status.st_ctime_ns
 
 

@@ -7,6 +7,7 @@ progress reports work while the file server hangs. For a client without threads,
 from __future__ import annotations
 
 import math
+import os
 import select
 import socket
 import threading
@@ -44,6 +45,7 @@ from swarmcache.protocol.directories import (
     Done,
     Fallback,
     FromDaemon,
+    InboxMade,
     Message,
     Open,
     Tick,
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
 # The daemon's event loop wakes once per buffer. The kernel grants up to ``net.core.wmem_max``.
 SEND_BUFFER_BYTES = 4 << 20
 
+_FD_BYTES = 4
 _REQUEST = b'{"op":"get_tree"}\n'
 _ACCEPTED = b'{"answer":"end"}'
 KNOWS_ONLY_FILES = Fallback("the daemon does not cache whole directories")  # version 0.2.0
@@ -88,6 +91,8 @@ class Session:
         self._arrival = select.poll()
         self._sending = threading.Lock()
         self._agent: Agent | None = None
+        self._received_fds: list[int] = []
+        self._inbox_bytes = 0
         self._end_s = math.inf
         self._progress: tuple[int, bytes, Callable[[Progress], None]] | None = None
         self._end: tuple[Done | Fallback, bytes] | Exception | None = None
@@ -111,7 +116,7 @@ class Session:
             self._socket.settimeout(SILENCE_MAX_S)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             with theirs:
-                self._send(request)
+                self._send(msgspec.structs.replace(request, shares_memory=True))
                 if not self._open(theirs.fileno()):
                     return KNOWS_ONLY_FILES, b""
             return self._serve()
@@ -128,6 +133,8 @@ class Session:
                 self._socket.shutdown(socket.SHUT_RDWR)  # wakes a thread that is sending
             with self._sending:
                 self._socket.close()
+            while self._received_fds:
+                os.close(self._received_fds.pop())
 
     def _open(self, session_fd: int) -> bool:
         """Pass the session to the daemon, and return whether it accepts. Version 0.2.0 does not."""
@@ -173,6 +180,9 @@ class Session:
         if isinstance(message, Done | Fallback):
             self._end = message, payload
             return
+        if isinstance(message, InboxMade):
+            self._inbox_bytes = message.size_bytes
+            return
         if not isinstance(message, Tick):
             self._agent_with(message.threads).begin(message, payload)
             return
@@ -198,6 +208,8 @@ class Session:
             self._agent = Agent(
                 self._connections, self._root, self._selection, self._send, self._listen, threads
             )
+            if self._received_fds:  # none if this process had no descriptor left
+                self._agent.use_inbox(self._received_fds.pop(), self._inbox_bytes)
         return self._agent
 
     def _send(self, message: Message, payload: bytes | memoryview = b"") -> None:
@@ -226,10 +238,18 @@ class Session:
             if not (listen_for_daemon(arrival, self._silence_s()) or arrival.poll(0)):
                 raise DaemonUnavailable("the daemon did not answer in time")
             try:
-                parts.append(self._socket.recv(min(size_bytes, 1 << 20)))
+                parts.append(self._receive_part(min(size_bytes, 1 << 20)))
             except OSError as error:
                 raise DaemonLost(f"lost the daemon: {reason_of(error)}") from error
             if not parts[-1]:
                 raise DaemonLost("the daemon closed the connection during the request")
             size_bytes -= len(parts[-1])
         return b"".join(parts)
+
+    def _receive_part(self, size_max_bytes: int) -> bytes:
+        """Receive some bytes, and keep a descriptor that comes with them. Raises OSError."""
+        space = socket.CMSG_LEN(_FD_BYTES)
+        part, rights, _, _ = self._socket.recvmsg(size_max_bytes, space, socket.MSG_CMSG_CLOEXEC)
+        for _, _, fds in rights:
+            self._received_fds += memoryview(fds).cast("i")
+        return part

@@ -9,10 +9,10 @@ import errno
 import os
 import stat
 
+from swarmcache.base import open_files
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.client.answers import Answer
-from swarmcache.client.calls import open_files
 from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
 from swarmcache.client.calls.threads import check_cancelled, current_names
 from swarmcache.client.connection.local_socket import Connections, reason_of

@@ -19,6 +19,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from swarmcache.base.confined import status_within
 from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.units import rounded_size
 from swarmcache.commands.doctor.findings import (
@@ -38,7 +39,7 @@ from swarmcache.errors import (
 )
 from swarmcache.protocol.status import Document
 from swarmcache.storage.downloads.partial_files import PARTIAL_AGE_MAX_S
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, reserve, status_within
+from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, reserve
 from swarmcache.storage.fs.in_use import UseCheck
 from swarmcache.storage.fs.own_directory import check_ours
 from swarmcache.storage.fs.user_tree import ACL_NAME, acl_for

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.snapshot import Segment
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, FileVersion
+from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Segment
 from swarmcache.core.group_layout import GroupLayout, Span, part_count
 from swarmcache.core.groups import PackGroup
+
+READ_MAX_BYTES = CHUNK_SIZE_MAX_BYTES  # see ``reads_of``
 
 
 def pack_group(
@@ -31,13 +33,34 @@ def pack_group(
     return PackGroup.of(packs, GroupLayout.of(packs_bytes, chunks_bytes), split=split)
 
 
-def segment_of_span(segment: Segment, span: Span) -> Segment:
-    """A segment of only those files that lie in ``span``, a byte range of the segment's pack."""
-    if span.whole:
-        return segment
-    offsets = range(span.start_bytes, span.start_bytes + span.size_bytes)
-    files = segment.files_by_offset()
-    return Segment.of([entry for offset, entry in files.items() if offset in offsets])
+def reads_of(segments: Sequence[Segment], spans: Sequence[Span]) -> list[list[Span]]:
+    """Divide the spans of a leased range into *reads*: what a client is asked for at a time.
+
+    Python's cost is per read, so each has as many spans as fit into one segment and one buffer.
+    """
+    reads: list[list[Span]] = []
+    entries = size_bytes = 0
+    for span in spans:
+        entries += segments[span.member].pack_files
+        size_bytes += span.size_bytes
+        if not reads or entries > SEGMENT_ENTRIES_MAX or size_bytes > READ_MAX_BYTES:
+            reads.append([])
+            entries, size_bytes = segments[span.member].pack_files, span.size_bytes
+        reads[-1].append(span)
+    return reads
+
+
+def segment_of_read(segments: Sequence[Segment], read: Sequence[Span]) -> Segment:
+    """A segment of only those files that lie in the spans of a read."""
+    if len(read) == 1 and read[0].whole:
+        return segments[read[0].member]
+
+    entries: list[Entry] = []
+    for span in read:
+        offsets = range(span.start_bytes, span.start_bytes + span.size_bytes)
+        files = segments[span.member].packed_files()
+        entries += [entry for offset, entry in files if entry.size_bytes and offset in offsets]
+    return Segment.of(entries)
 
 
 def _part_sizes(segment: Segment, count: int) -> list[int]:

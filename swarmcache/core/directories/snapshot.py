@@ -49,6 +49,7 @@ SYNTHETIC_PREFIX = b".swarmcache-tree-"
 
 _PATH_MAX_BYTES = 4095
 _SEGMENT_MAX_BYTES = SEGMENT_ENTRIES_MAX * (3 * _PATH_MAX_BYTES + 64)
+_LOW_RANK = 2**32 // SEGMENT_ENTRIES_MEAN
 _SLASH = ord("/")
 _NO_NAMES = frozenset((b"", b".", b".."))
 _LENGTH = struct.Struct("<I")
@@ -111,6 +112,9 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
         return self.source or _join(root, self.name)
 
 
+PackedFile = tuple[int, Entry]  # a small file, after its offset in its pack
+
+
 def packed_among(entries: Iterable[Entry]) -> list[Entry]:
     """The entries that are ``packed``. The test is inlined to save a call for each."""
     return [e for e in entries if e.kind is _FILE and e.size_bytes <= PACKED_FILE_MAX_BYTES]
@@ -118,6 +122,7 @@ def packed_among(entries: Iterable[Entry]) -> list[Entry]:
 
 # What identifies the state of an entry. A new mode shows in the ctime, and not all scans have one.
 state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name != "mode"))
+marks_of = attrgetter("size_bytes", "mtime_ns", "ctime_ns", "inode")  # ``marks``, but faster
 _size_of = attrgetter("size_bytes")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
@@ -151,18 +156,12 @@ class Segment:
 
     def files_by_offset(self) -> dict[int, Entry]:
         """The files that take room in the pack."""
-        return {offset: entry for offset, entry in self._packed() if entry.size_bytes}
+        return {offset: entry for offset, entry in self.packed_files() if entry.size_bytes}
 
-    def unpack(self, pack: bytes | memoryview) -> list[tuple[Entry, memoryview]]:
-        """Each packed file with its content."""
-        assert len(pack) == self.pack_bytes, "the pack of another segment"
-        view = memoryview(pack)
-        return [(entry, view[at : at + entry.size_bytes]) for at, entry in self._packed()]
-
-    def _packed(self) -> Iterator[tuple[int, Entry]]:
-        """Each packed file, after its offset in the pack."""
+    def packed_files(self, start: int = 0) -> list[PackedFile]:
+        """Each packed file, after its offset in a buffer where the pack begins at ``start``."""
         files = packed_among(self.entries())
-        return zip(accumulate(map(_size_of, files), initial=0), files, strict=False)
+        return list(zip(accumulate(map(_size_of, files), initial=start), files, strict=False))
 
 
 class Snapshot:
@@ -290,44 +289,43 @@ def is_of_a_directory(version: FileVersion) -> bool:
 def encode_snapshot(entries: Iterable[Entry], sparse: Mapping[bytes, int] | None = None) -> bytes:
     """Encode entries that are sorted by name. ``sparse``: see ``Snapshot``."""
     parts = [MAGIC]
-    for run in _runs(entries):
-        for segment in _bounded(run):
-            compressed = encode_segment(segment)
-            if sparse and (names := [e.name for e in segment if e.name in sparse and e.large]):
-                compressed += _encode({name: sparse[name] for name in names})
-            parts += (_LENGTH.pack(len(compressed)), compressed)
+    for segment in _segments(entries):
+        compressed = encode_segment(segment)
+        if sparse and (names := [e.name for e in segment if e.name in sparse and e.large]):
+            compressed += _encode({name: sparse[name] for name in names})
+        parts += (_LENGTH.pack(len(compressed)), compressed)
     return b"".join(parts)
 
 
-def _rank(entry: Entry) -> int:
-    """A hash of the name. CRC-32 is linear, so it is mixed to spread names that count up."""
-    return zlib.crc32(entry.name) * 0x9E3779B1 & 0xFFFFFFFF
+def _segments(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
+    """Split after each name of low *rank*, which is a hash of it.
 
-
-def _runs(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
-    """Split after each name of low rank."""
+    CRC-32 is linear, so it is mixed to spread names that count up.
+    """
     run: list[Entry] = []
+    ranks: list[int] = []
     for entry in entries:
+        rank = zlib.crc32(entry.name) * 0x9E3779B1 & 0xFFFFFFFF
         run.append(entry)
-        if _rank(entry) < 2**32 // SEGMENT_ENTRIES_MEAN:
-            yield run
-            run = []
+        ranks.append(rank)
+        if rank < _LOW_RANK:
+            yield from _bounded(run, ranks)
+            run, ranks = [], []
     if run:
-        yield run
+        yield from _bounded(run, ranks)
 
 
-def _bounded(run: list[Entry]) -> Iterator[list[Entry]]:
+def _bounded(run: list[Entry], ranks: list[int]) -> Iterator[list[Entry]]:
     """Split an oversized run after its name of lowest rank, so that other boundaries stay."""
-    pending = [run]
+    packed_bytes = [size if size <= PACKED_FILE_MAX_BYTES else 0 for size in map(_size_of, run)]
+    pending = [(0, len(run))]
     while pending:
-        run = pending.pop()
-        pack_bytes = sum(e.size_bytes for e in run if e.size_bytes <= PACKED_FILE_MAX_BYTES)
-        if len(run) <= SEGMENT_ENTRIES_MAX and pack_bytes <= PACK_MAX_BYTES:
-            yield run
+        start, end = pending.pop()
+        if end - start <= SEGMENT_ENTRIES_MAX and sum(packed_bytes[start:end]) <= PACK_MAX_BYTES:
+            yield run[start:end]
         else:
-            ranks = list(map(_rank, run[:-1]))
-            end = ranks.index(min(ranks)) + 1
-            pending += (run[end:], run[:end])
+            middle = ranks.index(min(ranks[start : end - 1]), start) + 1
+            pending += ((middle, end), (start, middle))
 
 
 def encode_segment(entries: list[Entry]) -> bytes:

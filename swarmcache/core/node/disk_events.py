@@ -64,8 +64,8 @@ class DiskEvents:
                 # A few early holders of each pack suffice. The others announce it with their group.
                 is_reader = any(each.has_read for each in self._downloads.wanted.values())
                 self._session.announce_later(event.version_ids, with_heartbeat=is_reader)
-            case ev.PackUnpacked():
-                self._downloads.pack_unpacked(event, now_s, effects)
+            case ev.PacksUnpacked():
+                self._downloads.packs_unpacked(event, now_s, effects)
             case ev.ReplicaOffered():
                 self._handle_offered(event, effects)
             case ev.ReplicaAdded():

@@ -176,16 +176,19 @@ class Downloads:
         members.limit_bytes = NODE_MAX_BYTES // len(self._in_memory)
 
         paused = members.is_full and members.waits_for_disk
-        if paused != fetching.paused and self._session.has_pack_groups:
+        # A holder's group is never read from the file server, so the tracker need not know.
+        is_of_holders = isinstance(fetching.version, PackGroup) and not fetching.version.split
+        if paused != fetching.paused and self._session.has_pack_groups and not is_of_holders:
             fetching.paused = paused
             self._session.send(control.PauseReading(version_id, paused), effects)
 
-    def pack_unpacked(
-        self, event: ev.PackUnpacked, now_s: float, effects: list[NodeEffect]
+    def packs_unpacked(
+        self, event: ev.PacksUnpacked, now_s: float, effects: list[NodeEffect]
     ) -> None:
         fetching = self.wanted.get(event.version_id)
         if fetching is not None and fetching.open_members is not None:
-            fetching.open_members.unpacked(event.member)
+            for member in event.members:
+                fetching.open_members.unpacked(member)
             fetching.progress_at_s = now_s
             self.advance(event.version_id, now_s, effects)
 

@@ -231,11 +231,11 @@ class PacksArrived(Struct):
     version_ids: list[bytes]
 
 
-class PackUnpacked(Struct):
-    """The pack with this index in a group is in its copy, and needs no more memory."""
+class PacksUnpacked(Struct):
+    """The packs with these indexes in a group are in their copy, and need no more memory."""
 
     version_id: bytes
-    member: int
+    members: list[int]
 
 
 class ReplicaOffered(Struct):
@@ -528,7 +528,7 @@ DiskEvent: TypeAlias = (
     | CopyWanted
     | ReplicasRecovered
     | PacksArrived
-    | PackUnpacked
+    | PacksUnpacked
     | ReplicaOffered
     | ReplicaAdded
     | ReplicaNotAdded

@@ -7,7 +7,7 @@ In a group of packs, ``swarm.pack_ends`` has the chunks in which a pack ends.
 from __future__ import annotations
 
 from swarmcache.chunks import full_mask
-from swarmcache.core.directories.snapshot import PACK_MAX_BYTES
+from swarmcache.core.directories.pack_groups import READ_MAX_BYTES
 from swarmcache.core.tracker.swarms import Swarm
 
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
@@ -85,7 +85,7 @@ def _count_of_packs(swarm: Swarm, unread_count: int, bytes_per_s: float, slots: 
     """
     is_alone = len(swarm.members) == 1
     range_s = RANGE_S if is_alone else RANGE_MIN_S
-    wanted_bytes = min(bytes_per_s * range_s, PACK_MAX_BYTES)  # it is read into memory
+    wanted_bytes = min(bytes_per_s * range_s, READ_MAX_BYTES)  # it is read into memory
     wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
 
     leased_count = swarm.layout.chunk_count - unread_count

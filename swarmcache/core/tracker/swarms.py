@@ -65,8 +65,9 @@ class Member(Struct):
 
     ``trusted``: no peer has reported a corrupt chunk of this file from it. An untrusted member
     guards nothing; ``own`` then holds the chunks that it is known to have. ``reading``: its number
-    of leases. ``ranges_read``: how many it has completed. ``paused``: it wants no lease for now.
-    ``guarded``: the chunks whose guardian it is. All sets of chunks are bit masks.
+    of leases. ``ranges_read``: how many it has completed. ``range_bytes``: the size of the latest.
+    ``paused``: it wants no lease for now. ``guarded``: the chunks whose guardian it is. All sets of
+    chunks are bit masks.
     """
 
     can_read: bool
@@ -78,6 +79,7 @@ class Member(Struct):
     failed_s: float = 0.0
     reading: int = 0
     ranges_read: int = 0
+    range_bytes: int = 0
     paused: bool = False
 
     def lease_ended(self) -> None:

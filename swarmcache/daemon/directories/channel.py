@@ -13,8 +13,11 @@ import asyncio
 import itertools
 import math
 import socket
+import struct
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -23,6 +26,7 @@ from swarmcache.core.directories import grants
 from swarmcache.core.directories.grants import SILENCE_MAX_S, client_left
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.node.state import NodeState
+from swarmcache.daemon.directories.inbox import INBOX_BYTES, Inbox, Place
 from swarmcache.errors import BadMessage, SourceChanged, SourceFailed
 from swarmcache.protocol.directories import (
     FROM_CLIENT_MAX_BYTES,
@@ -30,6 +34,7 @@ from swarmcache.protocol.directories import (
     Alive,
     EntryUnreadable,
     FromClient,
+    InboxMade,
     Message,
     Open,
     ReadPack,
@@ -38,7 +43,7 @@ from swarmcache.protocol.directories import (
     Tick,
     encode_frame,
 )
-from swarmcache.runtime.buffers import own_buffer
+from swarmcache.runtime.buffers import ReadData, own_buffer, private_buffer
 from swarmcache.runtime.driver import Driver
 
 RECEIVE_BYTES = 1 << 20
@@ -50,11 +55,13 @@ class _Pending:
     """A task that awaits its reply.
 
     ``segment``: the encoded segment if the task is a ``ReadPack``, whose end ``Grants`` decides.
+    ``place``: that of its pack in the inbox. Without a reply it stays taken, as this object does.
     """
 
     payload_max_bytes: int
     ended: asyncio.Future[Exception | None]
     segment: bytes | None = None
+    place: Place | None = None
     result: tuple[Reply, memoryview] | None = None
 
     def end(self, error: Exception | None) -> None:
@@ -79,8 +86,10 @@ class Channel:
         self.advanced_s = -math.inf
         self._socket = sock
         self._state = state
+        self._inbox: Inbox | None = None
         self._loop = asyncio.get_running_loop()
         self._outbox: asyncio.Queue[bytes] = asyncio.Queue()
+        self._queued = 0  # the frames in the outbox, and the one that is being sent
         self._numbers = itertools.count()
         self._pending: dict[int, _Pending] = {}
         self._submit: Callable[[grants.GrantEvent], None] = lambda _: None  # until it is open
@@ -94,6 +103,9 @@ class Channel:
             message, payload_bytes = await self._receive()
         if not isinstance(message, Open) or payload_bytes:
             raise BadMessage("the session does not begin with an open message")
+        if message.shares_memory:
+            self._share_inbox()
+
         machine = grants.Grants(self._state.leases.may_read, message.clock_s, now_s())
         driver: Driver[grants.GrantEvent, grants.GrantEffect] = Driver(
             machine, self._carry_out, grants.TickDue()
@@ -101,6 +113,15 @@ class Channel:
         self._submit = driver.handle
         self._submit(grants.ClientHeard())
         return message
+
+    def _share_inbox(self) -> None:
+        """Send the client an inbox, if one can be made. The socket's buffer is still empty."""
+        with suppress(OSError):
+            inbox = Inbox()
+            frame = encode_frame(InboxMade(INBOX_BYTES))
+            rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", inbox.fd))
+            self._socket.sendmsg([frame], [rights], socket.MSG_DONTWAIT)
+            self._inbox = inbox
 
     async def serve(self) -> None:
         """Send and receive until the client leaves. Raises a group of BadMessage and OSError."""
@@ -124,6 +145,7 @@ class Channel:
     def close(self) -> None:
         """Close the socket. Call it when ``serve`` has ended."""
         self._end()
+        self._inbox = None
         with self._socket:
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -142,21 +164,27 @@ class Channel:
         self._send(task, payload)
         return await _result(pending)
 
-    async def read_pack(self, segment: Segment, lease_id: int) -> memoryview:
+    async def read_pack(self, segment: Segment, lease_id: int) -> ReadData:
         """Have the client read a pack. Raises SourceChanged, SourceFailed, LeaseExpired."""
         task, ended = self.next_task(), self._loop.create_future()
-        pending = self._pending[task] = _Pending(segment.pack_bytes, ended, segment.data)
+        place = None if self._inbox is None else self._inbox.take()
+        pending = self._pending[task] = _Pending(segment.pack_bytes, ended, segment.data, place)
         self._submit(grants.ReadWanted(task, lease_id))
-        _, pack = await _result(pending)
-        if len(pack) != segment.pack_bytes:
+
+        reply, payload = await _result(pending)
+        if reply.in_inbox and place is not None:
+            return partial(place.copy_out, segment.pack_bytes)
+        if len(payload) != segment.pack_bytes:
             raise SourceFailed("the client sent a pack of the wrong size")
-        return pack
+        return lambda: payload
 
     def _carry_out(self, effect: grants.GrantEffect) -> None:
         match effect:
             case grants.StartRead(task=task):
-                segment = self._pending[task].segment or b""
-                self._send(ReadPack(task, self.threads, effect.until_s), segment)
+                pending = self._pending[task]
+                offset = None if pending.place is None else pending.place.offset
+                read = ReadPack(task, self.threads, effect.until_s, offset)
+                self._send(read, pending.segment or b"")
             case grants.SendTick():
                 tick = self.progress()
                 tick.leases = effect.leases
@@ -182,18 +210,28 @@ class Channel:
     # --- frames ---------------------------------------------------------------------------------
 
     def _send(self, message: Message, payload: bytes = b"") -> None:
-        self._outbox.put_nowait(encode_frame(message, len(payload)) + payload)
+        """Send a frame, or queue what the socket does not take at once."""
+        frame = encode_frame(message, len(payload)) + payload
+        if not self._queued:
+            with suppress(OSError):  # ``_send_all`` raises it
+                frame = frame[self._socket.send(frame) :]
+        if frame:
+            self._queued += 1
+            self._outbox.put_nowait(frame)
 
     async def _send_all(self) -> None:
         while True:
             frame = await self._outbox.get()
             async with asyncio.timeout(SILENCE_MAX_S):
                 await self._loop.sock_sendall(self._socket, frame)
+            self._queued -= 1
             self._outbox.task_done()
 
     async def _listen(self) -> None:
         while True:
+            await asyncio.sleep(0)  # ``sock_recv_into`` does not yield while there is data
             message, payload_bytes = await self._receive()
+            self._submit(grants.ClientHeard())
             if isinstance(message, Reply) and message.task in self._pending:
                 await self._take_reply(message, payload_bytes)
             elif payload_bytes:
@@ -209,7 +247,14 @@ class Channel:
         pending = self._pending[reply.task]
         if payload_bytes > pending.payload_max_bytes:
             raise BadMessage("the client sent more data than was requested")
-        pending.result = reply, await self._read(payload_bytes)
+        allocate = private_buffer if pending.segment is None else own_buffer
+        payload = allocate(payload_bytes)
+        for start in range(0, payload_bytes, RECEIVE_BYTES):
+            await self._fill(payload[start : start + RECEIVE_BYTES])
+            self._submit(grants.ClientHeard())
+            await asyncio.sleep(0)
+
+        pending.result = reply, payload
         self._submit(grants.ClientReplied(reply.task))
         self._pending.pop(reply.task).end(None)
 
@@ -225,16 +270,17 @@ class Channel:
         return message, payload_bytes
 
     async def _read(self, size_bytes: int) -> memoryview:
-        rest = buffer = own_buffer(size_bytes)
-        while rest:
-            await asyncio.sleep(0)  # ``sock_recv_into`` does not yield while there is data
-            count = await self._loop.sock_recv_into(self._socket, rest[:RECEIVE_BYTES])
+        buffer = memoryview(bytearray(size_bytes))
+        await self._fill(buffer)
+        return buffer
+
+    async def _fill(self, unfilled: memoryview) -> None:
+        while unfilled:
+            count = await self._loop.sock_recv_into(self._socket, unfilled)
             if not count:
                 self._client_left = True
                 raise ConnectionResetError("the client has left")
-            self._submit(grants.ClientHeard())
-            rest = rest[count:]
-        return buffer
+            unfilled = unfilled[count:]
 
 
 async def _result(pending: _Pending) -> tuple[Reply, memoryview]:

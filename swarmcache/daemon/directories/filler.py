@@ -8,7 +8,7 @@ gets the lease reads only the files that it lacks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -21,17 +21,20 @@ from swarmcache.core.directories.events import (
     GroupsFound,
     SegmentFilled,
 )
-from swarmcache.core.directories.pack_groups import pack_group, segment_of_span
+from swarmcache.core.directories.pack_groups import pack_group, reads_of, segment_of_read
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.group_layout import Span
 from swarmcache.daemon.directories.channel import Channel
-from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
+from swarmcache.daemon.transfers.pack_groups import Delivery, PackGroupTransfers, SpansRead
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
+from swarmcache.runtime.buffers import ReadData
+from swarmcache.runtime.file_workers.pool import file_workers
+from swarmcache.storage.directories.building.build import PackAt
 from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
 from swarmcache.storage.directories.store import Build
 
-# Packs whose files are smaller than this on average are unpacked one at a time per request. Their
-# system calls are so short that a second thread mostly contends for the GIL.
+# Without file workers, a request unpacks one pack at a time if its files are smaller than this on
+# average. Their system calls are so short that a second thread mostly contends for the GIL.
 PARALLEL_FILE_MIN_BYTES = 32 << 10
 
 
@@ -57,6 +60,7 @@ class Filler:
 
     def __post_init__(self) -> None:
         self._unpacking = asyncio.Lock()
+        file_workers().expect(self.build.files_to_unpack)
 
     def remote_among(self, segments: Mapping[int, Segment]) -> list[int]:
         """The segments whose packs this node cannot make by itself. Blocks."""
@@ -81,12 +85,18 @@ class Filler:
         versions = [self.versions[index] for index in indexes]
         group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
 
-        async def read(span: Span, lease_id: int) -> tuple[memoryview, int]:
-            return await self._read(segment_of_span(segments[span.member], span), lease_id)
+        async def read(spans: list[Span], lease_id: int) -> AsyncIterator[SpansRead]:
+            for each in reads_of(segments, spans):
+                yield SpansRead(each, *await self._read(segment_of_read(segments, each), lease_id))
 
-        async def unpack(member: int, received: Received) -> list[bytes]:
-            served = await self._unpack(indexes[member], segments[member], received)
-            on_filled(_filled(indexes[member], received))
+        async def unpack(delivery: Delivery) -> list[bytes]:
+            packs = [
+                PackAt(indexes[member], offset, delivery.received[member].pack.digest)
+                for member, offset in delivery.offsets.items()
+            ]
+            served = await self._unpack(segments[min(delivery.offsets)], delivery.data, packs)
+            for member, received in delivery.received.items():
+                on_filled(_filled(indexes[member], received))
             return served
 
         reader = None if self.channel is None else read
@@ -111,7 +121,8 @@ class Filler:
         reader = None if self.channel is None else partial(self._read, segment)
         with self._showing(version):
             async with self.packs.get(version, self.file_server, self.user, reader) as received:
-                served = await self._unpack(index, segment, received)
+                pack = received.pack
+                served = await self._unpack(segment, pack.data, [PackAt(index, 0, pack.digest)])
                 self.packs.announce(served if len(served) > 1 else [])  # the swarm knows of one
         return _filled(index, received)
 
@@ -125,17 +136,14 @@ class Filler:
             self.downloading.discard(version.version_id)
 
     def _turn(self, segment: Segment) -> AbstractAsyncContextManager[None]:
-        """The lock to hold while a segment is unpacked; none if its files are large enough."""
-        parallel = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
-        return nullcontext() if parallel else self._unpacking
+        """The lock to hold while a segment is unpacked; none if others may be as well."""
+        has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
+        return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
 
-    async def _unpack(self, index: int, segment: Segment, received: Received) -> list[bytes]:
-        """Write a received pack into the copy; return the ids under which it can be served."""
-        pack = received.pack
-        async with self._turn(segment):
-            served: list[bytes] = await self.in_thread(
-                self.build.unpack, index, pack.data, pack.digest
-            )
+    async def _unpack(self, first: Segment, data: memoryview, packs: list[PackAt]) -> list[bytes]:
+        """Write received packs into the copy; return the ids under which they can be served."""
+        async with self._turn(first):
+            served: list[bytes] = await self.in_thread(self.build.unpack_all, data, packs)
         return served
 
     def _assemble(self, index: int, segment: Segment) -> list[bytes] | None:
@@ -148,7 +156,7 @@ class Filler:
             return None
         return self.build.unpack(index, assembly.data, serve=assembly.verified)
 
-    async def _read(self, segment: Segment, lease_id: int) -> tuple[memoryview, int]:
+    async def _read(self, segment: Segment, lease_id: int) -> tuple[ReadData, int]:
         """Make a pack from local files and the client's reads; return it and the bytes read."""
         assert self.channel is not None, "a prefetch reads nothing"
         part: Assembly | None = None
@@ -158,8 +166,9 @@ class Filler:
             return await self.channel.read_pack(segment, lease_id), segment.pack_bytes
         rest = Segment.of(list(part.missing.values()))
         if part.missing:
-            await self.in_thread(part.complete, await self.channel.read_pack(rest, lease_id))
-        return part.data, rest.pack_bytes
+            read_rest = await self.channel.read_pack(rest, lease_id)
+            await self.in_thread(lambda: part.complete(read_rest()))
+        return lambda: part.data, rest.pack_bytes
 
 
 def _filled(index: int, received: Received) -> SegmentFilled:

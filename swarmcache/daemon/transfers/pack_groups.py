@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial as bind
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -26,32 +27,57 @@ from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.daemon.transfers.served_packs import PackGroupSource, ServedPacks
 from swarmcache.disk import ChunkSource
+from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack
 
-# Has a client read a span of a pack under the lease with this id. Returns the bytes, and how many
-# of them came from the file server.
-SpanReader = Callable[[Span, int], Awaitable[tuple[memoryview, int]]]
-# Unpacks the pack with this index in its group. Returns the ids under which the copy serves it.
-Unpacker = Callable[[int, Received], Awaitable[list[bytes]]]
+
+class SpansRead(NamedTuple):
+    """Consecutive spans with their bytes, of which ``read_bytes`` came from the file server."""
+
+    spans: list[Span]
+    data: ReadData
+    read_bytes: int
+
+
+class Delivery(NamedTuple):
+    """Packs that have arrived together, in one buffer. They are known by their index in the group.
+
+    ``offsets``: where each begins in ``data``.
+    """
+
+    data: memoryview
+    offsets: dict[int, int]
+    received: dict[int, Received]
+
+
+# Has a client read consecutive spans under the lease with this id, some at a time.
+SpanReader = Callable[[list[Span], int], AsyncIterator[SpansRead]]
+# Unpacks a delivery. Returns the ids under which the copy serves its packs.
+Unpacker = Callable[[Delivery], Awaitable[list[bytes]]]
+_Arrived = tuple[int, int, Pack]  # with its index in the group, and its offset in a buffer
 
 
 @dataclass(slots=True)
 class _Download:
     """One group, for one request.
 
-    ``arrivals``: the packs to unpack, by index, and then None. ``ended``: the request takes no
-    more. ``complete``: the packs that have all their chunks. The byte counts are by pack too.
+    ``arrivals``: the packs to unpack, and then None. ``ended``: the request takes no more.
+    ``complete``: the packs that have all their chunks. The byte counts are by pack too.
     """
 
     served: ServedPacks
     read: SpanReader | None
-    arrivals: asyncio.Queue[tuple[int, Received] | None] = field(default_factory=asyncio.Queue)
+    arrivals: asyncio.Queue[Delivery | None] = field(default_factory=asyncio.Queue)
     ended: bool = False
     held: set[bytes] = field(default_factory=set)  # in ``PackMemory``
     lock: threading.Lock = field(default_factory=threading.Lock)
     complete: set[int] = field(default_factory=set)
     read_bytes: Counter[int] = field(default_factory=Counter)
     reused_bytes: Counter[int] = field(default_factory=Counter)
+
+    def received(self, member: int, pack: Pack) -> Received:
+        read_bytes, reused_bytes = self.read_bytes[member], self.reused_bytes[member]
+        return Received(pack, len(pack.data) - read_bytes - reused_bytes, read_bytes, reused_bytes)
 
 
 class PackGroupTransfers:
@@ -98,8 +124,8 @@ class PackGroupTransfers:
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._transfer(download, wanted))
-                while arrival := await download.arrivals.get():
-                    tasks.create_task(self._unpack(group, download, unpack, *arrival))
+                while delivery := await download.arrivals.get():
+                    tasks.create_task(self._unpack(group, download, unpack, delivery))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
@@ -117,22 +143,18 @@ class PackGroupTransfers:
         download.arrivals.put_nowait(None)
 
     async def _unpack(
-        self,
-        group: PackGroup,
-        download: _Download,
-        unpack: Unpacker,
-        member: int,
-        received: Received,
+        self, group: PackGroup, download: _Download, unpack: Unpacker, delivery: Delivery
     ) -> None:
-        """Unpack one pack, announce its further ids, and release it from memory."""
-        pack_id = group.member_ids[member]
-        served_ids = await unpack(member, received)
-        if aliases := [served_id for served_id in served_ids if served_id != pack_id]:
+        """Unpack some packs, announce their further ids, and release them from memory."""
+        pack_ids = [group.member_ids[member] for member in delivery.offsets]
+        served_ids = await unpack(delivery)
+        if aliases := [served_id for served_id in served_ids if served_id not in pack_ids]:
             self._submit(events.PacksArrived(aliases))
 
-        download.held.remove(pack_id)
-        self._memory.release(pack_id)
-        self._submit(events.PackUnpacked(group.version_id, member))
+        for pack_id in pack_ids:
+            download.held.remove(pack_id)
+            self._memory.release(pack_id)
+        self._submit(events.PacksUnpacked(group.version_id, list(delivery.offsets)))
 
     # --- effects --------------------------------------------------------------------------------
 
@@ -146,15 +168,15 @@ class PackGroupTransfers:
     def fetch(self, effect: events.FetchChunk) -> None:
         download = self._downloads[effect.version_id]
         layout = download.served.layout
-        (span,) = layout.spans(effect.chunk, effect.count)
+        spans = layout.spans(effect.chunk, effect.count)
         digests: dict[int, bytes] = {}
 
         def digest_of(data: memoryview) -> bytes:
-            digests.update(_digests(layout, span, data))
+            digests.update(_digests(layout, spans, data))
             return b"".join(digests.values())
 
-        write = bind(self._store, download, span, digests)
-        self._io.fetch(effect, write, digest_of, keeps=span.whole)
+        write = bind(self._store, download, spans, digests)
+        self._io.fetch(effect, write, digest_of, keeps=any(span.whole for span in spans))
 
     def read(self, effect: events.ReadRange) -> None:
         self._context.spawn(self._read(self._downloads[effect.version_id], effect))
@@ -162,71 +184,88 @@ class PackGroupTransfers:
     async def _read(self, download: _Download, effect: events.ReadRange) -> None:
         began_s = now_s()
         read_bytes = 0
+        spans = download.served.layout.spans(effect.first, effect.count)
         try:
-            for span in download.served.layout.spans(effect.first, effect.count):
-                read_bytes += await self._read_span(download, span, effect)
+            assert download.read is not None, "a lease without a client"
+            async for read in download.read(spans, effect.lease_id):
+                read_bytes += read.read_bytes
+                self._count(download, read)
+                digests = await self._context.on_disk(self._hash_and_store, download, read)
+                self._submit(events.ChunksRead(effect.version_id, effect.lease_id, digests))
         except Exception as error:
             self._submit(read_failure(effect, error))
             return
+
         elapsed_s = now_s() - began_s
         self._submit(
             events.RangeReadDone(effect.version_id, effect.lease_id, read_bytes, elapsed_s)
         )
 
-    async def _read_span(self, download: _Download, span: Span, effect: events.ReadRange) -> int:
-        """Read and store one span; return how many of its bytes came from the file server."""
-        assert download.read is not None, "a lease without a client"
-        data, read_bytes = await download.read(span, effect.lease_id)
-        self._context.traffic.read_bytes += read_bytes
-        if download.served.digests.keys().isdisjoint(span.chunks):
-            download.read_bytes[span.member] += read_bytes
-            download.reused_bytes[span.member] += span.size_bytes - read_bytes
+    def _count(self, download: _Download, read: SpansRead) -> None:
+        """Note where the bytes of a read came from. Only the sums over all packs are exact."""
+        self._context.traffic.read_bytes += read.read_bytes
+        left_bytes = read.read_bytes
+        for span in read.spans:
+            read_bytes = min(span.size_bytes, left_bytes)
+            left_bytes -= read_bytes
+            if download.served.digests.keys().isdisjoint(span.chunks):
+                download.read_bytes[span.member] += read_bytes
+                download.reused_bytes[span.member] += span.size_bytes - read_bytes
 
-        def hash_and_store() -> dict[int, bytes]:
-            digests = _digests(download.served.layout, span, data)
-            self._store(download, span, digests, data)
-            return digests
-
-        digests = await self._context.on_disk(hash_and_store)
-        self._submit(events.ChunksRead(effect.version_id, effect.lease_id, digests))
-        return read_bytes
+    def _hash_and_store(self, download: _Download, read: SpansRead) -> dict[int, bytes]:
+        """Store what a client has read, and return the digests of its chunks. Runs in a thread."""
+        data = read.data()
+        digests = _digests(download.served.layout, read.spans, data)
+        self._store(download, read.spans, digests, data)
+        return digests
 
     def _store(
-        self, download: _Download, span: Span, digests: dict[int, bytes], data: memoryview
+        self, download: _Download, spans: list[Span], digests: dict[int, bytes], data: memoryview
     ) -> None:
-        """Buffer a verified span, and hand its pack over if that is now complete.
+        """Buffer verified spans, and hand over the packs that are now complete.
 
         Runs in a thread. The event loop learns of a pack before the event of its last chunk.
         """
         served = download.served
+        call_soon = self._context.loop.call_soon_threadsafe
+        whole: list[_Arrived] = []
+
         with download.lock:  # a duplicate must not be reported before the original can be served
-            if span.member in download.complete:
-                return
-            whole = served.buffers.put(span, data)
-            served.digests.update(digests)
-            if whole is None:
-                return
+            for span, offset, part in _parts(spans, data):
+                if span.member in download.complete:
+                    continue
+                assembled = served.buffers.put(span, part)
+                served.digests.update((chunk, digests[chunk]) for chunk in span.chunks)
 
-            download.complete.add(span.member)
-            is_one_chunk = span.whole and len(digests) == 1
-            pack = Pack(whole, digests[span.chunks[0]]) if is_one_chunk else Pack.of(whole)
-            self._context.loop.call_soon_threadsafe(self._hand_over, download, span.member, pack)
+                if span.whole:
+                    is_one_chunk = len(span.chunks) == 1
+                    pack = Pack(part, digests[span.chunks[0]]) if is_one_chunk else Pack.of(part)
+                    whole.append((span.member, offset, pack))
+                elif assembled is not None:
+                    download.complete.add(span.member)
+                    arrived = (span.member, 0, Pack.of(assembled))
+                    call_soon(self._hand_over, download, assembled, [arrived])
 
-    def _hand_over(self, download: _Download, member: int, pack: Pack) -> None:
-        """Start serving a complete pack from memory, and queue it if its request still waits."""
-        pack_id = download.served.pack_ids[member]
+            if whole:
+                download.complete.update(member for member, _, _ in whole)
+                call_soon(self._hand_over, download, data, whole)
+
+    def _hand_over(self, download: _Download, data: memoryview, packs: list[_Arrived]) -> None:
+        """Start serving complete packs from memory, and queue them if their request still waits."""
+        pack_ids = download.served.pack_ids
         if not download.ended:
-            download.held.add(pack_id)
-            self._memory.hold(pack_id)
-            read_bytes = download.read_bytes[member]
-            reused_bytes = download.reused_bytes[member]
-            from_peers_bytes = len(pack.data) - read_bytes - reused_bytes
-            received = Received(pack, from_peers_bytes, read_bytes, reused_bytes)
-            download.arrivals.put_nowait((member, received))
+            delivery = Delivery(data, {}, {})
+            for member, offset, pack in packs:
+                download.held.add(pack_ids[member])
+                self._memory.hold(pack_ids[member])
+                delivery.offsets[member] = offset
+                delivery.received[member] = download.received(member, pack)
+            download.arrivals.put_nowait(delivery)
 
-        self._submit(events.PacksArrived([pack_id]))
-        self._memory.add(pack_id, pack)
-        download.served.buffers.release(member)
+        self._submit(events.PacksArrived([pack_ids[member] for member, _, _ in packs]))
+        for member, _, pack in packs:
+            self._memory.add(pack_ids[member], pack)
+            download.served.buffers.release(member)
 
     def publish(self, version_id: bytes) -> None:
         del self._downloads[version_id]
@@ -273,6 +312,18 @@ class PackGroupTransfers:
         return PackGroupSource(served, self._packs, broken)
 
 
-def _digests(layout: GroupLayout, span: Span, data: memoryview) -> dict[int, bytes]:
-    """The digest of each chunk of a span."""
-    return {chunk: blake3(data[place]).digest() for chunk, place in layout.cut(span).items()}
+def _parts(spans: list[Span], data: memoryview) -> Iterator[tuple[Span, int, memoryview]]:
+    """Each of consecutive spans, with the offset and the bytes of its part of ``data``."""
+    offset = 0
+    for span in spans:
+        yield span, offset, data[offset : offset + span.size_bytes]
+        offset += span.size_bytes
+
+
+def _digests(layout: GroupLayout, spans: list[Span], data: memoryview) -> dict[int, bytes]:
+    """The digest of each chunk of consecutive spans."""
+    return {
+        chunk: blake3(part[place]).digest()
+        for span, _, part in _parts(spans, data)
+        for chunk, place in layout.cut(span).items()
+    }

@@ -25,11 +25,12 @@ from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource
 from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX
+from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout, read_from_copy
 
 # Has a client read the pack under the lease with this id. Returns the pack, and how much of it came
 # from the file server.
-PackReader = Callable[[int], Awaitable[tuple[memoryview, int]]]
+PackReader = Callable[[int], Awaitable[tuple[ReadData, int]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +128,7 @@ class PackTransfers:
         event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
         event.needs_client = True
 
-        async def read(lease_id: int) -> tuple[memoryview, int]:
+        async def read(lease_id: int) -> tuple[ReadData, int]:
             nonlocal read_bytes
             assert reader is not None
             data, read_bytes = await reader(lease_id)
@@ -228,7 +229,7 @@ class PackTransfers:
             if not (readers := self._readers.get(effect.version_id)):
                 raise LeaseExpired("no client on this node can read the pack")
             data, read_bytes = await readers[-1](effect.lease_id)
-            pack = await self._context.on_disk(Pack.of, data)
+            pack = await self._context.on_disk(lambda: Pack.of(data()))
         except Exception as error:
             self._submit(read_failure(effect, error))
             return

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from blake3 import blake3
 
 from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.node.swarming.runs import RUN_PACKS_MAX
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.storage.downloads.member_buffers import MemberBuffers
 from swarmcache.storage.layout.chunk_sources import BufferedSource
@@ -31,7 +32,7 @@ class ServedPacks:
 class PackGroupSource(BufferedSource):
     """Loads each chunk when it is asked for. Calls ``on_missing`` if its pack is gone.
 
-    A run stays within one pack, so only the chunks of the latest pack are kept.
+    A run has at most ``RUN_PACKS_MAX`` packs, so only the chunks of so many are kept.
     """
 
     def __init__(
@@ -41,14 +42,14 @@ class PackGroupSource(BufferedSource):
         self._served = served
         self._packs = packs
         self._on_missing = on_missing
-        self._member = -1
-        self._loaded: dict[int, memoryview] = {}
+        self._loaded: dict[int, dict[int, memoryview]] = {}  # by pack and chunk; oldest first
 
     def view(self, offset_bytes: int) -> memoryview:
-        chunk = self._served.layout.chunk_at(offset_bytes)
-        if chunk not in self._loaded and not self._load(chunk):
+        layout = self._served.layout
+        member, chunk = layout.member_at(offset_bytes), layout.chunk_at(offset_bytes)
+        if chunk not in self._loaded.get(member, ()) and not self._load(chunk):
             raise EOFError
-        return self._loaded[chunk][offset_bytes - self.layout.offset_bytes(chunk) :]
+        return self._loaded[member][chunk][offset_bytes - self.layout.offset_bytes(chunk) :]
 
     def close(self) -> None:
         self._loaded.clear()
@@ -58,15 +59,15 @@ class PackGroupSource(BufferedSource):
         if chunk not in self._served.digests:
             return False
         (span,) = self._served.layout.spans(chunk)
-        if span.member != self._member:
-            self._member = span.member
-            self._loaded.clear()
+        chunks = self._loaded[span.member] = self._loaded.pop(span.member, {})
+        if len(self._loaded) > RUN_PACKS_MAX:
+            del self._loaded[next(iter(self._loaded))]
 
         data = self._served.buffers.find(span) or self._from_pack(span)
         if data is None:
             self._on_missing()
             return False
-        self._loaded[chunk] = data
+        chunks[chunk] = data
         return True
 
     def _from_pack(self, span: Span) -> memoryview | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import accumulate
 
 from blake3 import blake3
 
@@ -139,19 +140,19 @@ def read_from_copy(
 
     None if one is missing or too short.
     """
-    unfilled = data = own_buffer(place.stop - place.start)
-    offset = 0
-    for entry in packed_among(cached.listing.segment(index).values()):
-        if entry.size_bytes and place.start <= offset < place.stop:
-            content = files.read_entry(
-                cached.record.root, entry, min(entry.size_bytes, len(unfilled))
-            )
-            if not content:
-                return None
-            unfilled[: len(content)] = content
-            unfilled = unfilled[len(content) :]
-        offset += entry.size_bytes
-    return None if unfilled else data
+    entries = packed_among(cached.listing.segment(index).values())
+    offsets = accumulate([entry.size_bytes for entry in entries], initial=-place.start)
+    size_bytes = place.stop - place.start
+    wanted = [
+        (offset, entry)
+        for offset, entry in zip(offsets, entries, strict=False)
+        if entry.size_bytes and 0 <= offset <= size_bytes - entry.size_bytes
+    ]
+    if sum([entry.size_bytes for _, entry in wanted]) < size_bytes:
+        return None
+
+    data = own_buffer(size_bytes)
+    return data if files.read_into(cached.record.root, data, wanted) else None
 
 
 def pack_layout(size_bytes: int) -> ChunkLayout:

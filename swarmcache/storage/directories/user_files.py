@@ -14,42 +14,33 @@ import os
 import secrets
 import stat
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property
+from itertools import chain, compress
 from typing import Self
 
 from swarmcache.base import procfs
+from swarmcache.base.confined import UNREACHABLE, link_descriptor, open_within, status_within
 from swarmcache.base.paths import with_ancestors
 from swarmcache.core.copy_modes import CopyModes
-from swarmcache.core.directories.snapshot import Entry
+from swarmcache.core.directories.snapshot import Entry, PackedFile
 from swarmcache.core.provenance import has_mtime
+from swarmcache.runtime.file_workers.operations import FILE, create, read_copies
+from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
-    open_within,
-    status_within,
     unlink_if_there,
-    write_all,
 )
 from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.layout.cache_root import CacheRoot
 
-_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-# conda-forge builds Python against headers that lack O_TMPFILE.
-_NAMELESS = os.O_WRONLY | os.O_CLOEXEC | getattr(os, "O_TMPFILE", 0o20000000 | os.O_DIRECTORY)
-_UNREACHABLE = (
-    errno.EACCES,
-    errno.ELOOP,
-    errno.ENAMETOOLONG,
-    errno.ENOENT,
-    errno.ENOTDIR,
-    errno.EXDEV,
-)
 # Why a name is not removed: the user has refilled, replaced, mounted on or protected it.
 _NOT_REMOVED = (
-    *_UNREACHABLE,
+    *UNREACHABLE,
     errno.EBUSY,
     errno.EEXIST,
     errno.EISDIR,
@@ -84,7 +75,6 @@ class UserFiles:
         self._name = os.fsencode(user.name)
         self._daemon_uid = os.geteuid()
         self._open: tuple[bytes, int, bool] | None = None  # path, descriptor, prepared for writing
-        self._unmasked: set[int] = set()  # modes that new files in that directory get as requested
 
     def __enter__(self) -> Self:
         return self
@@ -96,7 +86,6 @@ class UserFiles:
         if self._open is not None:
             os.close(self._open[1])
             self._open = None
-            self._unmasked.clear()
 
     def directory(self, path: bytes, *, make: bool = False) -> int:
         """Open a directory, or with ``make`` create it; the fd is valid until the next call."""
@@ -121,7 +110,7 @@ class UserFiles:
         try:
             return status_within(*self._locate(path))
         except OSError as error:
-            if error.errno not in _UNREACHABLE:
+            if error.errno not in UNREACHABLE:
                 raise
             return None
 
@@ -138,7 +127,7 @@ class UserFiles:
                     fd, opened = self.directory(top + b"/" + parent if parent else top), parent
                 found.append(examine(name, dir_fd=fd))
             except OSError as error:
-                if error.errno not in _UNREACHABLE:
+                if error.errno not in UNREACHABLE:
                     raise
                 found.append(None)
         return found
@@ -158,7 +147,7 @@ class UserFiles:
         return False
 
     def link_text(self, path: bytes) -> bytes | None:
-        with _Ignoring(errno.EINVAL, *_UNREACHABLE):
+        with _Ignoring(errno.EINVAL, *UNREACHABLE):
             name, parent_fd = self._locate(path)
             return os.readlink(name, dir_fd=parent_fd)
         return None
@@ -167,7 +156,7 @@ class UserFiles:
     def opened(self, path: bytes) -> Iterator[int]:
         """Open a regular file for reading."""
         name, parent_fd = self._locate(path)
-        fd = open_within(name, _READ, parent_fd)
+        fd = open_within(name, FILE, parent_fd)
         try:
             if not stat.S_ISREG(os.fstat(fd).st_mode):
                 raise FileNotFoundError(errno.ENOENT, "not a regular file")
@@ -178,7 +167,7 @@ class UserFiles:
     def read(self, path: bytes, size_bytes: int) -> bytes | None:
         """The start of a regular file; None if there is none or the disk cannot read it."""
         with (
-            _Ignoring(errno.EIO, errno.ENXIO, errno.EAGAIN, *_UNREACHABLE),
+            _Ignoring(errno.EIO, errno.ENXIO, errno.EAGAIN, *UNREACHABLE),
             self.opened(path) as fd,
         ):
             return os.pread(fd, size_bytes, 0)
@@ -190,6 +179,22 @@ class UserFiles:
         if data is None and entry.source and any(map(self.link_text, with_ancestors(path))):
             return self.read(entry.source, size_bytes)
         return data
+
+    def read_into(self, top: bytes, buffer: memoryview, files: list[PackedFile]) -> bool:
+        """Read entries below a directory to their offsets; False if one is missing or too short."""
+        items = [(entry.name, offset, entry.size_bytes) for offset, entry in files]
+        were_read = [False] * len(files)
+        with _Ignoring(*UNREACHABLE):
+            slices = file_workers().run(read_copies, self.directory(top), items, buffer=buffer)
+            were_read = list(chain.from_iterable(slices))
+
+        for (offset, entry), was_read in zip(files, were_read, strict=True):
+            if not was_read:  # it may be behind a link
+                content = self.read_entry(top, entry, entry.size_bytes)
+                if content is None or len(content) < entry.size_bytes:
+                    return False
+                buffer[offset : offset + entry.size_bytes] = content
+        return True
 
     def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
         """Whether this is a file of the daemon's with the entry's mode, size and mtime."""
@@ -203,7 +208,7 @@ class UserFiles:
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
         self.make_removable(directory)
-        with _Ignoring(*_UNREACHABLE):
+        with _Ignoring(*UNREACHABLE):
             fd = self.directory(directory)
             if self._tree.is_for(self.user, fd) and (names := os.listdir(fd)):
                 # Encode all names in one call.
@@ -217,7 +222,7 @@ class UserFiles:
             directory = pending.pop()
             found: list[tuple[bytes, bool]] = []
             self.make_removable(directory)
-            with _Ignoring(*_UNREACHABLE):
+            with _Ignoring(*UNREACHABLE):
                 fd = self.directory(directory)
                 if self._tree.is_for(self.user, fd):
                     with os.scandir(fd) as entries:
@@ -234,47 +239,42 @@ class UserFiles:
 
     # --- writing ------------------------------------------------------------------------------
 
-    def create(self, top: bytes, files: Iterable[tuple[Entry, memoryview]]) -> set[bytes]:
-        """Write files without a name, and then link them. It needs no lock or rename.
+    def create(self, top: bytes, pack: memoryview, files: list[PackedFile]) -> set[bytes]:
+        """Write files of a pack without a name, and then link them. It needs no lock or rename.
 
         Returns the names of those that were created: not if a name exists, or if the file system
-        cannot do this. Most of the time of a new copy is spent here, hence the few calls.
+        cannot do this. Most of the time of a new copy is spent here.
         """
+        by_parent: dict[bytes, list[PackedFile]] = defaultdict(list)
+        for file in files:
+            by_parent[file[1].name.rpartition(b"/")[0]].append(file)
+
         created: set[bytes] = set()
-        mode_of = cache(self.modes.of)
-        now_ns = time.time_ns()
-        opened, parent_fd = None, -1
-        for entry, data in files:
-            parent, _, name = entry.name.rpartition(b"/")
-            if parent != opened:
-                parent_fd = self.directory(top + b"/" + parent if parent else top, make=True)
-                opened = parent
-            mode = mode_of(entry.executable, entry.mode)
-            try:
-                fd = os.open(b".", _NAMELESS, mode, dir_fd=parent_fd)
-            except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR):
-                    raise
-                break
-            try:
-                if (written := os.pwrite(fd, data, 0)) < entry.size_bytes:
-                    write_all(fd, data[written:], written)
-                if mode not in self._unmasked:
-                    self._set_mode(fd, mode)
-                os.utime(fd, ns=(now_ns, entry.mtime_ns))
-                _link_descriptor(fd, name, parent_fd)
-                created.add(entry.name)
-            except FileExistsError:
-                pass
-            finally:
-                os.close(fd)
+        for parent, siblings in by_parent.items():
+            parent_fd = self.directory(top + b"/" + parent if parent else top, make=True)
+            outcomes = self._create_in(parent_fd, len(parent) + bool(parent), pack, siblings)
+            created.update(compress([entry.name for _, entry in siblings], outcomes))
         return created
+
+    def _create_in(
+        self, parent_fd: int, prefix_bytes: int, pack: memoryview, files: list[PackedFile]
+    ) -> list[bool]:
+        """``create`` for files in one directory, whose name has ``prefix_bytes`` with its slash."""
+        start, end = files[0][0], files[-1][0] + files[-1][1].size_bytes
+        mode_of = cache(self.modes.of)
+        items = []
+        for offset, entry in files:
+            name, mode = entry.name[prefix_bytes:], mode_of(entry.executable, entry.mode)
+            items.append((name, offset - start, entry.size_bytes, mode, entry.mtime_ns))
+
+        slices = file_workers().run(create, parent_fd, items, buffer=pack[start:end])
+        return list(chain.from_iterable(slices))
 
     def link_open_file(self, fd: int, path: bytes) -> bool:
         """Give an open file a further name; False if that name exists."""
         name, parent_fd = self._locate(path, make=True)
         with suppress(FileExistsError):
-            _link_descriptor(fd, name, parent_fd)
+            link_descriptor(fd, name, parent_fd)
             return True
         return False
 
@@ -283,13 +283,6 @@ class UserFiles:
         if not self.modes.is_right(status.st_mode, entry.executable, entry.mode):
             with self.opened(path) as fd:
                 os.fchmod(fd, self.modes.of(entry.executable, entry.mode))
-
-    def _set_mode(self, fd: int, mode: int) -> None:
-        """Give a new file its mode, or note that the umask leaves this mode as it is."""
-        if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
-            self._unmasked.add(mode)
-        else:
-            os.fchmod(fd, mode)
 
     @contextmanager
     def new_file(
@@ -344,7 +337,7 @@ class UserFiles:
     def new_link_to(self, fd: int) -> Iterator[str]:
         """``new_hard_link`` for an open file."""
         with self._scratch() as scratch:
-            _link_descriptor(fd, scratch, self._root.partial_fd)
+            link_descriptor(fd, scratch, self._root.partial_fd)
             yield scratch
 
     @contextmanager
@@ -415,11 +408,6 @@ class UserFiles:
             closed = status.st_mode & stat.S_IRWXU != stat.S_IRWXU
             if is_directory(status) and status.st_uid == self._daemon_uid and closed:
                 os.chmod(name, status.st_mode | stat.S_IRWXU, dir_fd=parent_fd)
-
-
-def _link_descriptor(fd: int, name: bytes | str, directory_fd: int) -> None:
-    """Give an open file a name in a directory."""
-    os.link(b"/proc/self/fd/%d" % fd, name, dst_dir_fd=directory_fd, follow_symlinks=True)
 
 
 def is_writable(status: os.stat_result | None) -> bool:

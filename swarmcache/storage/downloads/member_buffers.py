@@ -11,7 +11,7 @@ import threading
 from dataclasses import dataclass
 
 from swarmcache.core.group_layout import GroupLayout, Span
-from swarmcache.runtime.buffers import own_buffer
+from swarmcache.runtime.buffers import copy, own_buffer
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class MemberBuffers:
                 buffer = _Buffer(empty, set(self._layout.chunks_of(span.member)))
                 self._buffers[span.member] = buffer
 
-            buffer.data[span.in_member] = data
+            copy(data, buffer.data[span.in_member])
             buffer.missing.difference_update(span.chunks)
             return None if buffer.missing else buffer.data
 

@@ -12,11 +12,10 @@ import errno
 import fcntl
 import mmap
 import os
-import struct
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 
 from swarmcache.base.libc import last_error, libc
@@ -64,13 +63,6 @@ _syncfs.argtypes = (ctypes.c_int,)
 _syncfs.restype = ctypes.c_int
 _renameat2 = getattr(libc, "renameat2", None)  # since glibc 2.28
 _RENAME_EXCHANGE = 2
-_syscall = libc.syscall
-_syscall.restype = ctypes.c_long
-_OPENAT2 = 437  # on all architectures, as all system calls since Linux 5.1
-_HOW = struct.Struct("=QQQ")  # struct open_how of linux/openat2.h: flags, mode, resolve
-_NO_XDEV, _NO_SYMLINKS = 0x01, 0x04
-# ENOSYS: a kernel before 5.6. EPERM: a seccomp filter that predates the call.
-_NO_OPENAT2 = (errno.ENOSYS, errno.EPERM)
 _STATFS_BYTES = 256  # struct statfs has 120 on 64-bit Linux; its first member is the type, a long
 CLOSED_LATER_MAX = 64  # deferred closes per hold of a ``LastUsesLock``
 _TMPFS_MAGIC = 0x01021994  # linux/magic.h
@@ -140,48 +132,6 @@ def _try_fallocate(fd: int, mode: int, offset_bytes: int, size_bytes: int) -> bo
         if code != errno.EINTR:
             raise OSError(code, os.strerror(code))
     return True
-
-
-def open_within(name: bytes, flags: int, dir_fd: int) -> int:
-    """``os.open`` that follows no symbolic link and crosses no mount point (openat2).
-
-    For directories where users can create either; a user's FUSE mount may hang forever. Raises
-    OSError, with EXDEV at a mount point. A kernel before 5.6 cannot check this and opens what is
-    mounted there.
-    """
-    how = _HOW.pack(flags, 0, _NO_XDEV | _NO_SYMLINKS)
-    while True:
-        fd = _syscall(_OPENAT2, dir_fd, name, how, _HOW.size)
-        if fd >= 0:
-            return int(fd)
-        code = ctypes.get_errno()
-        if code in _NO_OPENAT2:
-            return _open_by_components(name, flags, dir_fd)
-        if code != errno.EINTR:
-            raise OSError(code, os.strerror(code), name)
-
-
-def _open_by_components(name: bytes, flags: int, dir_fd: int) -> int:
-    """Open a path one component at a time, following no symbolic link.
-
-    ``O_NOFOLLOW`` covers only the last component of a path.
-    """
-    *directories, last = name.split(b"/")
-    passing = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-    with ExitStack() as stack:
-        for directory in directories:
-            dir_fd = os.open(directory, passing, dir_fd=dir_fd)
-            stack.callback(os.close, dir_fd)
-        return os.open(last, flags | os.O_NOFOLLOW, dir_fd=dir_fd)
-
-
-def status_within(name: bytes, dir_fd: int) -> os.stat_result:
-    """``lstat`` with the restrictions of ``open_within``. Raises OSError."""
-    fd = open_within(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd)
-    try:
-        return os.fstat(fd)
-    finally:
-        os.close(fd)
 
 
 def exchange(first: tuple[bytes, int], second: tuple[bytes, int]) -> None:

@@ -22,13 +22,12 @@ from collections.abc import Collection, Container, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from swarmcache.base.confined import open_within, status_within
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
     Stamp,
     disk_errors,
-    open_within,
-    status_within,
     unlink_if_there,
 )
 

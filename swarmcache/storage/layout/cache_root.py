@@ -23,6 +23,7 @@ import stat
 import threading
 from contextlib import ExitStack, suppress
 
+from swarmcache.base.confined import status_within
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.errors import CacheDirUnusable, DiskFailed, LocalError
 from swarmcache.storage.fs.disk_calls import (
@@ -33,7 +34,6 @@ from swarmcache.storage.fs.disk_calls import (
     local_error,
     prepare_to_read_past_cache,
     read_past_cache,
-    status_within,
 )
 from swarmcache.storage.fs.durability import Durability
 from swarmcache.storage.fs.own_directory import check_ours, checked_path

@@ -2,6 +2,7 @@
 
 import getpass
 import itertools
+import math
 import os
 import struct
 import subprocess
@@ -17,7 +18,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.connection.local_socket import Connection, Connections
-from swarmcache.client.directories import agent, packs, scan, session
+from swarmcache.client.directories import agent, scan, session
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.grants import GRANT_S
@@ -29,6 +30,7 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.protocol.directories import Scan
 from swarmcache.protocol.local import Failed, encode_answer
+from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
@@ -300,7 +302,7 @@ def test_an_exact_scan_checks_access_that_depends_on_a_group(tmp_path):
         if not (pid := os.fork()):
             try:
                 os.setgroups(groups), os.setgid(UID), os.setuid(UID)
-                os.write(send, scan.scan_directory(root, task, Workers(1), lambda: None))
+                os.write(send, scan.scan_directory(root, task, Workers(1), lambda: math.inf))
             finally:
                 os._exit(0)
         os.close(send), os.waitpid(pid, 0)
@@ -380,7 +382,11 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
     for number in range(6):
         put(tree / f"below/{number}/small", 1000)
     put(tree / "large", LARGE)
-    read_file, start, allowed = packs._read_file, threading.Thread.start, iter(range(threads))
+    read_file, start, allowed = (
+        operations._read_source,
+        threading.Thread.start,
+        iter(range(threads)),
+    )
 
     def read_slowly(*arguments):
         time.sleep(GRANT_S / 4)
@@ -391,7 +397,7 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
             raise RuntimeError("can't start new thread")
         start(thread)
 
-    monkeypatch.setattr(packs, "_read_file", read_slowly)
+    monkeypatch.setattr(operations, "_read_source", read_slowly)
     monkeypatch.setattr(threading.Thread, "start", start_few)
     refuse_call_threads(monkeypatch)
     answer = cluster.a.get(tree, strict=True)

@@ -17,6 +17,7 @@ from swarmcache import Client
 from swarmcache.client.directories import agent, packs
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
 from swarmcache.errors import SourceChanged
+from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
@@ -36,7 +37,7 @@ from swarmcache.daemon import pending
 from swarmcache.daemon.sources import examiner as source
 from swarmcache.storage.directories.building.build import Build
 pack_memory.RECENT_MAX_BYTES = 0
-unpack, holders = Build.unpack, pending.PendingRequests.holders
+unpack, holders = Build.unpack_all, pending.PendingRequests.holders
 examine = source.SourceExaminer.examine_directory
 
 def paused_unpack(*arguments, **options):
@@ -50,7 +51,7 @@ def logged_holders(*arguments):
     print("query for holders", file=sys.stderr, flush=True)
     return holders(*arguments)
 
-Build.unpack, pending.PendingRequests.holders = paused_unpack, logged_holders
+Build.unpack_all, pending.PendingRequests.holders = paused_unpack, logged_holders
 
 def with_alias(*arguments):
     found = examine(*arguments)
@@ -167,16 +168,16 @@ def test_a_changed_writable_file_costs_only_its_own_pack_of_a_group(cluster, tre
 def test_a_late_node_gets_the_parts_of_a_group_from_a_copy(cluster, tree, monkeypatch):
     for number in range(40):
         put(tree / f"{number:02}", 300_000)
-    may_finish, read_file = threading.Event(), packs._read_file
+    may_finish, read_file = threading.Event(), operations._read_source
 
-    def read_the_last_late(root, entry, *rest):
-        assert entry.name != b"39" or may_finish.wait(60)
-        return read_file(root, entry, *rest)
+    def read_the_last_late(root, name, *rest):
+        assert name != b"39" or may_finish.wait(60)
+        return read_file(root, name, *rest)
 
     def has_unpacked(node):
         return Path(f"{node.cache_dir}/{getpass.getuser()}{tree}/00").exists()
 
-    monkeypatch.setattr(packs, "_read_file", read_the_last_late)
+    monkeypatch.setattr(operations, "_read_source", read_the_last_late)
     with ThreadPoolExecutor() as threads, Client(cluster.third.socket) as client:
         try:
             first = threads.submit(cluster.a.get, tree, strict=True)
@@ -216,7 +217,7 @@ def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(
     cluster, tree, monkeypatch, old_client, scans
 ):
     put(tree.joinpath(*["d" * 100] * 6, "denied"))
-    careful, scan_directory, read_file = [], agent.scan_directory, packs._read_file
+    careful, scan_directory, read_file = [], agent.scan_directory, operations._read_source
 
     def scan(root, task, *rest):
         careful.append(task.careful)
@@ -228,7 +229,7 @@ def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(
         return read_file(*arguments)
 
     monkeypatch.setattr(agent, "scan_directory", scan)
-    monkeypatch.setattr(packs, "_read_file", deny)
+    monkeypatch.setattr(operations, "_read_source", deny)
     if old_client:
         monkeypatch.setattr(packs, "_OUTDATED", {errno.EACCES: SourceChanged})
 

@@ -1,6 +1,7 @@
 """Users share the small files of a directory that root has prefetched, if they may read them."""
 
 import json
+import math
 import os
 import subprocess
 import sys
@@ -89,7 +90,7 @@ def shared_names(node, copy, tree):
 def scan(tree):
     workers = Workers(1)
     task = Scan(0, 1, False, False, [], shared=False, stable_inodes=True)
-    snapshot = scan_directory(Root(bytes(tree)), task, workers, lambda: None)
+    snapshot = scan_directory(Root(bytes(tree)), task, workers, lambda: math.inf)
     workers.close()
     return snapshot
 

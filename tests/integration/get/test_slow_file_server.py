@@ -15,9 +15,10 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import packs, scan
+from swarmcache.client.directories import scan
 from swarmcache.client.files import exchanges
 from swarmcache.errors import ReasonCode
+from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
@@ -119,15 +120,15 @@ def test_a_timeout_blames_the_file_server(cluster, tree, call, name):
 
 
 def test_a_pack_continues_where_it_hung(cluster, tree, monkeypatch):
-    resumed, read_file, reads = threading.Event(), packs._read_file, Counter()
+    resumed, read_file, reads = threading.Event(), operations._read_source, Counter()
 
-    def hang_in_the_second(root, entry, *rest):
-        reads[entry.name] += 1
+    def hang_in_the_second(root, name, *rest):
+        reads[name] += 1
         if len(reads) == 2:
             resumed.wait(60)
-        return read_file(root, entry, *rest)
+        return read_file(root, name, *rest)
 
-    monkeypatch.setattr(packs, "_read_file", hang_in_the_second)
+    monkeypatch.setattr(operations, "_read_source", hang_in_the_second)
     with ThreadPoolExecutor() as threads:
         answer = threads.submit(cluster.a.get, tree, strict=True)
         wait_until_hung(cluster.a)

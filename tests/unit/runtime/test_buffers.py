@@ -1,8 +1,10 @@
 """Buffers whose memory is used again."""
 
+import os
 import random
+import resource
 
-from swarmcache.runtime.buffers import SPARE_MAX_BYTES, Mappings
+from swarmcache.runtime.buffers import SPARE_MAX_BYTES, Mappings, private_buffer, shared_place
 
 MIB = 1 << 20
 
@@ -18,14 +20,34 @@ def test_memory_is_used_again_only_after_its_last_view_has_gone():
     assert (bytes(second[:3]), bytes(part)) == (bytes(3), b"old")
 
     del part
-    third = mappings.lend(2 * MIB + 1)
-    third[-1] = 1
-    assert (bytes(third[:3]), len(third)) == (b"old", 2 * MIB + 1)
+    third = mappings.lend(MIB // 2)
+    assert (bytes(third[:3]), len(third)) == (b"old", MIB // 2)
+
+
+def test_any_part_of_a_buffer_can_be_reached_through_its_descriptor():
+    part = Mappings().lend(MIB)[5000:][7:10]
+    fd, offset = shared_place(part)
+
+    os.pwrite(fd, b"new", offset)
+
+    assert (bytes(part), offset) == (b"new", 5007)
+    assert shared_place(private_buffer(MIB)) is None
+
+
+def test_buffers_leave_most_descriptors_to_others_and_return_theirs(monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (160, 160))
+    mappings, before = Mappings(), len(os.listdir("/proc/self/fd"))
+
+    held = [mappings.lend(1000) for _ in range(30)]
+
+    assert sum(shared_place(view) is not None for view in held) == 10
+    del held
+    assert len(os.listdir("/proc/self/fd")) <= before
 
 
 def test_buffers_never_overlap_and_spare_memory_is_bounded_and_released():
     mappings, chance, held = Mappings(), random.Random(1), {}
-    for number in range(60):
+    for number in range(200):
         held[number] = mappings.lend(chance.randrange(1, 4 * MIB))
         held[number][0] = held[number][-1] = number
         if chance.random() < 0.5:

@@ -47,6 +47,7 @@ from swarmcache.core.node.swarming.rack_view import RackView
 from swarmcache.core.node.swarming.runs import (
     RUN_MAX_BYTES,
     RUN_MAX_S,
+    RUN_PACKS_MAX,
     run_around,
     run_bytes,
     run_length,
@@ -419,6 +420,8 @@ class Download:
         """
         work_bytes = self.layout.size_bytes * downloads
         size_bytes = run_bytes(bytes_per_s, work_bytes, self._neighbours_most)
+        if self.open_members is not None and self.open_members.unpacks:
+            size_bytes += size_bytes // 2  # packs vary in size, and a run that is too long is cut
         self.run_length = run_length(size_bytes, self.layout.chunk_size_bytes)
 
     def share_window(self, other_streams: int, other_downloads: int) -> None:
@@ -686,8 +689,8 @@ class Download:
         count = self._run_length_of(peer)
         members = self.open_members
         if count > 1:
-            if members is not None and members.unpacks:  # the peer may have to assemble each pack
-                wanted &= members.siblings(chunk)
+            if members is not None and members.unpacks:
+                wanted &= members.block_of(chunk, RUN_PACKS_MAX)
             chunk, count = run_around(chunk, wanted & peer.mask, count)
 
         for digests in self.older:  # an older copy has all of a run or none of it

@@ -9,12 +9,12 @@ A download may always open one member, so it never waits for another, whose file
 
 from __future__ import annotations
 
-from swarmcache.chunks import FileVersion
+from swarmcache.chunks import FileVersion, range_mask
 from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import Group, PackGroup
 
 NODE_MAX_BYTES = 128 << 20  # shared equally by the downloads of a node
-UNPACKING_MAX_BYTES = 32 << 20  # of complete packs; enough to keep the disk busy
+UNPACKING_MAX_BYTES = 64 << 20  # of complete packs; enough to keep the file workers busy
 # Leases open members whatever the limit. If peers cannot complete them, the group ends at this much
 # above its limit.
 EXCESS_MAX_BYTES = 96 << 20
@@ -57,6 +57,14 @@ class OpenMembers:
     def siblings(self, chunk: int) -> int:
         """All chunks of the member to which a chunk belongs."""
         return self._layout.mask_of(self._layout.member_at(self._layout.starts[chunk]))
+
+    def block_of(self, chunk: int, count: int) -> int:
+        """The chunks of those ``count`` consecutive members to one of which a chunk belongs."""
+        layout = self._layout
+        first = layout.members(chunk).start // count * count
+        last = min(first + count, len(layout.offsets) - 1) - 1
+        start, stop = layout.chunks_of(first).start, layout.chunks_of(last).stop
+        return range_mask(start, stop - start)
 
     def begin(self, chunks: int) -> None:
         """Open the members of these chunks, which are on their way into memory."""

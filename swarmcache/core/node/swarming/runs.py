@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, range_mask
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, range_mask
 
 # The time in which the node's link delivers a run. The shortest bounds the requests per second.
 RUN_SHORT_S = 0.004
@@ -19,7 +19,9 @@ RUN_LONG_S = 0.05
 # swarm finishes about 5 runs after the first with 7 neighbours, and 70 with 25, which is then 3 %.
 RUNS_FACTOR = 4
 # Each stream has a buffer of this size. Python then costs less than hashing.
-RUN_MAX_BYTES = 8 << 20
+RUN_MAX_BYTES = CHUNK_SIZE_MAX_BYTES
+# A peer may have to assemble all packs of a run before it answers.
+RUN_PACKS_MAX = 3
 # For a peer that is much slower than the link. A stream of a node that is short of CPU time must
 # stay within it.
 RUN_MAX_S = 2.0

@@ -23,6 +23,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
+from itertools import chain
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -30,7 +32,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.loans import total_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.site import SITE_UID
-from swarmcache.core.directories.snapshot import DirectorySource, Entry, Snapshot
+from swarmcache.core.directories.snapshot import DirectorySource, Entry, PackedFile, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
@@ -77,6 +79,15 @@ class FinishedCopy:
     def of(cls, disk: Registry, record: Record) -> FinishedCopy:
         path = disk.copy_path(record)
         return cls(path, record.files, record.size_bytes, record.originals, record.directory_id)
+
+
+class PackAt(NamedTuple):
+    """A pack in a buffer. ``segment``: its index. ``serve``: peers may get it from the copy."""
+
+    segment: int
+    offset: int
+    digest: bytes
+    serve: bool = True
 
 
 class Room(Enum):
@@ -335,6 +346,10 @@ class Build:
             self._downloads[version.path] = 0
             return True
 
+    @property
+    def files_to_unpack(self) -> int:
+        return sum(self._snapshot.segments[index].pack_files for index in self.segments)
+
     def is_replica(self, entry: Entry) -> bool:
         """Whether ``unpack`` skips a small file, because the user has it singly."""
         return self._plan.is_replica(entry)
@@ -347,45 +362,75 @@ class Build:
         Returns the ids under which the pack can now be served from the copy. Several threads may
         call this.
         """
-        record, plan, segment = self._record, self._plan, self._snapshot.segments[index]
-        contents = segment.unpack(pack)
-        if record.large_files or plan.fetched:
-            contents = [file for file in contents if not plan.is_replica(file[0])]
-        with self._writing() as (_, writer), self._borrowing(index, writer, contents) as linked:
-            plain, adopted = writer.put_pack(contents, linked, fresh=plan.fresh)
+        assert len(pack) == self._snapshot.segments[index].pack_bytes, "the pack of another segment"
+        packs = [PackAt(index, 0, digest or blake3(pack).digest(), serve)]
+        return self.unpack_all(memoryview(pack), packs)
 
-        written_ns, digest = time.time_ns(), digest or blake3(pack).digest()
-        # The segment's checksum covers only its read-only files, which may be the whole pack.
-        checksum = digest if len(plain) == segment.pack_files else blake3(b"".join(plain)).digest()
+    def unpack_all(self, data: memoryview, packs: Sequence[PackAt]) -> list[bytes]:
+        """``unpack`` for several packs in one buffer, in the order of their offsets."""
+        files_of = {pack: self._files_to_write(pack) for pack in packs}
+        files = list(chain.from_iterable(files_of.values()))
+
+        with self._writing() as (_, writer), ExitStack() as borrowings:
+            linked: set[bytes] = set()
+            for pack in packs:
+                if self._site is not None and pack.segment in self._record.loans:
+                    borrowing = self._borrowing(self._site, pack.segment, writer, data, files)
+                    linked |= borrowings.enter_context(borrowing)
+            writable, adopted = writer.put_pack(data, files, linked, fresh=self._plan.fresh)
+
+        # A segment's checksum covers only its read-only files, which may be the whole pack.
+        others = writable.union(entry.name for entry in adopted)
+        checksums = {}
+        for pack, its_files in files_of.items():
+            plain = (
+                [file for file in its_files if file[1].name not in others] if others else its_files
+            )
+            is_whole = len(plain) == self._snapshot.segments[pack.segment].pack_files
+            checksums[pack] = pack.digest if is_whole else _checksum(data, plain)
+        return self._note_written(checksums, adopted)
+
+    def _files_to_write(self, pack: PackAt) -> list[PackedFile]:
+        """The files of a pack that are no replicas, with their offsets in its buffer."""
+        files = self._snapshot.segments[pack.segment].packed_files(pack.offset)
+        if self._record.large_files or self._plan.fetched:
+            return [file for file in files if not self._plan.is_replica(file[1])]
+        return files
+
+    def _note_written(self, checksums: dict[PackAt, bytes], adopted: list[Entry]) -> list[bytes]:
+        """Enter written segments into the record, and return the ids of those that are served."""
+        record, plan, written_ns = self._record, self._plan, time.time_ns()
+        used_bytes = used_inodes = 0
         with self._lock, self._disk.lock:
-            record.checksums[index], record.written_ns[index] = checksum, written_ns
-            record.pack_digests.pop(index, None)
-            if checksum != digest or not serve:
-                record.pack_digests[index] = digest if serve else b""
+            for (index, _, digest, serve), checksum in checksums.items():
+                record.checksums[index], record.written_ns[index] = checksum, written_ns
+                record.pack_digests.pop(index, None)
+                if checksum != digest or not serve:
+                    record.pack_digests[index] = digest if serve else b""
+                used_bytes += plan.missing_bytes.pop(index, 0)
+                used_inodes += plan.missing_inodes.pop(index, 0)
+
             plan.fetched.update((entry.name, entry) for entry in adopted)
-            self._disk.packs.add(self._cached, [index])
-            used = plan.missing_bytes.pop(index, 0), plan.missing_inodes.pop(index, 0)
-            record.stored_bytes += used[0]
-            record.inodes += used[1]
+            self._disk.packs.add(self._cached, [pack.segment for pack in checksums])
+            record.stored_bytes += used_bytes
+            record.inodes += used_inodes
             if self._allowance is not None:
-                self._allowance.spend(*used)
-        return record.ids_of_pack(index) if serve and index in record.pack_sizes else []
+                self._allowance.spend(used_bytes, used_inodes)
+
+        served = [pack for pack in checksums if pack.serve and pack.segment in record.pack_sizes]
+        return [each for pack in served for each in record.ids_of_pack(pack.segment)]
 
     @contextmanager
     def _borrowing(
-        self, index: int, writer: Writer, contents: list[tuple[Entry, memoryview]]
+        self, site: SiteFiles, index: int, writer: Writer, data: memoryview, files: list[PackedFile]
     ) -> Iterator[set[bytes]]:
         """Link a segment's files to those of site copies, and yield their names.
 
         The block writes the others. If they are more than was planned, it gets the room for that.
         """
-        record, site = self._record, self._site
-        if site is None or index not in record.loans:
-            yield set()
-            return
-
+        record = self._record
         offered = self._plan.site_files(self._snapshot.segments[index])
-        linked = writer.link_site_files(offered, contents, fresh=self._plan.fresh)
+        linked = writer.link_site_files(offered, data, files, fresh=self._plan.fresh)
         loans = site.loans_for(linked)
         shortfall = total_of(record.loans[index]) - total_of(loans)
 
@@ -560,6 +605,14 @@ class Build:
         if self._allowance is not None:
             self._allowance.close()
         self._disk.release(self._cached)
+
+
+def _checksum(pack: memoryview, files: list[PackedFile]) -> bytes:
+    """The digest of these files of a pack, one after another."""
+    hasher = blake3()
+    for offset, entry in files:
+        hasher.update(pack[offset : offset + entry.size_bytes])
+    return hasher.digest()
 
 
 def _copy(fd: int, source_fd: int) -> None:

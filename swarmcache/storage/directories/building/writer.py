@@ -19,7 +19,7 @@ from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
 from swarmcache.core.directories.plan import Clearing
 from swarmcache.core.directories.recency import Owner
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.core.directories.snapshot import Entry, Kind, PackedFile
 from swarmcache.errors import LocalError
 from swarmcache.storage.directories.building.site_files import SiteFile
 from swarmcache.storage.directories.checks import TIMED_LINKS, CopyCheck
@@ -178,7 +178,7 @@ class Writer:
             self._disk.editor.make_skeleton(self._files, record, path, self._entries_below(name))
 
     def link_site_files(
-        self, offered: list[SiteFile], contents: list[tuple[Entry, memoryview]], *, fresh: bool
+        self, offered: list[SiteFile], pack: memoryview, files: list[PackedFile], *, fresh: bool
     ) -> list[SiteFile]:
         """Hard-link the ``offered`` files of site copies into the copy; return the linked ones.
 
@@ -186,11 +186,11 @@ class Writer:
 
         A file is left out if its content is not that in the pack, or if the user has got it singly.
         """
-        content_of = {entry.name: data for entry, data in contents}
+        content_of = {entry.name: pack[at : at + entry.size_bytes] for at, entry in files}
         linked: list[SiteFile] = []
-        for root_user, files in groupby(offered, lambda file: file.copy.record.user):
+        for root_user, site_files in groupby(offered, lambda file: file.copy.record.user):
             with self._disk.files(root_user) as of_root:
-                for file in files:
+                for file in site_files:
                     data = content_of.get(file.ours.name)
                     if data is not None and self._link(file, data, of_root, fresh=fresh):
                         linked.append(file)
@@ -228,42 +228,37 @@ class Writer:
         return True
 
     def put_pack(
-        self, contents: list[tuple[Entry, memoryview]], linked: Set[bytes], *, fresh: bool
-    ) -> tuple[list[memoryview], list[Entry]]:
-        """Write small files, except those that are ``linked`` already.
+        self, pack: memoryview, files: list[PackedFile], linked: Set[bytes], *, fresh: bool
+    ) -> tuple[set[bytes], list[Entry]]:
+        """Write small files of a pack, except those that are ``linked`` already.
 
         ``fresh``: no job can have been given any name in the copy, so no rename is needed.
 
-        Returns the content of the files that are read-only now, and the entries of the files that
-        single requests have cached as replicas meanwhile.
+        Returns the names of the files that are writable, and the entries of the files that single
+        requests have cached as replicas meanwhile.
         """
-        writable = self._record.writable_among([entry.name for entry, _ in contents])
-        created = set(linked)
+        writable = self._record.writable_among([entry.name for _, entry in files])
+        present = set(linked)
         if fresh:
-            owned = self._owned_among(contents, skipped=writable.union(linked))
-            created |= self._files.create(self._record.root, owned)
+            owned = self._owned_among(files, skipped=writable | present)
+            present |= self._files.create(self._record.root, pack, owned)
 
         adopted = []
-        for entry, data in contents:
-            if entry.name not in created:
-                is_replica = self._put_small(entry, data, writable=entry.name in writable)
-                if is_replica:
+        for offset, entry in files:
+            if entry.name not in present:
+                data = pack[offset : offset + entry.size_bytes]
+                if self._put_small(entry, data, writable=entry.name in writable):
                     adopted.append(entry)
+        return writable, adopted
 
-        others = writable.union(entry.name for entry in adopted)
-        read_only = [data for entry, data in contents if entry.name not in others]
-        return read_only, adopted
-
-    def _owned_among(
-        self, contents: list[tuple[Entry, memoryview]], skipped: Set[bytes]
-    ) -> Iterator[tuple[Entry, memoryview]]:
-        """The files whose names this scan owns. Each is checked just before it is yielded."""
-        view = self._view
-        for entry, data in contents:
-            if entry.name in skipped:
-                continue
-            if not view.contested or view.owner(self._record.path_of(entry.name)) is Owner.THIS:
-                yield entry, data
+    def _owned_among(self, files: list[PackedFile], skipped: Set[bytes]) -> list[PackedFile]:
+        """The files whose names this scan owns."""
+        view, path_of = self._view, self._record.path_of
+        if skipped:
+            files = [file for file in files if file[1].name not in skipped]
+        if not view.contested:
+            return files
+        return [file for file in files if view.owner(path_of(file[1].name)) is Owner.THIS]
 
     def _put_small(self, entry: Entry, data: memoryview, *, writable: bool) -> bool:
         """Write a file from a pack, unless it is there. Returns whether a replica is there."""

@@ -15,7 +15,7 @@ def read(lister, directory, entries_max=10_000):
     fd = os.open(directory, DIRECTORY)
     try:
         with closing(lister.read(fd, 1, entries_max)) as entries:
-            return list(entries)
+            return [listed for batch in entries for listed in batch]
     finally:
         os.close(fd)
 

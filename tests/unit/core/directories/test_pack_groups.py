@@ -2,11 +2,17 @@
 
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import ChunkLayout, chunks_in, full_mask
-from swarmcache.core.directories.pack_groups import pack_group, segment_of_span
+from swarmcache.core.directories.pack_groups import (
+    READ_MAX_BYTES,
+    pack_group,
+    reads_of,
+    segment_of_read,
+)
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind, Segment
 from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import nominal_size_bytes
@@ -44,11 +50,29 @@ def test_each_chunk_is_whole_files_of_one_pack_and_the_tracker_counts_as_many(si
     files = []
     for chunk in range(at_tracker.chunk_count):
         (span,) = layout.spans(chunk)
-        part = segment_of_span(segments[span.member], span)
+        part = segment_of_read(segments, [span])
         assert part.pack_bytes == layout.length_bytes(chunk)
         files += part.files_by_offset().values()
 
     assert files == [file for segment in segments for file in segment.files_by_offset().values()]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_reads_of_a_range_have_all_its_files_and_each_fits_a_segment_and_a_buffer(seed):
+    rng = Random(seed)
+    shapes = [[1024 * KIB] * 7, [0, 110 * KIB] * 20, [200] * 700, [5]]
+    group, segments = group_of(rng.choices(shapes, k=12))
+    first = rng.randrange(group.layout.chunk_count // 2)
+    spans = group.layout.spans(first, group.layout.chunk_count - first)
+
+    reads = [segment_of_read(segments, read) for read in reads_of(segments, spans)]
+
+    def files(segments):
+        return [file for segment in segments for file in segment.files_by_offset().values()]
+
+    assert files(reads) == files(segment_of_read(segments, [span]) for span in spans)
+    assert max(read.pack_bytes for read in reads) <= READ_MAX_BYTES
+    assert len(reads) < len(spans)
 
 
 @settings(max_examples=30)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
+from swarmcache.base import confined
 from swarmcache.chunks import FileVersion, choose_chunk_size
 from swarmcache.core.directories.snapshot import (
     DirectorySource,
@@ -23,7 +24,6 @@ from swarmcache.core.directories.snapshot import (
 from swarmcache.disk import Cache, User
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.fs import disk_calls
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 
 ME = User(os.geteuid(), "me")
@@ -444,7 +444,7 @@ def test_large_file_that_the_user_has_not_got_is_not_linked(open_cache):
 @pytest.mark.parametrize("openat2", [True, False])
 def test_links_planted_in_the_copy_are_not_followed(open_cache, tmp_path, monkeypatch, openat2):
     if not openat2:
-        monkeypatch.setattr(disk_calls, "_OPENAT2", sys.maxsize >> 48)
+        monkeypatch.setattr(confined, "_OPENAT2", sys.maxsize >> 48)
     cache, outside = open_cache(room_mib=3), tmp_path / "outside"
     (outside / "deep").mkdir(parents=True)
     (outside / "deep/a").write_bytes(b"keep")
