@@ -27,7 +27,7 @@ from benchmarks.cases.soak.site import Site
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 
 MINUTES = 5.0
-CACHE_BYTES = 200 * MIB  # about two minutes of downloads
+CACHE_BYTES = 350 * MIB  # about two minutes of downloads, and room for the largest round
 PAUSE_S = 6.0  # after each round, so that all processes together take about 0.3 cores
 ROUNDS_MIN = len(ACTIVITIES) // 2  # each activity once
 
