@@ -75,6 +75,7 @@ from swarmcache.protocol.status import RunningSettings
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
+from swarmcache.runtime.file_workers.pool import worker_count
 from swarmcache.runtime.heap import trim_heap, use_one_arena
 from swarmcache.storage.fs.durability import Durability
 
@@ -237,6 +238,7 @@ class Daemon:
             life=int.from_bytes(os.urandom(7)),
             uploads_of=self._uploads_of,
             groups=config.transfer.cut_bytes(MEMBER_MAX_BYTES) == MEMBER_CHUNK_BYTES,
+            file_workers=worker_count(),
         )
         self._driver: Driver[events.NodeEvent, events.NodeEffect] = Driver(
             state, self._carry_out, events.TimePassed()

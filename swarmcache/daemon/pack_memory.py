@@ -19,7 +19,7 @@ from swarmcache.core.node.events import NodeEvent, ReplicaDropped
 from swarmcache.disk import Cache
 from swarmcache.storage.directories.packs import Pack
 
-RECENT_MAX_BYTES = 32 << 20
+RECENT_MAX_BYTES = 32 << 20  # together with the held packs, which are the very latest
 RECENT_MAX = 256
 RECENT_S = 5.0
 
@@ -36,7 +36,7 @@ class PackMemory:
         self._packs: dict[bytes, Pack] = {}
         self._holds: Counter[bytes] = Counter()
         self._recent: OrderedDict[bytes, float] = OrderedDict()  # since when; oldest first
-        self._recent_bytes = 0
+        self._total_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
     def ids(self) -> list[bytes]:
@@ -55,6 +55,7 @@ class PackMemory:
     def add(self, version_id: bytes, pack: Pack) -> None:
         if version_id not in self._packs:
             self._packs[version_id] = pack
+            self._total_bytes += len(pack.data)
             self._let_age(version_id)
 
     def manifest(self, version_id: bytes) -> Manifest | None:
@@ -91,7 +92,7 @@ class PackMemory:
         A recent pack also leaves the memory.
         """
         if self._end_recent(version_id):
-            del self._packs[version_id]
+            self._total_bytes -= len(self._packs.pop(version_id).data)
         if not self.is_on_this_node(version_id):
             self._submit(ReplicaDropped(version_id))
 
@@ -102,24 +103,20 @@ class PackMemory:
 
     def _end_recent(self, version_id: bytes) -> bool:
         """Take a pack off the list of recent ones; return whether it was on it."""
-        if self._recent.pop(version_id, None) is None:
-            return False
-        self._recent_bytes -= len(self._packs[version_id].data)
-        return True
+        return self._recent.pop(version_id, None) is not None
 
     def _let_age(self, version_id: bytes) -> None:
         """Make a pack recent, unless it is held or has not arrived."""
         if version_id in self._packs and version_id not in self._holds:
             self._recent[version_id] = now_s()
-            self._recent_bytes += len(self._packs[version_id].data)
-            self._expire()
+        self._expire()
 
     def _expire(self) -> None:
         """Drop the recent packs that are too old or exceed the limits, and set the timer."""
         while self._recent:
             version_id, since_s = next(iter(self._recent.items()))
             left_s = since_s + RECENT_S - now_s()
-            fits = self._recent_bytes <= RECENT_MAX_BYTES and len(self._recent) <= RECENT_MAX
+            fits = self._total_bytes <= RECENT_MAX_BYTES and len(self._recent) <= RECENT_MAX
             if fits and left_s > 0:
                 if self._timer is None:  # one that is set is due no later
                     self._timer = asyncio.get_running_loop().call_later(left_s, self._on_timer)

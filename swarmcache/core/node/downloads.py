@@ -46,6 +46,7 @@ class Downloads:
         stall_s: float,
         on_group_ended: Callable[[BaseGroup, bool, float, list[NodeEffect]], None],
         on_idle: Callable[[bytes, list[NodeEffect]], None],
+        file_workers: int,
     ) -> None:
         self._session = session
         self._swarms = swarms
@@ -53,6 +54,7 @@ class Downloads:
         self._stall_s = stall_s
         self._on_group_ended = on_group_ended
         self._on_idle = on_idle
+        self._file_workers = file_workers
         self._requests: dict[int, bytes] = {}
         self._in_memory: set[bytes] = set()  # the downloads that have ``open_members``
         self.wanted = wanted
@@ -174,6 +176,7 @@ class Downloads:
         version_id = fetching.version.version_id
         self._in_memory.add(version_id)
         members.limit_bytes = NODE_MAX_BYTES // len(self._in_memory)
+        members.workers = self._file_workers
 
         paused = members.is_full and members.waits_for_disk
         # A holder's group is never read from the file server, so the tracker need not know.

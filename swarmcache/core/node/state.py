@@ -70,6 +70,7 @@ class NodeState:
         life: int = 0,
         uploads_of: Callable[[str], int] = _unknown_load,
         groups: bool = True,
+        file_workers: int = 0,
     ) -> None:
         self.address = address
         self._peers_max = peers_max
@@ -94,6 +95,7 @@ class NodeState:
             stall_s,
             on_group_ended=lambda *ended: self.small_files.group_ended(*ended),  # noqa: PLW0108
             on_idle=lambda *idle: self.small_files.close_group(*idle),  # noqa: PLW0108 (built next)
+            file_workers=file_workers,
         )
         self.small_files: SmallFiles = SmallFiles(
             self._downloads, self.session, self.swarms, self.leases

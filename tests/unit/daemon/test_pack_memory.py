@@ -26,8 +26,8 @@ def test_a_held_pack_stays_and_the_others_are_bounded_in_size_and_time(monkeypat
             for version_id in (b"held", b"unpacked", b"1", b"2", b"3"):
                 memory.add(version_id, HALF)
             memory.dropped(b"held")
-            assert memory.ids() == [b"held", b"2", b"3"]
-            assert events == [ReplicaDropped(b"1")]
+            assert memory.ids() == [b"held", b"3"]
+            assert events == [ReplicaDropped(b"1"), ReplicaDropped(b"2")]
         async with asyncio.timeout(10):
             while memory.ids():  # noqa: ASYNC110 (it has no event to wait for)
                 await asyncio.sleep(0.01)

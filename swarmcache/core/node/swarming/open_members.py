@@ -14,7 +14,9 @@ from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import Group, PackGroup
 
 NODE_MAX_BYTES = 128 << 20  # shared equally by the downloads of a node
-UNPACKING_MAX_BYTES = 64 << 20  # of complete packs; enough to keep the file workers busy
+# Of complete packs: enough to keep the disk busy, and each of the node's file workers.
+UNPACKING_MAX_BYTES = 32 << 20
+UNPACKING_PER_WORKER_BYTES = 12 << 20
 # Leases open members whatever the limit. If peers cannot complete them, the group ends at this much
 # above its limit.
 EXCESS_MAX_BYTES = 96 << 20
@@ -24,11 +26,13 @@ class OpenMembers:
     """The open members of one download. Sets of chunks are bit masks.
 
     ``unpacks``: the members are packs. A ``member`` below is the mask of one member's chunks.
+    The node sets ``limit_bytes``, and ``workers``, the number of its file workers.
     """
 
     def __init__(self, layout: GroupLayout, *, unpacks: bool) -> None:
         self.unpacks = unpacks
         self.limit_bytes = NODE_MAX_BYTES
+        self.workers = 0
         self._layout = layout
         self._complete = 0  # the members that have arrived whole
         self._stored = 0  # the members that are on the disk
@@ -39,7 +43,8 @@ class OpenMembers:
 
     @property
     def is_full(self) -> bool:
-        return self._open_bytes >= self.limit_bytes or self._unpacking_bytes >= UNPACKING_MAX_BYTES
+        unpacking_max_bytes = max(UNPACKING_MAX_BYTES, self.workers * UNPACKING_PER_WORKER_BYTES)
+        return self._open_bytes >= self.limit_bytes or self._unpacking_bytes >= unpacking_max_bytes
 
     @property
     def overflows(self) -> bool:
