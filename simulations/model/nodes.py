@@ -84,6 +84,7 @@ class Node:
             window=self.settings.uploads_max,
             peers_max=self.settings.peers_max,
             stall_s=self.settings.stall_s,
+            file_workers=self.settings.file_workers,
         )
         # When the engine will wake the state machine; never later than it asked for.
         self.armed_s = math.inf

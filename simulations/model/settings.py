@@ -32,6 +32,7 @@ class ClusterSettings:
     * ``rack_labels``: daemons know their rack.
     * ``stall_s``: the setting ``get.stall``.
     * ``cpu_cost``: the factor for the CPU times in ``cpus.py``; 0 for none.
+    * ``file_workers``: of each node. They lengthen its leases on packs, and take no time.
     """
 
     nodes: int
@@ -58,6 +59,7 @@ class ClusterSettings:
     rack_labels: bool = True
     stall_s: float = 5.0
     cpu_cost: float = 0.0
+    file_workers: int = 0
 
     def chunk_size_for(self, size_bytes: int) -> int:
         """The chunk size for a file of this size."""

@@ -304,7 +304,7 @@ class Join(Message, tag="join"):
 
     ``can_read``: it has an open file descriptor of the source. ``chunk_size_bytes`` is a proposal:
     the first member decides, and ``Joined`` has the result. ``pack_ends``: if it is a group of
-    packs, the last chunk of each.
+    packs, the last chunk of each. ``file_workers``: how many the node has for such a group.
     """
 
     version_id: VersionId
@@ -315,6 +315,7 @@ class Join(Message, tag="join"):
     held: Mask = b""
     can_read: bool = True
     pack_ends: Mask | msgspec.UnsetType = msgspec.UNSET
+    file_workers: Count | msgspec.UnsetType = msgspec.UNSET
 
 
 class Leave(Message, tag="leave"):

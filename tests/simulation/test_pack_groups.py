@@ -189,6 +189,27 @@ def test_a_crowd_finishes_with_memory_for_one_pack(monkeypatch, excess_bytes):
     assert (site.swarms == [PACKS]) == (excess_bytes > 0)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize(("file_workers", "memory_mib"), [(0, 64), (2, 48), (8, 96)])
+def test_file_workers_get_leases_of_several_packs_within_their_memory(
+    nodes, file_workers, memory_mib
+):
+    site = Directory(nodes, rate=5e9, slots_max=8, file_workers=file_workers)
+    site.model.source = SourceDirectory.of_equal_packs(300, MIB)
+    site.get(*site.nodes)
+
+    longest = most = 0
+    while site.model.pending:
+        site.cluster.engine.step(60.0)
+        leased = site.cluster.tracker.machine._grants.ranges.values()
+        packs = [each.count for each in leased if each.node == site.nodes[0].name]
+        longest, most = max([longest, *packs]), max(most, sum(packs))
+
+    assert (site.model.failures, site.read_bytes) == ({}, 1200 * MIB)
+    assert 4 * longest == (16 if file_workers else 8)
+    assert 4 * most <= memory_mib + 16
+
+
 def test_cpu_time_delays_a_directory_of_mixed_sizes_only_when_it_is_charged():
     free = mixed_directory(ClusterSettings(3, seed=1), 8 * MIB)
     charged = mixed_directory(ClusterSettings(3, seed=1, cpu_cost=30), 8 * MIB)

@@ -23,7 +23,15 @@ class Site:
     """A cluster with one file, checked after every event."""
 
     def __init__(
-        self, nodes, size_bytes=5 * MIB, *, seed=1, slots_max=2, rate=20e6, chunk_size_bytes=MIB
+        self,
+        nodes,
+        size_bytes=5 * MIB,
+        *,
+        seed=1,
+        slots_max=2,
+        rate=20e6,
+        chunk_size_bytes=MIB,
+        **further,
     ):
         settings = ClusterSettings(
             nodes,
@@ -36,6 +44,7 @@ class Site:
             chunk_size_bytes=chunk_size_bytes,
             piece_bytes=PIECE_BYTES,
             clock_spread_s=500.0,
+            **further,
         )
         self.cluster = Cluster(settings)
         self.nodes = self.cluster.node_list

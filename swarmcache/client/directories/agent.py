@@ -45,6 +45,7 @@ from swarmcache.runtime.file_workers.pool import file_workers, worker_count
 from swarmcache.runtime.server_stat import matches
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
+FILES_IN_TASKS_MAX = 2048  # of all threads; with longer tasks, most would be idle at the end
 
 Send = Callable[[Message, bytes | memoryview], None]
 
@@ -75,7 +76,7 @@ class Agent:
         self._listen = listen
         self._session_thread = threading.get_ident()
         self._unstarted: list[tuple[Scan | ReadPack | GetFiles, bytes]] = []
-        self._threads = max(threads, worker_count())
+        self._threads = max(threads, worker_count(), 1)
         self._workers = Workers(self._threads)
         self._working: set[int] = set()  # the running tasks that may use file workers
         self._changed = threading.Condition()
@@ -228,10 +229,9 @@ class Agent:
         else:
             pack.move_to(place)
 
-        # With two tasks for each thread, none is idle between two packs.
-        tasks = max(2 * self._threads // max(len(self._leases), 1), 1)
+        per_task = self._files_per_task(len(pack.unread))
         try:
-            return read_pack(self._root, pack, self._workers_for_task(), tasks, gate, self._step)
+            return read_pack(self._root, pack, self._workers_for_task(), per_task, gate, self._step)
         except LeaseExpired:
             pack.move_to(None)  # the reply frees its place
             with self._changed:
@@ -241,6 +241,12 @@ class Agent:
             raise
         finally:
             self.renew({task: None})
+
+    def _files_per_task(self, files: int) -> int:
+        """Divide a pack so that all those in flight make two tasks for each thread."""
+        tasks = max(2 * self._threads // max(len(self._leases), 1), 1)
+        share = max(-(-files // tasks), 1)
+        return min(share, FILES_IN_TASKS_MAX // self._threads)
 
     def _get_files(self, entries: list[Entry], reply: Reply) -> None:
         """Cache large files, counting bytes in ``reply``. Raises SourceChanged, SourceFailed."""

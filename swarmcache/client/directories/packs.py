@@ -29,7 +29,6 @@ from swarmcache.runtime.file_workers.operations import CHANGED, read_sources
 from swarmcache.runtime.file_workers.pool import Gate, file_workers
 from swarmcache.runtime.server_stat import matches, refresh_attributes
 
-FILES_PER_TASK_MAX = 64  # the last task of a pack must not keep it waiting
 CHECKS_PER_TASK = 8
 # A check by listing costs about four calls, and one more per 200 entries of the directory.
 LISTED_FILES_MIN = 6
@@ -68,9 +67,9 @@ def _buffer(size_bytes: int, place: memoryview | None) -> memoryview:
 
 
 def read_pack(
-    root: Root, pack: Pack, workers: Workers, tasks: int, gate: Gate, step: Callable[[], None]
+    root: Root, pack: Pack, workers: Workers, per_task: int, gate: Gate, step: Callable[[], None]
 ) -> memoryview:
-    """Read the rest of a pack, in at least so many ``tasks`` if it has the files for them.
+    """Read the rest of a pack, in tasks of ``per_task`` files.
 
     No file is begun after the time that ``gate`` has returned. ``step`` is called whenever files
     have been read.
@@ -80,7 +79,6 @@ def read_pack(
     _wait_until_settled(list(pack.unread.values()))
     group = TaskGroup(workers)
     offsets = list(pack.unread)
-    per_task = min(max(-(-len(offsets) // tasks), 1), FILES_PER_TASK_MAX)
     for start in range(0, len(offsets), per_task):
         group.submit(_read_files, root, pack, offsets[start : start + per_task], gate, step)
     group.wait()

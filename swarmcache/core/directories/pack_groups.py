@@ -12,11 +12,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, FileVersion
-from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Segment
+from swarmcache.core.directories.snapshot import Entry, Segment
 from swarmcache.core.group_layout import GroupLayout, Span, part_count
 from swarmcache.core.groups import PackGroup
 
 READ_MAX_BYTES = CHUNK_SIZE_MAX_BYTES  # see ``reads_of``
+READ_FILES_MAX = 256  # with more, listing the files again costs more than a further read
 
 
 def pack_group(
@@ -36,14 +37,14 @@ def pack_group(
 def reads_of(segments: Sequence[Segment], spans: Sequence[Span]) -> list[list[Span]]:
     """Divide the spans of a leased range into *reads*: what a client is asked for at a time.
 
-    Python's cost is per read, so each has as many spans as fit into one segment and one buffer.
+    Python's cost is per read, so one has several spans if their files are few and fit one buffer.
     """
     reads: list[list[Span]] = []
     entries = size_bytes = 0
     for span in spans:
         entries += segments[span.member].pack_files
         size_bytes += span.size_bytes
-        if not reads or entries > SEGMENT_ENTRIES_MAX or size_bytes > READ_MAX_BYTES:
+        if not reads or entries > READ_FILES_MAX or size_bytes > READ_MAX_BYTES:
             reads.append([])
             entries, size_bytes = segments[span.member].pack_files, span.size_bytes
         reads[-1].append(span)

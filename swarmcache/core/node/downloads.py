@@ -364,6 +364,8 @@ class Downloads:
             )
             if isinstance(fetching.version, PackGroup):
                 join.pack_ends = mask_to_bytes(fetching.version.layout.last_chunks())
+                if self._file_workers:
+                    join.file_workers = self._file_workers
             self._session.send(join, effects)
 
     def join_again(self, version_id: bytes, effects: list[NodeEffect]) -> None:

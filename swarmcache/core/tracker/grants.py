@@ -40,7 +40,9 @@ from swarmcache.protocol import control
 LEASE_MARGIN_S = 0.5
 # A client reads a range of packs all at once, so only further leases keep a slow file server busy.
 PACK_LEASES_PER_NODE_MAX = 8
-PACK_LEASES_MAX_BYTES = 64 << 20  # of one node together, since it reads them into memory
+# A node reads its leases on packs into memory. Each of its file workers justifies some more.
+PACK_LEASES_MAX_BYTES = 32 << 20
+PACK_LEASES_PER_WORKER_BYTES = 8 << 20
 # A reader gets the next range too if it was at most this much slower than the previous reader,
 # because the whole swarm waits for what it reads. With one node in twenty at a tenth of the rate,
 # 40 simulated nodes took 4.07 s for 256 MiB with round-robin readers and 2.33 s with this rule
@@ -86,8 +88,12 @@ def _pack_leases_max(member: Member) -> int:
     """
     if member.failures:
         return 1
-    fitting = PACK_LEASES_MAX_BYTES // max(member.range_bytes, 1)
-    return min(1 + member.ranges_read, PACK_LEASES_PER_NODE_MAX, fitting)
+
+    leases_max = min(1 + member.ranges_read, PACK_LEASES_PER_NODE_MAX)
+    if not member.file_workers:  # its ranges are short
+        return leases_max
+    memory_bytes = PACK_LEASES_MAX_BYTES + member.file_workers * PACK_LEASES_PER_WORKER_BYTES
+    return min(leases_max, memory_bytes // max(member.range_bytes, 1))
 
 
 class Grants:
@@ -167,7 +173,8 @@ class Grants:
         node = self._nodes[name]
         rate = node.read_bytes_per_s or server.read_bytes_per_s
         downloads = self._swarms.downloads_of(name)
-        first, count = choose_range(swarm, chunks, rate, server.ledger.slots_max, downloads)
+        member, slots = swarm.members[name], server.ledger.slots_max
+        first, count = choose_range(swarm, member, chunks, rate, slots, downloads)
         lease_id = self._new_lease(node, now_s, effects)
 
         extent = (first, count)
@@ -177,7 +184,7 @@ class Grants:
         server.ledger.grant(lease_id, swarm.version_id, name, user, now_s + LEASE_S)
         node.leases.add(lease_id)
         self._swarms.reading_begins(swarm, name, leased.mask, now_s)
-        swarm.members[name].range_bytes = count * swarm.layout.chunk_size_bytes
+        member.range_bytes = count * swarm.layout.chunk_size_bytes
         until_s = holder_deadline_s(node, now_s)
         self._nodes.send(
             name, control.Lease(lease_id, swarm.version_id, first, count, until_s), effects

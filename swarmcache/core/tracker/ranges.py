@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from swarmcache.chunks import full_mask
 from swarmcache.core.directories.pack_groups import READ_MAX_BYTES
-from swarmcache.core.tracker.swarms import Swarm
+from swarmcache.core.directories.snapshot import PACK_MAX_BYTES
+from swarmcache.core.tracker.swarms import Member, Swarm
 
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
 # need more round trips to the tracker.
@@ -21,7 +22,7 @@ RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
 
 
 def choose_range(
-    swarm: Swarm, unread: int, bytes_per_s: float, slots: int, downloads: int
+    swarm: Swarm, reader: Member, unread: int, bytes_per_s: float, slots: int, downloads: int
 ) -> tuple[int, int]:
     """The first of the ``unread`` chunks, and how many to read from there.
 
@@ -33,7 +34,7 @@ def choose_range(
     consecutive = (gaps & -gaps).bit_length() - 1
 
     if swarm.pack_ends:
-        count = _count_of_packs(swarm, unread.bit_count(), bytes_per_s, slots)
+        count = _count_of_packs(swarm, reader, unread.bit_count(), bytes_per_s, slots)
     else:
         count = _count_of_files(swarm, unread.bit_count(), bytes_per_s, slots, downloads)
 
@@ -75,7 +76,9 @@ def _count_of_files(
     return min(wanted, max(share, shortest))
 
 
-def _count_of_packs(swarm: Swarm, unread_count: int, bytes_per_s: float, slots: int) -> int:
+def _count_of_packs(
+    swarm: Swarm, reader: Member, unread_count: int, bytes_per_s: float, slots: int
+) -> int:
     """The length of a range of packs: the chunks that take ``RANGE_MIN_S`` to read.
 
     It is that short because peers get none of its chunks before all are read.
@@ -85,7 +88,9 @@ def _count_of_packs(swarm: Swarm, unread_count: int, bytes_per_s: float, slots: 
     """
     is_alone = len(swarm.members) == 1
     range_s = RANGE_S if is_alone else RANGE_MIN_S
-    wanted_bytes = min(bytes_per_s * range_s, READ_MAX_BYTES)  # it is read into memory
+    # It is read into memory. Only with file workers is the cost per lease what bounds a node.
+    range_max_bytes = READ_MAX_BYTES if reader.file_workers else PACK_MAX_BYTES
+    wanted_bytes = min(bytes_per_s * range_s, range_max_bytes)
     wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
 
     leased_count = swarm.layout.chunk_count - unread_count

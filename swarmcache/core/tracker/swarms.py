@@ -80,6 +80,7 @@ class Member(Struct):
     reading: int = 0
     ranges_read: int = 0
     range_bytes: int = 0
+    file_workers: int = 0
     paused: bool = False
 
     def lease_ended(self) -> None:
@@ -257,6 +258,7 @@ class TrackerSwarms:
             member = self._add_member(swarm, name, complete=False)
         swarm.users[message.user] = None
         member.can_read = message.can_read
+        member.file_workers = message.file_workers or 0
         member.paused = False
         swarm.downloading += member.complete
         member.complete = False

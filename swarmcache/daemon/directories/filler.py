@@ -86,7 +86,9 @@ class Filler:
         group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
 
         async def read(spans: list[Span], lease_id: int) -> AsyncIterator[SpansRead]:
-            for each in reads_of(segments, spans):
+            # The files that this node has already are found pack by pack.
+            singly = [[span] for span in spans]
+            for each in singly if self.local.may_exist else reads_of(segments, spans):
                 yield SpansRead(each, *await self._read(segment_of_read(segments, each), lease_id))
 
         async def unpack(delivery: Delivery) -> list[bytes]:

@@ -202,7 +202,7 @@ class PackGroupTransfers:
         )
 
     def _count(self, download: _Download, read: SpansRead) -> None:
-        """Note where the bytes of a read came from. Only the sums over all packs are exact."""
+        """Note where the bytes of a read came from. Only a read of one span can reuse any."""
         self._context.traffic.read_bytes += read.read_bytes
         left_bytes = read.read_bytes
         for span in read.spans:

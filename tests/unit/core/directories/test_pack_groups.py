@@ -60,7 +60,7 @@ def test_each_chunk_is_whole_files_of_one_pack_and_the_tracker_counts_as_many(si
 @pytest.mark.parametrize("seed", range(20))
 def test_the_reads_of_a_range_have_all_its_files_and_each_fits_a_segment_and_a_buffer(seed):
     rng = Random(seed)
-    shapes = [[1024 * KIB] * 7, [0, 110 * KIB] * 20, [200] * 700, [5]]
+    shapes = [[1024 * KIB] * 7, [0, 110 * KIB] * 20, [200] * 700, [200] * 50, [5]]
     group, segments = group_of(rng.choices(shapes, k=12))
     first = rng.randrange(group.layout.chunk_count // 2)
     spans = group.layout.spans(first, group.layout.chunk_count - first)
