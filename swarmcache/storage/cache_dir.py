@@ -448,9 +448,11 @@ class CacheDir:
         if partial is not None and partial.file.retain():
             file = _read_only(partial.file) if partial.version.executable else partial.file
             return ChunkSource(file, partial.layout, partial.has)
+        if pack := self.registry.open_pack(version_id):  # which saves a query for each
+            return pack
         replica = self.index.find(version_id)
         if replica is None:
-            return self.registry.open_pack(version_id)
+            return None
         source = self._open_replica(replica)
         if source is not None and replica.trusted:
             with disk_errors("stat a replica"):
@@ -462,7 +464,7 @@ class CacheDir:
         with self.store.lock:
             checked = self.store.checked(version_id)
             source = self._open_replica(checked) if checked else None
-        return source or self.registry.open_pack(version_id)
+        return source
 
     # --- downloads and space ----------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import lru_cache
-from itertools import groupby
+from itertools import chain, groupby
 
 from blake3 import blake3
 from msgspec import Struct, structs
@@ -252,8 +252,8 @@ class Listing:
         return range(max(0, self.index_of(directory)), end)  # "0" follows "/"
 
     def __iter__(self) -> Iterator[Entry]:
-        for index in range(len(self.firsts)):
-            yield from self.segment(index).values()
+        segments = map(self.segment, range(len(self.firsts)))
+        return chain.from_iterable(segment.values() for segment in segments)
 
 
 @lru_cache(maxsize=DECODED_SEGMENTS_MAX)

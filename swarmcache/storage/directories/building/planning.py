@@ -211,7 +211,8 @@ class Plan:
             return [], list(zip(entries, self._files.statuses(record.root, entries), strict=True))
         else:
             return [], [(entry, None) for entry in entries]
-        size_bytes = sum(self._blocks(entry.size_bytes) for entry in usual)
+        block_bytes = self._block_bytes  # ``_blocks``, without a call for each file
+        size_bytes = block_bytes * sum([-(-entry.size_bytes // block_bytes) for entry in usual])
         record.stored_bytes += size_bytes
         record.inodes += len(usual)
         if all_new:
