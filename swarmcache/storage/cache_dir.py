@@ -132,6 +132,7 @@ class CacheDir:
             self.registry = Registry(self.store)
             self.editor = self.registry.editor
             self.account.directory_usage = self.registry.usage
+            self.account.listed_replicas = self.registry.listed_replicas
 
             self.evictor = Evictor(self.store, self.registry)
             self.listing = CacheListing(self.store, self.evictor, min_age_s)

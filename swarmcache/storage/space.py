@@ -2,7 +2,8 @@
 
 Invariant: replicas and reservations together never exceed ``max_usage``, and if all reservations
 were used now, neither free space nor free inodes would fall below ``min_free``. No
-reservation takes an ordinary user above ``max_usage_per_user``.
+reservation takes an ordinary user above ``max_usage_per_user``, which does not count what the site
+list pins.
 """
 
 from __future__ import annotations
@@ -148,6 +149,7 @@ class SpaceAccount:
         self.claim: Demand | None = None  # the demand that the current eviction is for
         # What each cached directory takes besides its replicas: user, number of copies, bytes.
         self.directory_usage: Callable[[], list[tuple[str, int, int]]] = list
+        self.listed_replicas: Callable[[], set[bytes]] = set  # those that the site list pins
 
     def reserved_bytes(self) -> int:
         """The total of all reservations, used or not."""
@@ -358,7 +360,20 @@ class SpaceAccount:
             claim = self._claim_of_other(demand.version)
         if claim is not None and claim.user == demand.user:
             taken_bytes += claim.charged_bytes
+
+        if taken_bytes > max_bytes:  # only then, because it takes a scan
+            exempt = self.exempt_replicas(demand.user)
+            taken_bytes -= Measure.CHARGED_BYTES.of(sum(exempt.values()), len(exempt))
         return taken_bytes - max_bytes
+
+    def exempt_replicas(self, user: str) -> dict[bytes, int]:
+        """The user's replicas that do not count against the limit, with their disk space in bytes.
+
+        The site list keeps them anyway. Raises LocalError.
+        """
+        listed = self.listed_replicas()
+        charges = self._index.charges_of(user) if listed else []
+        return {version_id: size for version_id, size in charges if version_id in listed}
 
     def user_limit_error(self, demand: Demand, over_bytes: int, why: str = "") -> NoSpace:
         """The refusal of a demand that ``over_user_limit`` does not allow."""

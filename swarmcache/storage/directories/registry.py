@@ -25,6 +25,7 @@ from functools import partial
 
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.overlaps import Size
+from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.lifetime.protection import Protection
@@ -356,6 +357,15 @@ class Registry:
         return [
             (record.user.name, copies_for(size.inodes), size.size_bytes) for record, size in charged
         ]
+
+    def listed_replicas(self) -> set[bytes]:
+        """The replicas that the site list pins, singly or through a copy on any disk."""
+        listed = {version_id for version_id, _ in self.replicas.index.pins_from(OWNER_MIN)}
+        for disk in self.holds.disks:
+            for cached in disk.all():
+                if any(owner >= OWNER_MIN for owner in cached.record.pinned_by):
+                    listed |= cached.kept
+        return listed
 
     def is_held_singly(self, version_id: bytes) -> bool:
         """Whether a replica is held by anything but copies."""

@@ -446,7 +446,10 @@ class Evictor:
         freed = self.directories.evict(directory_id, newest_s, take_large, even_pinned=even_pinned)
         if cached is None or freed is None:
             return 0
-        if not goal.limited:  # a link frees no space
+        if goal.limited:  # what the site list pins has not counted against the limit
+            listed = self._registry.listed_replicas()
+            taken = [row for row in taken if row.version_id not in listed]
+        else:  # a link frees no space
             taken = [row for row in taken if self._index.find(row.version_id) is None]
         record = cached.record
         if goal.for_space and record.used_s and not record.superseded:  # a job could have used it

@@ -143,7 +143,16 @@ class Search:
 
     def for_limit(self, wanted: int, user: str, skip: Collection[bytes] = ()) -> list[Candidate]:
         """Copies that lower a user's charge by ``wanted``. Raises NoSpace."""
-        queue = _Queue(self._of_user(user, lambda _: True), wanted, CHOICE_PER_USER_MIN)
+        exempt = self._store.partials.account.exempt_replicas(user)
+
+        def without_exempt(copy: Candidate) -> Candidate:
+            held = self._directories.replicas_of(copy.version_id)
+            sizes_bytes = [exempt[key] for key in held if key in exempt]
+            exempt_amount = self._measure.of(sum(sizes_bytes), len(sizes_bytes))
+            return replace(copy, freed_bytes=max(0, copy.freed_bytes - exempt_amount))
+
+        copies = map(without_exempt, self._of_user(user, lambda _: True))
+        queue = _Queue(copies, wanted, CHOICE_PER_USER_MIN)
 
         def choose(candidates: list[Candidate]) -> list[Candidate]:
             return choose_victims(candidates, wanted, time.time())

@@ -302,6 +302,10 @@ class CacheIndex:
         """Each user who is charged for replicas, with their number and disk space in bytes."""
         return self._rows("SELECT name, file_count, stored_bytes FROM usage WHERE file_count")
 
+    def charges_of(self, user: str) -> list[tuple[bytes, int]]:
+        """The version id and disk space in bytes of each replica that a user is charged for."""
+        return self._rows("SELECT version_id, stored_bytes FROM charge WHERE name = ?", user)
+
     def charged(self, version_ids: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
         """The users who are charged for each of these replicas, where there are any."""
         found: dict[bytes, tuple[str, ...]] = {}

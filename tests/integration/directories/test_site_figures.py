@@ -79,6 +79,27 @@ def test_the_limit_per_user_binds_users_but_not_site_copies(site):
     assert b"max_usage_per_user" in node.run("get", of_ann, uid=ANN).stderr
 
 
+def test_what_the_list_pins_does_not_count_against_a_users_limit(site):
+    tree, model = site.tree("data"), put(site.sources / "model", 3 * LARGE_BYTES)
+    put(tree / "shard", 3 * LARGE_BYTES)
+    first, second, third = (put(site.sources / name, LARGE_BYTES) for name in "123")
+    limits = '[cache]\nmax_usage_per_user = "5MiB"\nmin_age_above_share = "0s"\n'
+    node = site.start("a", tree, model, more=limits)
+    wait_for_log(node, "is cached and pinned", 2)
+
+    def own_files():
+        return {Path(each["path"]) for each in node.listed(uid=ANN)} & {first, second, third}
+
+    for path in (tree, model, first, second):
+        assert node.run("get", "--strict", path, uid=ANN).returncode == 0
+    assert own_files() == {first, second}
+
+    # The limit still binds, and giving up the older copy of the listed directory does not help.
+    node.wait_until_idle()
+    assert node.run("get", "--strict", third, uid=ANN).returncode == 0
+    assert own_files() == {second, third}
+
+
 def test_a_pin_on_the_target_of_a_prefetch_frees_what_the_source_loses(site):
     tree = site.tree("data")
     a, b = site.start("a"), site.start("b")
