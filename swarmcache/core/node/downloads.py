@@ -66,7 +66,9 @@ class Downloads:
 
     def want(self, event: ev.FileWanted, now_s: float, effects: list[NodeEffect]) -> None:
         """Attach a request to the download of its file, and start that if there is none."""
-        self._session.count_misses(1)
+        if event.is_counted:
+            self._session.count_misses(1)
+
         version_id = event.version.version_id
         fetching = self.wanted.get(version_id)
         if fetching is None:

@@ -40,6 +40,7 @@ class FileWanted(Struct):
     ``chunk_size_bytes``: this node's proposal. ``can_read``: the client passed an open file
     descriptor of the source. ``stall_factor`` lengthens the timeout of a new download.
     ``needs_client``: only a waiting client can read the source, as with a pack.
+    ``is_counted``: it is a request in the statistics, which those of the site list are not.
     """
 
     request: int
@@ -50,6 +51,7 @@ class FileWanted(Struct):
     can_read: bool = True
     stall_factor: int = 1
     needs_client: bool = False
+    is_counted: bool = True
 
 
 class RequestGone(Struct):

@@ -98,6 +98,7 @@ class Subject:
     """The directory of a request. ``listing``: the copy's snapshot is wanted too.
 
     ``credentials``: those of its client. A prefetch from another node has none.
+    ``is_counted``: its downloads are requests in the statistics.
     """
 
     source: DirectorySource
@@ -107,6 +108,7 @@ class Subject:
     listing: bool = False
     stable_inodes: bool = False
     credentials: Credentials | None = None
+    is_counted: bool = True
 
 
 class RequestDriver:
@@ -315,7 +317,9 @@ class RequestDriver:
         if for_copy:
             await self._held.enter_async_context(self._shared.builds[self._user.uid])
         version, server = self._hold_snapshot(scanned), self._subject.file_server
-        data = scanned.data or await self._shared.snapshots.get(version, server, self._user.name)
+        data = scanned.data or await self._shared.snapshots.get(
+            version, server, self._user.name, is_counted=self._subject.is_counted
+        )
         revised = await self._in_thread(effect.revision.apply, data, scanned.digest)
         if not for_copy:
             self._listing = data
@@ -366,7 +370,15 @@ class RequestDriver:
         segments = {index: effect.snapshot.segments[index] for index in build.segments}
         versions = await packs.choose_versions(self._source, segments)
         request = (server, self._user.name, self._channel, self._in_thread, self.downloading)
-        self._filler = Filler(packs, self._shared.pack_groups, build, local, versions, *request)
+        self._filler = Filler(
+            packs,
+            self._shared.pack_groups,
+            build,
+            local,
+            versions,
+            *request,
+            self._subject.is_counted,
+        )
         self._download.plan(large := build.large_files())
         remote = await self._in_thread(self._filler.remote_among, segments)
         return ev.Planned(list(build.segments), large, remote)

@@ -44,7 +44,7 @@ class Filler:
 
     ``versions``: the file version of each segment's pack. ``channel``: the client, which reads from
     the file server; None for a prefetch. ``downloading``: the caller's set, in which this keeps the
-    ids of the running downloads.
+    ids of the running downloads. ``is_counted``: as in ``FileWanted``.
     """
 
     packs: PackTransfers
@@ -57,6 +57,7 @@ class Filler:
     channel: Channel | None
     in_thread: Callable[..., Awaitable[Any]]
     downloading: set[bytes]
+    is_counted: bool
 
     def __post_init__(self) -> None:
         self._unpacking = asyncio.Lock()
@@ -103,7 +104,9 @@ class Filler:
 
         reader = None if self.channel is None else read
         with self._showing(group):
-            await self.groups.get(group, self.file_server, self.user, reader, unpack)
+            await self.groups.get(
+                group, self.file_server, self.user, reader, unpack, is_counted=self.is_counted
+            )
         return GroupEnded()
 
     async def fill(self, index: int, segment: Segment) -> SegmentFilled:
@@ -122,7 +125,9 @@ class Filler:
         version = self.versions[index]
         reader = None if self.channel is None else partial(self._read, segment)
         with self._showing(version):
-            async with self.packs.get(version, self.file_server, self.user, reader) as received:
+            async with self.packs.get(
+                version, self.file_server, self.user, reader, is_counted=self.is_counted
+            ) as received:
                 pack = received.pack
                 served = await self._unpack(segment, pack.data, [PackAt(index, 0, pack.digest)])
                 self.packs.announce(served if len(served) > 1 else [])  # the swarm knows of one

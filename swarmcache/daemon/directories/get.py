@@ -50,6 +50,7 @@ class DirectoryGet:
             listing=bool(request.selection or request.listing),
             stable_inodes=directory.stable_inodes,
             credentials=connection.credentials,
+            is_counted=connection.is_counted,
         )
 
         received_s = now_s()

@@ -104,12 +104,15 @@ class SnapshotTransfers:
 
     # --- downloads ------------------------------------------------------------------------------
 
-    async def get(self, version: FileVersion, file_server: str, user: str) -> bytes:
+    async def get(
+        self, version: FileVersion, file_server: str, user: str, *, is_counted: bool = True
+    ) -> bytes:
         """The content of a snapshot that the caller holds. Raises NotCached, LocalError."""
         if (data := await self._load(version.version_id)) is not None:
             return data
         chunk_size_bytes = choose_chunk_size(version.size_bytes)
         event = FileWanted(0, version, file_server, user, chunk_size_bytes, can_read=False)
+        event.is_counted = is_counted
         answer = await self._context.pending.download(event)
         if isinstance(answer, AnswerOriginal):
             raise NotCached(answer.reason, reason_code=answer.reason_code)

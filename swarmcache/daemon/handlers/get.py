@@ -302,7 +302,13 @@ class WaitingGet:
         chunk_size_bytes = self._context.chunk_size_bytes(source.version.size_bytes)
         link = not self._rereads  # an unconfirmed copy gets no links
         self._handler.transfers.want(
-            self._number, source, user.name, chunk_size_bytes, (user, self._file), link=link
+            self._number,
+            source,
+            user.name,
+            chunk_size_bytes,
+            (user, self._file),
+            link=link,
+            is_counted=self._connection.is_counted,
         )
 
     def _send_progress(self) -> None:

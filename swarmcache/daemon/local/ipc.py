@@ -82,7 +82,7 @@ class LocalConnection:
     def __init__(self, server: LocalServer, sock: socket.socket, pid: int, uid: int) -> None:
         self.user = User(uid, str(uid))  # ``begin`` sets the name
         self.pid = pid  # 0 if the client is in another PID namespace
-        self.is_counted = pid not in server.own_pids  # in the hits and fallbacks of jobs
+        self.is_counted = pid not in server.own_pids  # in the statistics of requests
         self.credentials = Credentials.of_peer(sock)
         self.on_closed: dict[object, Callable[[], object]] = {}
         self._server = server

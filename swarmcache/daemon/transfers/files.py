@@ -131,11 +131,13 @@ class FileTransfers:
         reader: tuple[User, ClientFile] | None,
         *,
         link: bool = True,
+        is_counted: bool = True,
     ) -> None:
         """Start or join a download for pending request ``number``.
 
         ``reader``: a local user and their open source; without one, only peers can supply the file.
         ``link``: whether users get a link to the copy when it is published.
+        ``is_counted``: as in ``FileWanted``.
         """
         version = source.version
         if reader is not None and link:
@@ -150,7 +152,7 @@ class FileTransfers:
         if not link:
             transfer.users.clear()
         wanted = (number, version, source.file_server, user_name, chunk_size_bytes)
-        self._submit(events.FileWanted(*wanted, can_read=reader is not None))
+        self._submit(events.FileWanted(*wanted, can_read=reader is not None, is_counted=is_counted))
         self.release_if_unwanted(version.version_id)
 
     def _try_batch(self, version: FileVersion, user: User) -> None:

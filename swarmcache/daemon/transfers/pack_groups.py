@@ -109,6 +109,8 @@ class PackGroupTransfers:
         user: str,
         read: SpanReader | None,
         unpack: Unpacker,
+        *,
+        is_counted: bool,
     ) -> None:
         """Download a group and unpack its packs. It may end before all have arrived.
 
@@ -118,6 +120,7 @@ class PackGroupTransfers:
         wanted = events.FileWanted(0, group, file_server, user, group.layout.chunk_size_bytes)
         wanted.can_read = read is not None
         wanted.needs_client = True
+        wanted.is_counted = is_counted
         wanted.stall_factor = PACK_STALL_FACTOR if wanted.can_read else 1
 
         self._requested[group.version_id] = download

@@ -98,7 +98,13 @@ class PackTransfers:
 
     @asynccontextmanager
     async def get(
-        self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
+        self,
+        version: FileVersion,
+        file_server: str,
+        user: str,
+        reader: PackReader | None,
+        *,
+        is_counted: bool,
     ) -> AsyncIterator[Received]:
         """A verified pack, which peers are served from memory until the block has unpacked it.
 
@@ -110,7 +116,7 @@ class PackTransfers:
             if pack is None and self._memory.is_in_a_copy(version_id):
                 pack = await self._context.on_disk(self.assemble, version_id)
             if pack is None:
-                yield await self._download(version, file_server, user, reader)
+                yield await self._download(version, file_server, user, reader, is_counted)
             else:
                 yield Received(pack)
 
@@ -120,13 +126,19 @@ class PackTransfers:
             self._submit(events.ReplicasRecovered(version_ids))
 
     async def _download(
-        self, version: FileVersion, file_server: str, user: str, reader: PackReader | None
+        self,
+        version: FileVersion,
+        file_server: str,
+        user: str,
+        reader: PackReader | None,
+        is_counted: bool,
     ) -> Received:
         """Get a pack from a peer, or through ``reader`` if this node is given the lease."""
         read_bytes: int | None = None
         chunk_size_bytes = pack_layout(version.size_bytes).chunk_size_bytes
         event = events.FileWanted(0, version, file_server, user, chunk_size_bytes, bool(reader))
         event.needs_client = True
+        event.is_counted = is_counted
 
         async def read(lease_id: int) -> tuple[ReadData, int]:
             nonlocal read_bytes
