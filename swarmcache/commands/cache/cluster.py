@@ -21,6 +21,7 @@ from swarmcache.client.connection import reply_stream
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import real_path_of
 from swarmcache.commands import report
+from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
@@ -145,7 +146,7 @@ def forget(
             raise typer.BadParameter(f"expected {error}", param_hint="--unused-for") from error
     elif not paths:
         raise typer.BadParameter("expected a PATH or --unused-for")
-    with Client(socket, config_file) as client:
+    with referring_to_nodes(config_file), Client(socket, config_file) as client:
         request = ForgetOn([], _request_paths(paths), unused_s, force or msgspec.UNSET)
         code = forget_replicas(client, request, as_json=as_json)
     raise typer.Exit(code)

@@ -15,6 +15,7 @@ from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import FileLocations, local_path, locate, rank_hosts
 from swarmcache.commands import report
+from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     BundleOption,
     ConfigOption,
@@ -64,11 +65,11 @@ def locate_command(
     """
 
     client = Client(socket, config_file)
-    raise typer.Exit(
-        show_locations(
+    with referring_to_nodes(config_file):
+        code = show_locations(
             client, list(map(os.fsencode, files)), limit=limit, bundle=bundle, as_json=as_json
         )
-    )
+    raise typer.Exit(code)
 
 
 @app.command()
@@ -90,11 +91,11 @@ def hosts(
     """
 
     client = Client(socket, config_file)
-    raise typer.Exit(
-        show_hosts(
+    with referring_to_nodes(config_file):
+        code = show_hosts(
             client, list(map(os.fsencode, files)), limit=limit, bundle=bundle, as_json=as_json
         )
-    )
+    raise typer.Exit(code)
 
 
 @app.command("path")

@@ -21,6 +21,7 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.locate import Tree, expand
 from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, report
+from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     BundleOption,
     ConfigOption,
@@ -113,7 +114,7 @@ def prefetch(
         raise typer.BadParameter("expected one of --nodes N, --all and --node NAME...")
     if len(names or []) > PREFETCH_NODES_MAX or sum(map(len, names or [])) > NAMES_MAX_BYTES:
         raise typer.BadParameter("too many node names", param_hint="--node")
-    with Client(socket, config_file) as client:
+    with referring_to_nodes(config_file), Client(socket, config_file) as client:
         code = run_prefetch(
             client,
             list(map(os.fsencode, files)),
