@@ -305,6 +305,7 @@ class SitePath(TypedDict):
     originals: int  # its entries that are not cached, but links to the source
     nodes: int  # connected, or lost within a day
     holders: int  # those with a complete, pinned copy
+    failing_holders: int  # those of them whose last check has failed
     oldest_check_s: float | None  # the age of the oldest check among the holders
     gaps: int
     states: dict[str, int]  # counts all of the ``others``

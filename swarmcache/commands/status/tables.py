@@ -309,11 +309,15 @@ def _site_list(paths: Sequence[Fields], names: Mapping[str, str], limits: Limits
 
 
 def _site_row(number: int, path: Fields) -> Row:
+    cached_on = f"{path['holders']} of {_count(path['nodes'], 'node')}"
+    if failing := path["failing_holders"]:
+        cached_on += f", {failing} failing"
+
     age_s = path["oldest_check_s"]
     cells = [
         path["path"],
         *_sizes(path, "size_bytes"),
-        f"{path['holders']} of {_count(path['nodes'], 'node')}",
+        cached_on,
         None if age_s is None else f"{duration_text(age_s)} ago",
         path["files"],
         path["originals"] or None,

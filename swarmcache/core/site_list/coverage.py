@@ -80,6 +80,7 @@ def _of_path(
         "originals": newest.originals,
         "nodes": len(nodes) + len(absent),
         "holders": len(ages_s),
+        "failing_holders": sum(other["holds"] for other in others),
         "oldest_check_s": round(max(ages_s), 3) if ages_s else None,
         "gaps": sum(other["gap"] for other in others),
         "states": dict(Counter(other["state"] for other in others)),

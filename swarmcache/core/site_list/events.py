@@ -20,6 +20,7 @@ class PinnedCopy(Struct, frozen=True):
     files: int
     originals: int
     age_s: float
+    is_file: bool = False
 
 
 # --- events -------------------------------------------------------------------------------------
@@ -46,10 +47,11 @@ class GetAdvanced(Struct, frozen=True):
 
 
 class Got(Struct, frozen=True):
-    """A ``Get`` has ended with a copy."""
+    """A ``Get`` has ended with a copy. ``from_server``: its source is on no local file system."""
 
     path: bytes
     copy_path: bytes
+    from_server: bool = False
 
 
 class Pinned(Struct, frozen=True):
@@ -103,6 +105,7 @@ class Pin(Struct, frozen=True):
 
     path: bytes
     copy_path: bytes
+    from_server: bool = False
 
 
 class Unpin(Struct, frozen=True):
@@ -121,6 +124,6 @@ class Report(Struct, frozen=True):
     copies: list[SiteCopy]
 
 
-# These must be carried out one at a time, in order.
+# These must be carried out one at a time, in order. A ``Get`` begins after the earlier ones.
 DiskEffect: TypeAlias = Pin | Unpin | Survey
 SiteEffect: TypeAlias = Get | Abandon | DiskEffect | Report

@@ -10,7 +10,8 @@ What the node holds is read from the disks (``Survey``), and never remembered ac
 The daemon (``daemon/site_list/driver.py``) and the simulator carry out the effects.
 
 Invariants: a path has at most one check at a time; at most ``CHECKS_MAX`` run, not counting the
-abandoned ones; only a path that is not listed is unpinned, whatever fails.
+abandoned ones; whatever fails, a listed path is unpinned only if it is an outdated file and its new
+version lacks room.
 """
 
 from __future__ import annotations
@@ -198,13 +199,17 @@ class SiteKeeper:
             case ev.Got():
                 check.phase = _Phase.PINNING
                 self._checks[event.path] = check
-                effects.append(ev.Pin(event.path, event.copy_path))
+                effects.append(ev.Pin(event.path, event.copy_path, event.from_server))
             case ev.Pinned():
                 # The scan is older only below ``get.immutable``, where any scan is current.
                 checked_s = max(now_s - event.copy.age_s, check.oldest_s)
                 # A check that has taken longer than the interval is not repeated at once.
                 due_s = max(checked_s + self._interval_s, now_s + STALE_PART * self._interval_s)
                 self._entries[event.path] = _Entry(due_s, copy=event.copy, checked_s=checked_s)
+            case ev.Failed() if check.phase is _Phase.GETTING and _is_in_the_way(entry, event):
+                # Eviction may now take it for the next check, which is still due.
+                entry.copy = None
+                effects.append(ev.Unpin(frozenset({owner_of(event.path)})))
             case ev.Failed():
                 self._retry_later(entry, event.problem, event.reason, now_s)
 
@@ -229,6 +234,15 @@ class SiteKeeper:
 
         entry.due_s = now_s + min(entry.retry_s, self._interval_s)
         entry.retry_s = min(2 * entry.retry_s, RETRY_MAX_S)
+
+
+def _is_in_the_way(entry: _Entry, failure: ev.Failed) -> bool:
+    """Whether the pinned copy is an outdated file that takes room which its new version lacks.
+
+    The ``get`` of a current file needs no room. A directory reuses the room of its own files.
+    """
+    is_file = entry.copy is not None and entry.copy.is_file
+    return is_file and failure.problem == ReasonCode.NO_SPACE
 
 
 def _described(path: bytes, entry: _Entry) -> SiteCopy:

@@ -3,6 +3,9 @@
 A pin belongs to a uid. Each listed path pins under a number of its own, beyond all uids. So the
 cache itself records which path has pinned which copy, even if that path is a symbolic link or
 cannot be reached, and the pins of users, root's among them, are never touched.
+
+A pin also records whether its copy came from a file server: its number then has ``FROM_SERVER``
+added.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from blake3 import blake3
 OWNER_MIN = 1 << 32  # above every uid
 OWNER_NAME = "site.paths"  # what listings show in place of a user name
 _DIGEST_BYTES = 7  # the owner must fit a signed integer of 64 bits
+FROM_SERVER = 1 << 60  # a bit that ``owner_of`` never sets
 
 
 def owner_of(path: bytes) -> int:

@@ -99,7 +99,7 @@ class SiteList:
                 socket, own_pids = self._context.config.daemon.socket, self._context.own_pids
                 process = GetProcess(effect, socket, own_pids, self._handle_from_thread)
                 self._processes[effect.path] = process
-                process.start()
+                self._context.spawn(self._start(process, effect.path))
             case ev.Abandon():
                 self._processes.pop(effect.path).kill()
             case ev.Pin():
@@ -119,10 +119,22 @@ class SiteList:
         usable = cache.trees.disks()
         return [disk for disk in cache.all_directories if disk.registry in usable]
 
+    async def _start(self, process: GetProcess, path: bytes) -> None:
+        """Start a ``Get``, and tell it where the pinned copy came from."""
+        is_from_server = self._pins.is_from_server
+        async with self._disk_turn:
+            try:
+                was_on_server = await self._context.on_all_disks(is_from_server, owner_of(path))
+            except LocalError as error:
+                self._handle(ev.Failed(path, error.reason_code, f"cannot read its pin: {error}"))
+            else:
+                process.start(was_on_server=was_on_server)
+
     async def _pin(self, effect: ev.Pin) -> None:
         def move() -> ev.PinnedCopy | None:
             user = User(os.geteuid(), user_name(os.geteuid()))
-            return self._pins.move(owner_of(effect.path), effect.copy_path, user)
+            owner = owner_of(effect.path)
+            return self._pins.move(owner, effect.copy_path, user, from_server=effect.from_server)
 
         async with self._disk_turn:
             try:
@@ -142,9 +154,9 @@ class SiteList:
             try:
                 await self._context.on_all_disks(self._pins.remove, owners)
             except LocalError as error:
-                log.error("cannot unpin the paths that have left site.paths: %s", error)
+                log.error("cannot unpin what site.paths no longer needs: %s", error)
             else:
-                log.info("paths that have left site.paths and are unpinned: %d", len(owners))
+                log.info("copies that site.paths no longer needs and has unpinned: %d", len(owners))
 
     async def _survey(self) -> None:
         async with self._disk_turn:

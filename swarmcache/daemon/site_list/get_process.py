@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from swarmcache.core.site_list import events as ev
-from swarmcache.daemon.site_list.updates import Update
+from swarmcache.daemon.site_list.updates import FROM_SERVER_OPTION, Update
 from swarmcache.errors import ReasonCode
 
 GETTER = "swarmcache.daemon.site_list.getter"
@@ -35,7 +35,11 @@ class GetProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._killed = False
 
-    def start(self) -> None:
+    def start(self, *, was_on_server: bool) -> None:
+        """``was_on_server``: the path's pinned copy came from a file server."""
+        if was_on_server:
+            self._arguments.append(FROM_SERVER_OPTION.encode())
+
         try:
             threading.Thread(target=self._run, name="site-list", daemon=True).start()
         except RuntimeError as error:
@@ -78,7 +82,7 @@ class GetProcess:
                 self._submit(ev.GetAdvanced(self._path, last.has_data))
 
         if last.copy_path:
-            return ev.Got(self._path, last.copy_path)
+            return ev.Got(self._path, last.copy_path, last.from_server)
         if last.problem:
             return ev.Failed(self._path, last.problem, last.reason)
         return self._broken(f"it has ended with status {process.returncode}")

@@ -1,6 +1,6 @@
 """The process that gets one listed path, as an ordinary client of the daemon that has started it.
 
-    python -m swarmcache.daemon.site_list.getter SOCKET PATH MAX_STALE_S
+    python -m swarmcache.daemon.site_list.getter SOCKET PATH MAX_STALE_S [--from-server]
 
 It is a process because only a signal ends a wait for a hung mount, and because a scan would compete
 for the daemon's GIL. It prints an ``Update`` per line, and exits when its stdin is closed.
@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from contextlib import closing
 
 import msgspec
 
@@ -19,20 +20,30 @@ from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
-from swarmcache.daemon.site_list.updates import Update
-from swarmcache.errors import ReasonCode
+from swarmcache.daemon.site_list.updates import FROM_SERVER_OPTION, Update
+from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, MountTable, find_mount
+from swarmcache.errors import ReasonCode, SourceUnreadable
 from swarmcache.protocol.status import UNREADABLE
 
+NOT_MOUNTED = (
+    "it came from a file server, but is now on a local file system: mount the server; if the path"
+    " has moved, take it off site.paths, reload, and list it again"
+)
 
-def get(socket_path: bytes, path: bytes, max_stale_s: float) -> Update:
-    """Cache a path, and return the last update."""
+
+def get(socket_path: bytes, path: bytes, max_stale_s: float, *, was_on_server: bool) -> Update:
+    """Cache a path, and return the last update. ``was_on_server``: so was its pinned copy."""
     if reason := _why_unavailable(path):
         return Update(problem=UNREADABLE, reason=reason)
+
+    is_on_server = _is_on_server(path)  # only now, since opening it may have mounted it
+    if was_on_server and not is_on_server:
+        return Update(problem=UNREADABLE, reason=NOT_MOUNTED)
 
     request = Request(Connections(socket_path), [path], on_progress=_print_progress)
     (answer,) = get_answers(request.replace(options=DirectoryOptions(max_stale_s)))
     if answer.cached:
-        return Update(copy_path=answer.copy_path)
+        return Update(copy_path=answer.copy_path, from_server=is_on_server)
 
     problem = (answer.reason_code or ReasonCode.OTHER) if answer.usable else UNREADABLE
     return Update(problem=problem, reason=answer.reason.encode(errors="replace").decode())
@@ -54,6 +65,16 @@ def _why_unavailable(path: bytes) -> str:
         return reason_of(error)
 
 
+def _is_on_server(path: bytes) -> bool:
+    """Whether a path is on a file system that is not known to be local."""
+    with closing(MountTable()) as table:
+        try:
+            mount = find_mount(table.current(), os.path.realpath(path))
+        except SourceUnreadable:
+            return False
+    return mount.fs_type not in LOCAL_FILE_SYSTEMS
+
+
 def _print_progress(progress: Progress) -> None:
     _print(Update(has_data=bool(progress.from_peers_bytes or progress.from_file_server_bytes)))
 
@@ -69,9 +90,10 @@ def _exit_with_daemon() -> None:
 
 
 def main() -> None:
-    socket_path, path, max_stale_s = map(os.fsencode, sys.argv[1:])
+    socket_path, path, max_stale_s = map(os.fsencode, sys.argv[1:4])
+    was_on_server = FROM_SERVER_OPTION in sys.argv[4:]
     threading.Thread(target=_exit_with_daemon, daemon=True).start()
-    _print(get(socket_path, path, float(max_stale_s)))
+    _print(get(socket_path, path, float(max_stale_s), was_on_server=was_on_server))
 
 
 if __name__ == "__main__":

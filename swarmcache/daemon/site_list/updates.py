@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+FROM_SERVER_OPTION = "--from-server"  # tells the getter that the pinned copy came from one
+
 
 class Update(Struct, omit_defaults=True):
-    """A sign of life, or the result: either ``copy_path``, or ``problem`` with its ``reason``."""
+    """A sign of life, or the result: either ``copy_path``, or ``problem`` with its ``reason``.
+
+    ``from_server``: the source of the copy is on no local file system.
+    """
 
     has_data: bool = False
     copy_path: bytes = b""
     problem: str = ""
     reason: str = ""
+    from_server: bool = False

@@ -15,6 +15,7 @@ from testbed import fork_server
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
 from tests.integration.directories.test_site_copies import get
+from tests.support.fuse_server import FuseServer
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.users import ANN, BEN
 
@@ -215,6 +216,46 @@ def test_an_outage_removes_no_copy_even_across_a_restart(site, left, reason):
     wait_until((copy_of(node, tree) / "new").exists, PATIENCE_S, "the new file")
 
 
+@pytest.mark.box
+@pytest.mark.parametrize("name", ["", "model"], ids=["directory", "file"])
+def test_what_lies_below_a_mount_point_does_not_replace_the_copy(site, name):
+    point = site.sources / "nfs"
+    put(point / "NOT_MOUNTED", 10)
+    put(point / "model", 10)
+    with FuseServer(point) as server:
+        server.put("model", b"of the server")
+        node = site.start("a", point / name)
+        wait_for_log(node, "is cached and pinned")
+        node.wait_until_idle()
+        node.end()
+
+    node = site.start("a", point / name, interval="1s")
+
+    wait_for_log(node, "now on a local file system")
+    assert (copy_of(node, point) / "model").read_bytes() == b"of the server"
+    assert pins(node) == {point / name: [LIST]}
+
+    # The way to accept a deliberate move.
+    site.reload(node, "a", site.settings([]))
+    wait_for_pins(node, {})
+    site.reload(node, "a", site.settings([point / name], interval="1s"))
+    wait_for_pins(node, {point / name: [LIST]})
+
+
+def test_a_changed_file_that_does_not_fit_twice_is_updated(site):
+    file = put(site.sources / "model", 12 << 20)
+    node = site.start("a", file, more='[cache]\nmax_usage = "28MiB"\n')
+    wait_for_log(node, "is cached and pinned")
+    node.wait_until_idle()
+    put(file, 13 << 20)
+
+    node.process.send_signal(signal.SIGHUP)
+
+    wait_for_log(node, "is cached and pinned: 13")
+    assert copy_of(node, file).read_bytes() == file.read_bytes()
+    assert pins(node) == {file: [LIST]}
+
+
 def test_a_path_that_does_not_fit_blocks_neither_the_others_nor_a_job(site):
     huge, tree, of_job = site.tree("huge"), site.tree("data"), site.sources / "input"
     put(huge / "shard", 40 << 20)
@@ -240,3 +281,35 @@ def test_a_check_is_not_a_hit(site):
     wait_for_pins(node, {tree: [LIST], file: [LIST]})
     status = node.status()["node"]
     assert (status["totals"]["hits"], status["hit_bytes"]) == (0, 0)
+
+
+def test_only_the_fetches_of_jobs_count_as_requests(site):
+    tree, file = site.tree("data"), put(site.sources / "model", 5000)
+    for number in range(40):  # several packs, which travel as a group
+        put(site.sources / "many" / str(number), 500_000)
+    for name in "ab":  # from the file server, and then from a peer
+        node = site.start(name, tree, file, site.sources / "many")
+        wait_for_log(node, "is cached and pinned", 3)
+
+        assert node.status()["node"]["totals"]["requests"] == 0
+
+    node.get(put(site.sources / "input", 5000))
+    assert node.status()["node"]["totals"]["requests"] == 1
+
+
+@pytest.mark.parametrize("command", ["forget", "prefetch --all", "hosts", "locate"])
+def test_a_head_without_a_daemon_refers_to_the_nodes(tmp_path, command):
+    def complaint(listen):
+        config = tmp_path / "config.toml"
+        config.write_text(
+            f'[cluster]\ntracker = "127.0.0.1:7380"\nsecret_file = "{tmp_path}/secret"\n'
+            f'[tracker]\nlisten = "{listen}:7380"\n'
+            f'[daemon]\nsocket = "{tmp_path}/none.sock"\n[cache]\ndir = "{tmp_path}/cache"\n'
+        )
+        arguments = [*COMMAND, *command.split(), "--config", config, config]
+        return fork_server.run(arguments, capture_output=True, env={}, cwd="/").stderr.decode()
+
+    on_head, elsewhere = complaint("0.0.0.0"), complaint("127.0.0.1")
+
+    assert "on a node" in on_head and "swarmcache run" not in on_head
+    assert "swarmcache run" in elsewhere

@@ -72,7 +72,7 @@ def samples(state, **options):
 def test_status_counts_the_holders_and_names_the_others_with_their_reasons(mixed):
     text = text_of(mixed)
 
-    assert re.search(r"/nfs/corpus +3\.0 ?GiB +2 of 7 nodes +2\.?0?h", text), text
+    assert re.search(r"/nfs/corpus +3\.0 ?GiB +2 of 7 nodes, 1 failing +2\.?0?h", text), text
     assert "/nfs/corpus cannot be checked on node1, for 10m: it hangs" in text
     assert "is not on node2, for 2m: no room for" in text
     assert "is not on node3: it is being fetched" in text

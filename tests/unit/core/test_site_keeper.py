@@ -107,6 +107,19 @@ def test_failures_are_retried_ever_more_slowly_and_keep_the_pin():
     assert (node.report[A].problem, node.report[A].failing_s) == ("", None)
 
 
+@pytest.mark.parametrize(
+    ("is_file", "problem", "is_given_up"),
+    [(True, "no_space", True), (True, "unreadable", False), (False, "no_space", False)],
+)
+def test_only_an_outdated_file_is_given_up_and_only_for_room(is_file, problem, is_given_up):
+    node = Node(A, pins={owner_of(A): ev.PinnedCopy(1000, 1, 0, 0.0, is_file)})
+    node.take()
+
+    node.handle(ev.Failed(A, problem, "why"))
+
+    assert (node.pins == {}, node.take() == [get(A)]) == (is_given_up, is_given_up)
+
+
 def test_a_retry_that_receives_data_no_longer_reports_the_old_problem():
     node = Node(A)
     node.take()
