@@ -3,10 +3,8 @@
 import math
 import os
 import random
-import signal
+import re
 import sys
-import threading
-from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -17,19 +15,22 @@ from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
 from swarmcache.protocol.directories import Scan
 from swarmcache.runtime.buffers import shared_place
+from swarmcache.runtime.file_workers import operations
 from swarmcache.runtime.file_workers.pool import START_FILES
-from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents
-from tests.support.file_workers import workers_of
+from tests.support.file_workers import kill_workers_once_in_each_operation
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
-# It has three cores on any machine.
+# It keeps few packs in memory, and so serves most from its copy.
 DAEMON = f"""
-import os, sys
+import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-os.sched_getaffinity = lambda _: {{0, 1, 2}}
+from swarmcache.daemon import pack_memory
+from tests.support.file_workers import kill_workers_once_in_each_operation
+pack_memory.RECENT_MAX_BYTES = 1 << 20
+kill_workers_once_in_each_operation()
 from swarmcache.cli import main
 sys.exit(main())
 """
@@ -44,13 +45,7 @@ def nodes(tmp_path_factory):
         command = [sys.executable, "-c", DAEMON]
         a, b = (daemons.start_daemon(name, settings, command=command) for name in "ab")
         with Client(a.socket) as on_a, Client(b.socket) as on_b:
-            pids = [a.process.pid, b.process.pid, os.getpid()]
-            yield SimpleNamespace(sources=top / "sources", a=on_a, b=on_b, pids=pids)
-
-
-@pytest.fixture(autouse=True)
-def _cores(monkeypatch):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1, 2})
+            yield SimpleNamespace(sources=top / "sources", a=on_a, b=on_b, daemons=(a, b))
 
 
 def make_tree(top, count, seed):
@@ -62,39 +57,17 @@ def make_tree(top, count, seed):
     return top
 
 
-@contextmanager
-def killing_workers(parents):
-    """Kill a worker of each parent soon after it appears. Yields the parents that have lost one."""
-    hit, ended = set(), threading.Event()
-
-    def kill():
-        while not ended.wait(0.05):
-            for parent in parents:
-                for pid in workers_of(parent)[-1:]:
-                    with suppress(ProcessLookupError):
-                        os.kill(pid, signal.SIGKILL)
-                        hit.add(parent)
-
-    thread = threading.Thread(target=kill)
-    thread.start()
-    try:
-        yield hit
-    finally:
-        ended.set()
-        thread.join()
-
-
-def test_killed_workers_change_no_byte_and_no_file_is_fetched_twice(nodes):
-    tree = make_tree(nodes.sources / "killed", 3 * START_FILES, seed=1)
-    expected = contents(tree)
+def test_killed_workers_change_no_byte_and_no_file_is_fetched_twice(nodes, monkeypatch, capsys):
+    tree = make_tree(nodes.sources / "killed", START_FILES, seed=1)
     size_bytes = sum(path.stat().st_size for path in tree.glob("*/*"))
+    kill_workers_once_in_each_operation(monkeypatch.setattr)
 
-    with killing_workers(nodes.pids) as hit:
-        cold, from_peer = nodes.a.get(tree, strict=True), nodes.b.get(tree, strict=True)
-        wait_until(lambda: hit >= set(nodes.pids[:2]), 60, "the workers of both daemons")
+    cold, from_peer = nodes.a.get(tree, strict=True), nodes.b.get(tree, strict=True)
 
-    assert contents(cold) == contents(from_peer) == expected
+    assert contents(cold) == contents(from_peer) == contents(tree)
     assert (cold.from_file_server_bytes, from_peer.from_peers_bytes) == (size_bytes, size_bytes)
+    said = capsys.readouterr().err + "".join(daemon.said() for daemon in nodes.daemons)
+    assert set(re.findall(r"killed in (\w+)", said)) == set(operations.BY_NAME)
 
 
 def test_a_client_that_cannot_map_the_inbox_sends_its_packs(nodes, monkeypatch):
@@ -116,7 +89,7 @@ def test_what_a_client_writes_into_the_inbox_later_reaches_no_copy(nodes, monkey
         return places[-1]
 
     monkeypatch.setattr(agent, "read_pack", read_and_keep)
-    tree = make_tree(nodes.sources / "overwritten", 300, seed=3)
+    tree = make_tree(nodes.sources / "overwritten", 100, seed=3)
     first = nodes.a.get(tree, strict=True)
     assert all(map(shared_place, places))
 
