@@ -8,6 +8,7 @@ next buffer, for as long as other buffers exist.
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import mmap
 import os
 import resource
@@ -30,20 +31,27 @@ DESCRIPTORS_PER_MAPPING = 16
 ReadData = Callable[[], memoryview]
 
 _PRIVATE = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-_MFD_CLOEXEC = 1
+# From linux/memfd.h and linux/fcntl.h.
+_CLOEXEC_AND_SEALING = 0x1 | 0x2
+_ADD_SEALS = 1033
+_FIXED_SIZE = 0x1 | 0x2 | 0x4  # no further seal, shrinking or growth
 _memfd_create = getattr(libc, "memfd_create", None)  # glibc 2.27; conda's Python lacks it in ``os``
 
 
 def new_shared_memory(size_bytes: int) -> int:
-    """A descriptor of zeroed memory, whose pages exist once they are used. Raises OSError."""
+    """A descriptor of zeroed memory, whose size no process can change. Raises OSError.
+
+    Its pages exist once they are used.
+    """
     if _memfd_create is None:
         raise OSError("the C library has no memfd_create")
 
-    fd: int = _memfd_create(b"swarmcache", _MFD_CLOEXEC)
+    fd: int = _memfd_create(b"swarmcache", _CLOEXEC_AND_SEALING)
     if fd < 0:
         raise last_error()
     try:
         os.ftruncate(fd, size_bytes)
+        fcntl.fcntl(fd, _ADD_SEALS, _FIXED_SIZE)
     except OSError:
         os.close(fd)
         raise

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-import msgspec
 from blake3 import blake3
 from msgspec.structs import replace
 
@@ -28,6 +27,7 @@ from swarmcache.client.calls.names import Names, nfs_options
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listed, Listings
 from swarmcache.client.directories.root import DIRECTORY, FileSystemTypes, Root
+from swarmcache.client.directories.scan_records import FILE_KEY_BYTES, Examined, ScanRecords
 from swarmcache.client.directories.workers import TASK_ITEMS_MAX, TaskGroup, Workers
 from swarmcache.client.files.transient import is_transient
 from swarmcache.core.copy_modes import source_mode
@@ -55,16 +55,8 @@ KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
 _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READABLE_BY_ALL = stat.S_IRGRP | stat.S_IROTH
-_TYPE_AND_READ_BITS = 0o170444
-_READABLE_FILE = stat.S_IFREG | 0o444
-_TIME_END_NS = 2**63
-_FILE_KEY_BYTES = 16
-_UNIQUE = bytes(_FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Entry).decode
 
 Marks = tuple[int, int, int]  # inode, mtime and ctime of a directory
-Examined = tuple[bytes, StatusFields]  # with the name in the tree
 
 
 class Status(NamedTuple):
@@ -114,7 +106,7 @@ def scan_directory(root: Root, task: Scan, workers: Workers, gate: Gate) -> byte
         changed, swapped = scanner.recheck()
         # A directory in which a job keeps creating files never settles, and is taken as it was.
         if not changed or (attempt == SCANS_MAX and not swapped):
-            return encode_snapshot(scanner.entries(), scanner.sparse)
+            return encode_snapshot(scanner.records.take_entries(gate), scanner.sparse)
     raise SourceChanged("its subdirectories keep being replaced")
 
 
@@ -124,15 +116,11 @@ def scan_selection(
     """Return a snapshot of those of the named files that can be packed. Raises OSError."""
     scanner = _Scanner(root, task, workers, gate)
     scanner.select(names)
-    return encode_snapshot(scanner.entries())
+    return encode_snapshot(scanner.records.take_entries(gate))
 
 
 class _Scanner:
-    """One pass over a tree.
-
-    Entries are kept as byte strings (name, NUL, hard link key, encoded entry), which sort by name
-    and take half the memory of objects.
-    """
+    """One pass over a tree."""
 
     def __init__(self, root: Root, task: Scan, workers: Workers, gate: Gate) -> None:
         self._root = root
@@ -151,7 +139,7 @@ class _Scanner:
         self._listings = Listings(gate)
         self._names = Names()  # not those of the request: they are older than the scan
         self._uid = os.geteuid()
-        self._records: list[bytes] = []
+        self.records = ScanRecords()
         self._directories: list[tuple[bytes, Marks]] = []
         self._regions = {root.path: Region(root.path, b"")}
         self._linked_directories: list[tuple[Entry, bytes]] = []  # with the real target
@@ -177,11 +165,11 @@ class _Scanner:
             self._group.submit(self._select, names[start : start + NAMES_PER_TASK])
         self._group.wait()
         parents = {b""}
-        for record in list(self._records):
-            name = record[: record.index(0)]
+        for file in self.records.names():
+            name = file
             while (name := name.rpartition(b"/")[0]) not in parents:
                 parents.add(name)
-                self._add(Entry(name, Kind.DIRECTORY))
+                self.records.add(Entry(name, Kind.DIRECTORY))
 
     def recheck(self) -> tuple[bool, bool]:
         """Whether a directory has changed since it was listed, and whether one was replaced."""
@@ -201,28 +189,7 @@ class _Scanner:
         self._group.wait()
         return bool(replaced), any(replaced)
 
-    def entries(self) -> Iterator[Entry]:
-        """Consume the records in order. Further names of an inode become hard links."""
-        first_names: dict[bytes, bytes] = {}
-        self._records.sort(reverse=True)
-        last = b""
-        while self._records:
-            if not len(self._records) % 4096:
-                self._gate()  # shows that the scan advances
-            name, _, rest = self._records.pop().partition(b"\0")
-            if name == last:  # a listing may repeat a name while its directory changes
-                continue
-            last, key = name, rest[:_FILE_KEY_BYTES]
-            first = name if key == _UNIQUE else first_names.setdefault(key, name)
-            if first is name:
-                yield _decode(rest[_FILE_KEY_BYTES:])
-            else:
-                yield Entry(name, Kind.HARD_LINK, target=first)
-
     # --- entries --------------------------------------------------------------------------------
-
-    def _add(self, entry: Entry, key: bytes = _UNIQUE) -> None:
-        self._records.append(b"".join((entry.name, b"\0", key, _encode(entry))))
 
     def _add_original(self, name: bytes, why: str | OSError) -> None:
         """Record an entry as a link to the original. A lack of resources is raised instead."""
@@ -230,7 +197,7 @@ class _Scanner:
             if why.errno in _OUT_OF_RESOURCES:
                 raise why
             why = reason_of(why)
-        self._add(Entry(name, Kind.ORIGINAL, target=why.encode()))
+        self.records.add(Entry(name, Kind.ORIGINAL, target=why.encode()))
 
     def _status(self, path: bytes) -> Status:
         """``lstat`` with the file server's current attributes."""
@@ -264,7 +231,9 @@ class _Scanner:
             return
         try:
             if name:
-                self._add(Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source))
+                self.records.add(
+                    Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source)
+                )
             self._directories.append((path, _marks(status)))
             stale, current = self._read(region, name + b"/" if name else b"", fd, status.st_dev)
         finally:
@@ -335,7 +304,7 @@ class _Scanner:
         return names
 
     def _require_room(self, entries: int) -> None:
-        if len(self._records) + entries > ENTRIES_MAX:
+        if len(self.records.unsorted) + entries > ENTRIES_MAX:
             raise _TooLarge
 
     def _is_unneeded(self, name: bytes) -> bool:
@@ -387,30 +356,12 @@ class _Scanner:
         return needed
 
     def _add_ordinary_files(self, region: Region, examined: list[Examined]) -> list[Examined]:
-        """Record the small files of the root's own file system that have one name and that anybody
-        may read. Returns the other entries.
-
-        A shortcut for most files of most trees: it gives the same records as ``_add_file``.
-        """
+        """Record the files that need none of the decisions of ``_add_file``; return the others."""
         if region.name or self._task.careful:
             return examined
-
-        root_device, stable = self._root.status.st_dev, self._task.stable_inodes
-        file_kind, separator = Kind.FILE, b"\0" + _UNIQUE
-        records, others = [], []
-        for name, fields in examined:
-            mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns = fields
-            is_ordinary = mode & _TYPE_AND_READ_BITS == _READABLE_FILE and links == 1
-            in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
-            if is_ordinary and in_range and device == root_device:
-                marks = (size_bytes, mtime_ns, ctime_ns, inode if stable else 0)
-                entry = Entry(name, file_kind, *marks, mode & 0o111 > 0, b"", b"", mode & 0o777)
-                records.append(name + separator + _encode(entry))
-            else:
-                others.append((name, fields))
-
-        self._records.extend(records)
-        return others
+        return self.records.add_ordinary(
+            examined, self._root.status.st_dev, self._task.stable_inodes
+        )
 
     def _add_by_type(self, region: Region, name: bytes, status: Status) -> None:
         """Record an entry, or queue a directory to be listed. Raises OSError."""
@@ -464,7 +415,7 @@ class _Scanner:
             self.sparse[name] = data_bytes
         # A large file from outside is stored once in any case, under its real path.
         linked = entry.packed if source else status.st_nlink > 1
-        self._add(entry, _file_key(source, status) if linked else _UNIQUE)
+        self.records.add(entry, _file_key(source, status) if linked else None)
 
     def _is_readable(self, path: bytes, status: Status) -> bool:
         """Whether the user may read a file, judged without opening it.
@@ -490,7 +441,7 @@ class _Scanner:
         name = link.name
         text = os.readlink(source or name, dir_fd=self._root.fd)
         if _stays_inside(text, depth=name[len(region.name) :].lstrip(b"/").count(b"/")):
-            self._add(replace(link, target=text))
+            self.records.add(replace(link, target=text))
             return
 
         path = source or os.path.join(self._root.path, name)
@@ -502,17 +453,17 @@ class _Scanner:
             if error.errno not in _DANGLING:
                 raise
             # A relative text would leave the copy, and could reach an old copy of the target.
-            self._add(replace(link, target=text if text.startswith(b"/") else target))
+            self.records.add(replace(link, target=text if text.startswith(b"/") else target))
             return
 
         inside = self._regions[self._root.path].name_of(target)
         if inside is not None:
             self._add_relative_link(link, inside)
         elif stat.S_ISLNK(status.st_mode):  # a loop
-            self._add(replace(link, target=text if text.startswith(b"/") else target))
+            self.records.add(replace(link, target=text if text.startswith(b"/") else target))
         elif self._is_system(target, status):
             direct = text.startswith((*SYSTEM_PREFIXES, *KERNEL_PREFIXES))
-            self._add(replace(link, target=text if direct else target))
+            self.records.add(replace(link, target=text if direct else target))
         elif stat.S_ISREG(status.st_mode):
             self._add_file(name, target, status)
         elif stat.S_ISDIR(status.st_mode):
@@ -522,7 +473,7 @@ class _Scanner:
 
     def _add_relative_link(self, link: Entry, target_name: bytes) -> None:
         text = os.path.relpath(b"/" + target_name, os.path.dirname(b"/" + link.name))
-        self._add(replace(link, target=text))
+        self.records.add(replace(link, target=text))
 
     def _is_local(self, device: int) -> bool:
         fs_type = self._types.of(device)
@@ -553,7 +504,11 @@ class _Scanner:
 
     def _add_region(self, region: Region) -> None:
         """Scan a linked directory. If that fails, undo its records and link to the original."""
-        lists: list[list[Any]] = [self._records, self._directories, self._linked_directories]
+        lists: list[list[Any]] = [
+            self.records.unsorted,
+            self._directories,
+            self._linked_directories,
+        ]
         lengths = [len(items) for items in lists]
         try:
             self._group.submit(self._list, region, region.name, self._status(region.path))
@@ -578,7 +533,7 @@ def _file_key(real_path: bytes, status: Status) -> bytes:
     """
     marks = (status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
     only_name = real_path if status.st_nlink < 2 else b""
-    return blake3(b"%d %d %d %d %d " % marks + only_name).digest(_FILE_KEY_BYTES)
+    return blake3(b"%d %d %d %d %d " % marks + only_name).digest(FILE_KEY_BYTES)
 
 
 def _marks(status: Status) -> Marks:

@@ -47,5 +47,5 @@ class Place:
         """The daemon's own copy of the pack. For a thread. Raises SourceFailed, OSError."""
         pack = own_buffer(size_bytes)
         if os.preadv(self._inbox.fd, [pack], self.offset) < size_bytes:
-            raise SourceFailed("the client has truncated the shared memory")
+            raise SourceFailed("the pack could not be copied out of the shared memory")
         return pack

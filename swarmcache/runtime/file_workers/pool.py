@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 # With eight, what the parent still does for each file takes longer than a worker's share.
 WORKERS_MAX = 8
 START_FILES = 2048  # take about as much CPU time as the start of the workers
+START_FILES_MAX = 32 * START_FILES  # each failure doubles the number, up to this
 IDLE_S = 2.0
 # How often a batch passes its gate. ``interrupt`` stops a worker sooner.
 THREAD_SLICE_S = 0.002
@@ -163,7 +164,7 @@ class FileWorkers:
 
     def _keep(self) -> None:
         """The life of one set of workers: start them, and end them when idle or after a failure."""
-        failed = True  # then the next start takes twice as many files
+        failed = True
         with suppress(OSError), ExitStack() as stack:
             lanes = self._lanes = _start(worker_count(), stack)
             while not (lanes.closed.wait(IDLE_S / 4) or self._withdraw_if_idle()):
@@ -172,7 +173,8 @@ class FileWorkers:
             self._lanes = None
 
         with self._lock:
-            self._start_files = 2 * self._start_files if failed else START_FILES
+            after_failure = min(2 * self._start_files, START_FILES_MAX)
+            self._start_files = after_failure if failed else START_FILES
             self._files = 0
             self._kept = False
 

@@ -4,7 +4,15 @@ import os
 import random
 import resource
 
-from swarmcache.runtime.buffers import SPARE_MAX_BYTES, Mappings, private_buffer, shared_place
+import pytest
+
+from swarmcache.runtime.buffers import (
+    SPARE_MAX_BYTES,
+    Mappings,
+    new_shared_memory,
+    private_buffer,
+    shared_place,
+)
 
 MIB = 1 << 20
 
@@ -32,6 +40,12 @@ def test_any_part_of_a_buffer_can_be_reached_through_its_descriptor():
 
     assert (bytes(part), offset) == (b"new", 5007)
     assert shared_place(private_buffer(MIB)) is None
+
+
+@pytest.mark.parametrize("size_bytes", [0, 2 * MIB])
+def test_a_process_that_is_given_shared_memory_cannot_resize_it(size_bytes):
+    with open(new_shared_memory(MIB), "r+b") as memory, pytest.raises(PermissionError):
+        memory.truncate(size_bytes)
 
 
 def test_buffers_leave_most_descriptors_to_others_and_return_theirs(monkeypatch):

@@ -1,0 +1,85 @@
+"""Collects the entries of a scan in any order, and hands them out sorted.
+
+A *record* is a byte string: name, NUL, hard link key and encoded entry. Records sort by name, and
+take half the memory of objects.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind
+from swarmcache.runtime.file_workers.operations import StatusFields
+
+FILE_KEY_BYTES = 16
+ENTRIES_PER_STEP = 4096
+
+Examined = tuple[bytes, StatusFields]  # with the name in the tree
+
+_UNIQUE = bytes(FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
+_TYPE_AND_READ_BITS = 0o170444
+_READABLE_FILE = stat.S_IFREG | 0o444
+_TIME_END_NS = 2**63
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Entry).decode
+
+
+class ScanRecords:
+    """The records of one scan. Several threads may add to them."""
+
+    def __init__(self) -> None:
+        self.unsorted: list[bytes] = []
+
+    def add(self, entry: Entry, key: bytes | None = None) -> None:
+        """Record an entry. ``key``: what all names of its file have, if there may be several."""
+        self.unsorted.append(b"".join((entry.name, b"\0", key or _UNIQUE, _encode(entry))))
+
+    def add_ordinary(
+        self, examined: list[Examined], root_device: int, stable_inodes: bool
+    ) -> list[Examined]:
+        """Record the small files on a device that have one name and that anybody may read.
+
+        These are most files of most trees, so this is one loop. Returns the other entries.
+        """
+        file_kind, separator = Kind.FILE, b"\0" + _UNIQUE
+        records, others = [], []
+        for name, fields in examined:
+            mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns = fields
+            is_ordinary = mode & _TYPE_AND_READ_BITS == _READABLE_FILE and links == 1
+            in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
+            if is_ordinary and in_range and device == root_device:
+                marks = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
+                entry = Entry(name, file_kind, *marks, mode & 0o111 > 0, b"", b"", mode & 0o777)
+                records.append(name + separator + _encode(entry))
+            else:
+                others.append((name, fields))
+
+        self.unsorted.extend(records)
+        return others
+
+    def names(self) -> list[bytes]:
+        return [record[: record.index(0)] for record in self.unsorted]
+
+    def take_entries(self, step: Callable[[], object]) -> Iterator[Entry]:
+        """Consume the records in order. Further names of an inode become hard links.
+
+        ``step`` is called now and then, to show that the scan advances.
+        """
+        first_names: dict[bytes, bytes] = {}
+        self.unsorted.sort(reverse=True)
+        last = b""
+        while self.unsorted:
+            if not len(self.unsorted) % ENTRIES_PER_STEP:
+                step()
+            name, _, rest = self.unsorted.pop().partition(b"\0")
+            if name == last:  # a listing may repeat a name while its directory changes
+                continue
+            last, key = name, rest[:FILE_KEY_BYTES]
+            first = name if key == _UNIQUE else first_names.setdefault(key, name)
+            if first is name:
+                yield _decode(rest[FILE_KEY_BYTES:])
+            else:
+                yield Entry(name, Kind.HARD_LINK, target=first)
