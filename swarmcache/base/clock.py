@@ -12,6 +12,11 @@ def now_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def booted_ns() -> int:
+    """When this machine started, on the wall clock."""
+    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
 def boot_uuid() -> str:
     """The kernel's boot id as text, or a new random one on each call if it is unavailable."""
     try:

@@ -32,13 +32,14 @@ class State(NamedTuple):
     """A regular file or symbolic link, as it is on the disk or as a record describes it.
 
     ``link_text`` is empty for a file. ``inode`` is 0 if it is not recorded. A record without a
-    size describes only a link.
+    size describes only a link. ``predates_boot``: it has not changed since the machine started.
     """
 
     size_bytes: int | None = None
     mtime_ns: int = LINK_MTIME_NS
     inode: int = 0
     link_text: bytes = b""
+    predates_boot: bool = False
 
 
 def provenance_of(found: State, recorded: Iterable[State], *, is_protected: bool) -> Provenance:
@@ -66,7 +67,13 @@ def _is_same_link(found: State, record: State) -> bool:
 def _is_same_file(found: State, record: State) -> bool:
     if record.link_text or record.inode not in (0, found.inode):
         return False
-    return found.size_bytes == record.size_bytes and has_mtime(found.mtime_ns, record.mtime_ns)
+    if found.size_bytes is None or record.size_bytes is None:
+        return False
+
+    # A crash leaves a file that was not synced short or empty, with the mtime that it was given.
+    is_cut = found.predates_boot and found.size_bytes < record.size_bytes
+    has_size = is_cut or found.size_bytes == record.size_bytes
+    return has_size and has_mtime(found.mtime_ns, record.mtime_ns)
 
 
 def is_stored_time(stored_ns: int, mtime_ns: int) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any
 
+from swarmcache.base import clock
 from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.core.provenance import Provenance, State, provenance_of
@@ -76,7 +77,8 @@ class CopyTable:
         is_daemons = status.st_uid == self._daemon_uid != user.uid
         is_protected = is_daemons and bool(link_text or not status.st_mode & stat.S_IWOTH)
 
-        found = State(status.st_size, status.st_mtime_ns, Stamp.of(status).inode, link_text)
+        marks = (status.st_size, status.st_mtime_ns, Stamp.of(status).inode)
+        found = State(*marks, link_text, predates_boot=status.st_ctime_ns < clock.booted_ns())
         rows = (State(row.size_bytes, row.mtime_ns, row.inode) for row in replicas)
         to_original = State(link_text=path)
         recorded = chain([to_original], self._listed_states(user, path), rows)

@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 
+from swarmcache.base import clock
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
 from swarmcache.core.directories.plan import Clearing
@@ -275,9 +276,12 @@ class Writer:
             files.correct_mode(path, status, entry)
             return False
 
-        # Only its content differs. A job that can write it may have restored the mtime.
+        # Only its content differs. A job that can write it may have restored the mtime. From
+        # before the boot, it is a file whose data a crash has lost.
         if (
             is_alike
+            and status is not None
+            and status.st_ctime_ns >= clock.booted_ns()
             and files.user.uid == os.geteuid()
             and not self._disk.editor.is_link(files, path)
         ):

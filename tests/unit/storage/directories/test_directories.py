@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from blake3 import blake3
 
-from swarmcache.base import confined
+from swarmcache.base import clock, confined
 from swarmcache.chunks import FileVersion, choose_chunk_size
 from swarmcache.core.directories.snapshot import (
     DirectorySource,
@@ -23,6 +23,7 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.disk import Cache, User
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
+from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 
@@ -483,3 +484,26 @@ def test_uncommitted_private_unit_is_removed_after_a_restart(open_cache):
     (path / "half").write_bytes(b"1")
     open_cache(killed=True).look_after()
     assert not path.exists()
+
+
+@pytest.mark.parametrize("left", [b"", bytes(4)], ids=["empty", "zeros"])
+@pytest.mark.parametrize("rebooted", [False, True])
+def test_what_a_crash_leaves_of_a_file_is_not_kept_as_the_edit_of_a_job(
+    open_cache, monkeypatch, left, rebooted
+):
+    tree = Tree("/nfs/set", {"a": b"data"})
+    copy = tree.get(open_cache())
+    (copy / "a").chmod(0o644)
+    (copy / "a").write_bytes(left)
+    (copy / "a").chmod(0o444)
+    os.utime(copy / "a", ns=(0, MTIME_NS))
+    cache = open_cache(killed=True)
+    if rebooted:
+        monkeypatch.setattr(clock, "booted_ns", time.time_ns)
+
+    kept = []
+    monkeypatch.setattr(TreeEditor, "keep_for_job", lambda _, __, path: kept.append(path))
+    tree.get(cache)
+
+    assert (copy / "a").read_bytes() == b"data"
+    assert kept == ([] if rebooted else [b"/nfs/set/a"])
