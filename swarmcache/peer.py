@@ -75,8 +75,8 @@ from swarmcache.protocol.status import RunningSettings
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
-from swarmcache.runtime.file_workers.pool import worker_count
 from swarmcache.runtime.heap import trim_heap, use_one_arena
+from swarmcache.runtime.worker_count import worker_count
 from swarmcache.storage.fs.durability import Durability
 
 if TYPE_CHECKING:

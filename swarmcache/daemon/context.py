@@ -36,7 +36,7 @@ from swarmcache.protocol.directories import Open
 from swarmcache.protocol.local import Get, LookUp
 from swarmcache.runtime.background import Spawn
 from swarmcache.runtime.executor import BulkheadPool, ThreadPool
-from swarmcache.runtime.file_workers.pool import worker_count
+from swarmcache.runtime.worker_count import worker_count
 
 log = logging.getLogger(__name__)
 

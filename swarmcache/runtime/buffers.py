@@ -16,13 +16,15 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 
 from swarmcache.base.libc import last_error, libc
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
+from swarmcache.runtime.worker_count import worker_count
 
-SPARE_MAX_BYTES = 128 << 20  # of address space; about two thirds of it have been touched
-OVERSIZE_MAX = 2  # how many times larger than necessary a spare mapping may be
+SPARE_MAX_BYTES = 32 << 20
+SPARE_PER_WORKER_BYTES = 12 << 20  # with more in flight, the demand also swings more
+EXCESS_MAX = 1.25  # a buffer keeps at most this many times the pages that it needs
 CAPACITY_MIN_BYTES = 64 << 10
 # A shared mapping has two descriptors, so this leaves seven eighths of them for other uses.
 DESCRIPTORS_PER_MAPPING = 16
@@ -59,9 +61,10 @@ def new_shared_memory(size_bytes: int) -> int:
 
 
 class Mapping(mmap.mmap):
-    """Mapped memory. ``fd``: its descriptor, if it is shared."""
+    """Mapped memory. ``fd``: its descriptor, if it is shared. ``used_bytes``: what has pages."""
 
     fd: int | None = None
+    used_bytes = 0
 
     @classmethod
     def shared(cls, fd: int, size_bytes: int) -> Mapping:
@@ -75,6 +78,16 @@ class Mapping(mmap.mmap):
         mapping.fd = fd
         weakref.finalize(mapping, os.close, fd).atexit = False
         return mapping
+
+    def fit(self, size_bytes: int) -> None:
+        """Note that so many bytes will be used, and free the pages behind them, if many."""
+        start = size_bytes + -size_bytes % mmap.PAGESIZE
+        if self.used_bytes > EXCESS_MAX * start:
+            advice = mmap.MADV_DONTNEED if self.fd is None else mmap.MADV_REMOVE
+            address = ctypes.c_void_p(_address(memoryview(self)) + start)
+            libc.madvise(address, ctypes.c_size_t(len(self) - start), advice)  # without the GIL
+            self.used_bytes = start
+        self.used_bytes = max(self.used_bytes, start)
 
     def view(self) -> memoryview:
         """The whole memory. All slices of this view have the same ``obj``, and keep that alive."""
@@ -107,7 +120,7 @@ def _address(view: memoryview) -> int:
 class Mappings:
     """Lends mappings, and takes each back when its last view has gone. Thread-safe.
 
-    Their sizes are powers of two, so that a spare one often fits.
+    Their sizes are powers of two, so that a spare one is often large enough.
     """
 
     def __init__(self) -> None:
@@ -115,14 +128,19 @@ class Mappings:
         self._spare: list[Mapping] = []  # oldest first
         self._lent = 0
 
+    @cached_property
+    def spare_max_bytes(self) -> int:
+        return SPARE_MAX_BYTES + worker_count() * SPARE_PER_WORKER_BYTES
+
     @property
     def spare_bytes(self) -> int:
-        return sum(map(len, self._spare))
+        return sum(mapping.used_bytes for mapping in self._spare)
 
     def lend(self, size_bytes: int) -> memoryview:
         """Return a buffer of this size, in a spare mapping if there is one. Raises OSError."""
         capacity = max(1 << (size_bytes - 1).bit_length(), CAPACITY_MIN_BYTES)
-        mapping = self._reuse(capacity) or self._map(capacity)
+        mapping = self._reuse(size_bytes) or self._map(capacity)
+        mapping.fit(size_bytes)
         view = mapping.view()
 
         with self._lock:
@@ -130,15 +148,16 @@ class Mappings:
         weakref.finalize(view.obj, self._take_back, mapping).atexit = False
         return view[:size_bytes]
 
-    def _reuse(self, capacity: int) -> Mapping | None:
-        """Take the smallest spare mapping that fits, and among equal ones the latest."""
-        sizes = range(capacity, OVERSIZE_MAX * capacity + 1)
+    def _reuse(self, size_bytes: int) -> Mapping | None:
+        """Take the spare mapping whose pages are nearest to this size.
+
+        If none is large enough, the oldest makes way for a new one.
+        """
         with self._lock:
             spare, self._spare = self._spare, []
-            best = min(
-                (each for each in reversed(spare) if len(each) in sizes), key=len, default=None
-            )
-            self._spare += [each for each in spare if each is not best]
+            fitting = [each for each in reversed(spare) if len(each) >= size_bytes]
+            best = min(fitting, key=lambda each: abs(each.used_bytes - size_bytes), default=None)
+            self._spare += spare[1:] if best is None else [it for it in spare if it is not best]
         return best
 
     def _map(self, capacity: int) -> Mapping:
@@ -150,11 +169,11 @@ class Mappings:
         return Mapping(-1, capacity, _PRIVATE)
 
     def _take_back(self, mapping: Mapping) -> None:
-        """Keep a returned mapping within ``SPARE_MAX_BYTES``; drop all once none is lent."""
+        """Keep a returned mapping within ``spare_max_bytes``; drop all once none is lent."""
         with self._lock:
             self._lent -= 1
             self._spare.append(mapping)
-            while self.spare_bytes > (SPARE_MAX_BYTES if self._lent else 0):
+            while self.spare_bytes > (self.spare_max_bytes if self._lent else 0):
                 del self._spare[0]
 
 

@@ -12,14 +12,14 @@ from swarmcache.runtime.file_workers import pool, worker
 
 
 def workers_of(pid):
-    """The ids of the running workers: the child that a process has started, and its forks."""
+    """The ids of the running workers: the forks of the child that a process has started."""
     parents = {}
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if b"file_workers.worker" in (process / "cmdline").read_bytes():
                 fields = (process / "stat").read_text().rpartition(")")[2].split()
                 parents[int(process.name)] = int(fields[1])
-    return [each for each, parent in parents.items() if pid in (parent, parents.get(parent))]
+    return [each for each, parent in parents.items() if parents.get(parent) == pid]
 
 
 def is_running(pid):

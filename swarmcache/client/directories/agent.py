@@ -41,8 +41,9 @@ from swarmcache.protocol.directories import (
 )
 from swarmcache.runtime.buffers import Mapping
 from swarmcache.runtime.file_workers.operations import FILE
-from swarmcache.runtime.file_workers.pool import file_workers, worker_count
+from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.runtime.server_stat import matches
+from swarmcache.runtime.worker_count import worker_count
 
 POLL_S = 0.25  # how soon a scan that waits for a slot notices the end of its request
 FILES_IN_TASKS_MAX = 2048  # of all threads; with longer tasks, most would be idle at the end

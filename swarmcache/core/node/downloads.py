@@ -21,6 +21,7 @@ from swarmcache.core.node.stalls import why_stalled
 from swarmcache.core.node.swarming.download import Download
 from swarmcache.core.node.swarming.in_flight import FetchEnded, InFlight
 from swarmcache.core.node.swarming.open_members import NODE_MAX_BYTES
+from swarmcache.core.node.swarming.runs import RUN_MAX_BYTES, RUN_WITH_WORKERS_MAX_BYTES
 from swarmcache.core.node.swarms import Swarms
 from swarmcache.core.timers import Timers
 from swarmcache.errors import ReasonCode
@@ -55,6 +56,7 @@ class Downloads:
         self._on_group_ended = on_group_ended
         self._on_idle = on_idle
         self._file_workers = file_workers
+        self._run_max_bytes = RUN_WITH_WORKERS_MAX_BYTES if file_workers else RUN_MAX_BYTES
         self._requests: dict[int, bytes] = {}
         self._in_memory: set[bytes] = set()  # the downloads that have ``open_members``
         self.wanted = wanted
@@ -202,7 +204,7 @@ class Downloads:
     ) -> None:
         """Send as many chunk requests as the download and the node's buffers allow."""
         layout = download.layout
-        download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted))
+        download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), self._run_max_bytes)
         download.share_window(*self.flights.others_than(version_id))
         buffer_bytes = min(download.run_length * layout.chunk_size_bytes, layout.size_bytes)
         capacity = self.flights.capacity(buffer_bytes)

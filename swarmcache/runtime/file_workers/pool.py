@@ -22,12 +22,11 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.runtime.buffers import shared_place
 from swarmcache.runtime.file_workers import worker
 from swarmcache.runtime.file_workers.operations import perform
+from swarmcache.runtime.worker_count import worker_count
 
 if TYPE_CHECKING:
     from swarmcache.runtime.file_workers.operations import Operation
 
-# With eight, what the parent still does for each file takes longer than a worker's share.
-WORKERS_MAX = 8
 START_FILES = 2048  # take about as much CPU time as the start of the workers
 START_FILES_MAX = 32 * START_FILES  # each failure doubles the number, up to this
 IDLE_S = 2.0
@@ -49,12 +48,6 @@ _PROGRAM = (
     "from swarmcache.runtime.file_workers.worker import main; main([*map(int, sys.argv[2:])])"
 )
 _INSTALLATION = os.path.abspath(__file__).rsplit("/", __name__.count(".") + 1)[0]
-
-
-def worker_count() -> int:
-    """How many workers this process gets: one per core that it may use, but none on one core."""
-    cores = len(os.sched_getaffinity(0))
-    return min(cores, WORKERS_MAX) if cores > 1 else 0
 
 
 def file_workers() -> FileWorkers:

@@ -1,8 +1,8 @@
 """The program of the file workers, and the messages between them and their parent.
 
-The parent starts one process, which forks the others. Each has a *control socket*, on which it gets
-*lanes*: sockets that a thread of the worker serves, one batch at a time. So a file server with a
-long latency gets many operations from few processes, and one that hangs holds up only its lanes.
+The parent starts one process, which forks the workers. Each has a *control socket*, on which it
+gets *lanes*: sockets that a thread of the worker serves, one batch at a time. So a file server with
+a long latency gets many operations from few processes, and one that hangs holds up only its lanes.
 
 A worker ends when its control socket does, so also when its parent is killed.
 """
@@ -75,22 +75,20 @@ def greeting() -> tuple[int, list[bytes]]:
 
 
 def main(control_fds: list[int]) -> None:
-    """Become one worker for each control socket."""
+    """Fork one worker for each control socket, and wait for them."""
     # The parent decides what a signal to the whole job means.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
 
-    first, *others = control_fds
-    for index, control_fd in enumerate(others):
+    for index, control_fd in enumerate(control_fds):
         if not os.fork():
-            for fd in (first, *others[index + 1 :]):
+            for fd in control_fds[index + 1 :]:
                 os.close(fd)
             _work(control_fd)
             os._exit(0)
         os.close(control_fd)
 
-    _work(first)
-    for _ in others:
+    for _ in control_fds:
         os.wait()
     os._exit(0)
 

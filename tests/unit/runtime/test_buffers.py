@@ -32,6 +32,19 @@ def test_memory_is_used_again_only_after_its_last_view_has_gone():
     assert (bytes(third[:3]), len(third)) == (b"old", MIB // 2)
 
 
+def test_a_small_buffer_does_not_keep_the_pages_of_a_large_one():
+    mappings = Mappings()
+    other, large = mappings.lend(1), mappings.lend(8 * MIB)
+    large[:] = bytes(8 * MIB)
+    fd, _ = shared_place(large)
+    del large
+
+    small = mappings.lend(MIB)
+
+    assert shared_place(small)[0] == fd != shared_place(other)[0]
+    assert 512 * os.fstat(fd).st_blocks == MIB
+
+
 def test_any_part_of_a_buffer_can_be_reached_through_its_descriptor():
     part = Mappings().lend(MIB)[5000:][7:10]
     fd, offset = shared_place(part)
@@ -72,5 +85,5 @@ def test_buffers_never_overlap_and_spare_memory_is_bounded_and_released():
     while held:
         held.popitem()
         spare_bytes.append(mappings.spare_bytes)
-    assert SPARE_MAX_BYTES / 2 < max(spare_bytes) <= SPARE_MAX_BYTES
+    assert SPARE_MAX_BYTES / 2 < max(spare_bytes) <= mappings.spare_max_bytes
     assert spare_bytes[-1] == 0

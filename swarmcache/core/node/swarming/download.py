@@ -101,6 +101,7 @@ class Download:
         self.layout = layout
         self.chunk_count = layout.chunk_count
         self.open_members = open_members_of(version)
+        self._run_max_bytes = RUN_MAX_BYTES
         self.peers: dict[str, PeerView] = {}
         self._neighbours_most = 0  # the peak, since complete neighbours leave
 
@@ -413,13 +414,14 @@ class Download:
 
     # --- scheduling -------------------------------------------------------------------------------
 
-    def set_rate(self, bytes_per_s: float, downloads: int) -> None:
+    def set_rate(self, bytes_per_s: float, downloads: int, max_bytes: int = RUN_MAX_BYTES) -> None:
         """Size the following runs for the rate at which this node receives.
 
         Its other ``downloads`` count as further work of this size.
         """
         work_bytes = self.layout.size_bytes * downloads
-        size_bytes = run_bytes(bytes_per_s, work_bytes, self._neighbours_most)
+        self._run_max_bytes = max_bytes
+        size_bytes = run_bytes(bytes_per_s, work_bytes, self._neighbours_most, max_bytes)
         if self.open_members is not None and self.open_members.unpacks:
             size_bytes += size_bytes // 2  # packs vary in size, and a run that is too long is cut
         self.run_length = run_length(size_bytes, self.layout.chunk_size_bytes)
@@ -700,7 +702,7 @@ class Download:
             same = [old == new for old, new in pairs]
             if any(same) and not all(same):
                 count = same.index(not same[0])
-        while count > 1 and self.layout.run_bytes(chunk, count) > RUN_MAX_BYTES:
+        while count > 1 and self.layout.run_bytes(chunk, count) > self._run_max_bytes:
             count -= 1  # the chunks of a group differ in size
 
         self._missing ^= range_mask(chunk, count)

@@ -19,7 +19,9 @@ RUN_LONG_S = 0.05
 # swarm finishes about 5 runs after the first with 7 neighbours, and 70 with 25, which is then 3 %.
 RUNS_FACTOR = 4
 # Each stream has a buffer of this size. Python then costs less than hashing.
-RUN_MAX_BYTES = CHUNK_SIZE_MAX_BYTES
+RUN_MAX_BYTES = 8 << 20
+# For a node with file workers, which has the cores and the memory to hash several runs at once.
+RUN_WITH_WORKERS_MAX_BYTES = CHUNK_SIZE_MAX_BYTES
 # A peer may have to assemble all packs of a run before it answers.
 RUN_PACKS_MAX = 3
 # For a peer that is much slower than the link. A stream of a node that is short of CPU time must
@@ -78,11 +80,13 @@ def shortest_run_bytes(bytes_per_s: float) -> int:
     return int(min(bytes_per_s * RUN_SHORT_S, RUN_MAX_BYTES))
 
 
-def run_bytes(bytes_per_s: float, work_bytes: int, neighbours: int) -> int:
+def run_bytes(
+    bytes_per_s: float, work_bytes: int, neighbours: int, max_bytes: int = RUN_MAX_BYTES
+) -> int:
     """The size of a run, for a node that receives ``work_bytes`` in all at this rate."""
     harmless_bytes = work_bytes / (RUNS_FACTOR * max(neighbours, 1) ** 2)
     size_bytes = max(harmless_bytes, shortest_run_bytes(bytes_per_s))
-    return int(min(size_bytes, bytes_per_s * RUN_LONG_S, RUN_MAX_BYTES))
+    return int(min(size_bytes, bytes_per_s * RUN_LONG_S, max_bytes))
 
 
 def run_length(size_bytes: int, chunk_size_bytes: int) -> int:

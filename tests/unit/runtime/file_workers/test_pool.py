@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.base.clock import now_s
+from swarmcache.runtime import worker_count
 from swarmcache.runtime.buffers import own_buffer, private_buffer
 from swarmcache.runtime.file_workers import operations, pool, worker
 from swarmcache.runtime.file_workers.operations import (
@@ -230,8 +231,10 @@ def test_workers_start_after_many_files_one_per_core(directory):
     assert len(pids) == CORES
 
 
-def test_one_core_gets_no_workers(monkeypatch):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {5})
+@pytest.mark.parametrize(("cores", "memory_mib"), [(1, 64_000), (64, 1000)])
+def test_one_core_or_little_memory_gets_no_workers(monkeypatch, cores, memory_mib):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(cores)))
+    monkeypatch.setattr(worker_count, "_memory_bytes", lambda: memory_mib << 20)
     workers = FileWorkers()
 
     workers.expect(100 * START_FILES)
