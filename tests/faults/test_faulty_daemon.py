@@ -58,6 +58,7 @@ OUT_OF_MEMORY = [
     f"""
 import errno, mmap, sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
+import swarmcache.runtime.buffers  # which derives a class from mmap
 from swarmcache.cli import main
 
 def refuse(*args, _mmap=mmap.mmap, **options):
@@ -75,6 +76,7 @@ OUT_OF_BUFFERS = [
     f"""
 import errno, mmap, os, sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
+import swarmcache.runtime.buffers  # which derives a class from mmap
 from swarmcache.cli import main
 
 scarce = sys.argv.pop(1)
@@ -145,6 +147,7 @@ OUT_OF_THREADS = [
     f"""
 import os, sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
+import swarmcache.runtime.buffers  # which derives a class from mmap
 from swarmcache.cli import main
 
 scarce = sys.argv.pop(1)
