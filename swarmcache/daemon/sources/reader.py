@@ -39,10 +39,15 @@ from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
 from swarmcache.runtime.executor import BulkheadPool
 from swarmcache.runtime.server_stat import server_stat
+from swarmcache.runtime.worker_count import worker_count
 
 # Pieces start at multiples of this, as chunks do, which satisfies the alignment of O_DIRECT.
 PIECE_MIN_BYTES = CHUNK_SIZE_STEP_BYTES
 PIECE_MAX_BYTES = 1024 * 1024  # the largest rsize of NFS, and Lustre's default stripe size
+# Python's cost is per piece. So a stream that reads this much within ``LONG_PIECE_S`` takes it as
+# one piece, in requests of the usual size. At that rate a quarter of the streams outruns the node.
+LONG_PIECE_BYTES = 4 * PIECE_MAX_BYTES
+LONG_PIECE_S = 0.008
 PIECES_PER_WINDOW_MIN = 4  # so that the server has work while a piece is being replaced
 # See ``ReadWindow``. Requests in flight still complete after a lease has expired, so the time that
 # they queue must stay well below the lease margin.
@@ -53,7 +58,10 @@ WINDOWS_MAX = 256  # files whose window is remembered
 
 Result = TypeVar("Result")
 # Kept across ranges, because a new buffer costs a page fault for each page.
-_idle_buffers: deque[memoryview] = deque(maxlen=32)
+_idle_buffers: dict[int, deque[memoryview]] = {
+    PIECE_MAX_BYTES: deque(maxlen=32),
+    LONG_PIECE_BYTES: deque(maxlen=8),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +89,10 @@ class ReadWindow:
     has slowed down, the window of an earlier file would queue reads for longer than a lease.
     """
 
-    def __init__(self, streams_max: int) -> None:
+    def __init__(self, streams_max: int, *, long_pieces: bool = False) -> None:
+        """``long_pieces``: the node has the cores and the memory for them."""
+        self._long_pieces = long_pieces
+        self.stream_bytes_per_s = 0.0  # in the latest piece
         self.streams_max = streams_max
         self.size_bytes = 2 * PIECE_MIN_BYTES
         self._peak_bytes_per_s = 0.0
@@ -95,6 +106,13 @@ class ReadWindow:
         """The size of the next read."""
         share_bytes = self.size_bytes // min(self.streams_max, PIECES_PER_WINDOW_MIN)
         return min(max(share_bytes // PIECE_MIN_BYTES, 1) * PIECE_MIN_BYTES, PIECE_MAX_BYTES)
+
+    @property
+    def range_piece_bytes(self) -> int:
+        """The size of the next piece of a range: ``piece_bytes``, or a long piece."""
+        is_fast = self.stream_bytes_per_s * LONG_PIECE_S >= LONG_PIECE_BYTES
+        has_room = self.size_bytes >= 2 * PIECES_PER_WINDOW_MIN * LONG_PIECE_BYTES
+        return LONG_PIECE_BYTES if self._long_pieces and is_fast and has_room else self.piece_bytes
 
     def update(self, in_flight_bytes: int, elapsed_s: float, base_latency_s: float) -> None:
         """Account for a read that took ``elapsed_s``, issued with this much in flight."""
@@ -143,8 +161,9 @@ class SourceAccess:
         while done_bytes < size_bytes:
             if not self.lease_valid():
                 raise LeaseExpired("the lease ran out before the range was read")
+            request = aligned[done_bytes : done_bytes + PIECE_MAX_BYTES]
             with _SOURCE_ERRORS, acting_as(source.client):  # a buffered read may ask for attributes
-                read_bytes = _pread(source.fd, aligned[done_bytes:], offset + done_bytes)
+                read_bytes = _pread(source.fd, request, offset + done_bytes)
             self._note_progress()
             if read_bytes == 0:
                 raise SourceChanged("the source became shorter while it was read")
@@ -174,7 +193,9 @@ class SourceReader:
         self.threads = stream_threads()
         # ``window(file_server, version_id)`` returns the same window for all ranges of a file.
         self.window = lru_cache(WINDOWS_MAX)(
-            lambda name, _version_id: ReadWindow(config.file_server_settings(name).streams_max)
+            lambda name, _version_id: ReadWindow(
+                config.file_server_settings(name).streams_max, long_pieces=worker_count() > 0
+            )
         )
 
     def close(self) -> None:
@@ -241,6 +262,7 @@ class _Piece:
     """
 
     offset: int
+    size_bytes: int
     buffer: memoryview
     in_flight_bytes: int
     outcome: Future[tuple[float, dict[int, bytes]]]
@@ -293,7 +315,7 @@ class _RangeReading:
     def _fill_window(self, offset: int, end: int) -> int:
         """Start as many reads as the window allows; returns the offset of the next one."""
         while offset < end and len(self._pieces) < self._window.streams_max:
-            size_bytes = min(self._window.piece_bytes, end - offset)
+            size_bytes = min(self._window.range_piece_bytes, end - offset)
             in_flight_bytes = size_bytes + (offset - self._pieces[0].offset if self._pieces else 0)
             if self._pieces and in_flight_bytes > self._window.size_bytes:
                 break
@@ -306,14 +328,14 @@ class _RangeReading:
         self, offset: int, size_bytes: int, in_flight_bytes: int, *, alone: bool
     ) -> _Piece:
         """Begin a piece in a stream thread, or do it here if it is ``alone``."""
-        buffer = _take_buffer()
+        buffer = _take_buffer(size_bytes)
         before, after = self._relay, _Relay()
         self._relay = after
 
         start = _call_now if alone else self._access.start
         outcome = start(self._transfer, offset, size_bytes, buffer, before, after)
         outcome.add_done_callback(lambda _: after.put(None))  # also if its thread hangs
-        return _Piece(offset, buffer, in_flight_bytes, outcome)
+        return _Piece(offset, size_bytes, buffer, in_flight_bytes, outcome)
 
     def _transfer(
         self, offset: int, size_bytes: int, buffer: memoryview, before: _Relay, after: _Relay
@@ -362,7 +384,8 @@ class _RangeReading:
         self._base_latency_s = min(self._base_latency_s, elapsed_s)
         self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
         self._uncommitted |= digests
-        _idle_buffers.append(self._pieces.popleft().buffer)
+        self._window.stream_bytes_per_s = piece.size_bytes / elapsed_s if elapsed_s else math.inf
+        _idle_buffers[len(piece.buffer)].append(self._pieces.popleft().buffer)
 
     def _split_by_chunk(self, offset: int, data: memoryview) -> Iterator[tuple[int, memoryview]]:
         while data:
@@ -412,16 +435,18 @@ def _call_now(function: Callable[..., Result], *args: object) -> Future[Result]:
 
 def drop_idle_buffers() -> None:
     """Give back the memory of the buffers that no read is using."""
-    _idle_buffers.clear()
+    for buffers in _idle_buffers.values():
+        buffers.clear()
 
 
-def _take_buffer() -> memoryview:
+def _take_buffer(size_bytes: int) -> memoryview:
     """A page-aligned buffer for one piece."""
+    capacity = PIECE_MAX_BYTES if size_bytes <= PIECE_MAX_BYTES else LONG_PIECE_BYTES
     try:
-        return _idle_buffers.pop()
+        return _idle_buffers[capacity].pop()
     except IndexError:
         private = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
-        return memoryview(mmap.mmap(-1, PIECE_MAX_BYTES, flags=private))
+        return memoryview(mmap.mmap(-1, capacity, flags=private))
 
 
 def _pread(fd: int, buffer: memoryview, offset: int) -> int:

@@ -15,7 +15,9 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import ChunkLayout, FileVersion, origin_with_identity
+from swarmcache.daemon.sources import reader
 from swarmcache.daemon.sources.reader import (
+    LONG_PIECE_BYTES,
     PIECE_MAX_BYTES,
     PIECE_MIN_BYTES,
     RangeSink,
@@ -116,6 +118,34 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
         assert reading.target[chunk * size : (chunk + 1) * size] == expected
         assert reading.digests.pop(chunk) == blake3(expected).digest()
     assert not reading.digests
+
+
+@pytest.mark.parametrize(
+    ("long_piece_s", "longest"), [(60.0, LONG_PIECE_BYTES), (0.0, PIECE_MAX_BYTES)]
+)
+def test_only_fast_streams_take_long_pieces_and_their_requests_stay_short(
+    path: Path, monkeypatch: pytest.MonkeyPatch, long_piece_s: float, longest: int
+) -> None:
+    path.write_bytes(data := random.Random(1).randbytes(11 * PIECE_MAX_BYTES + 5))
+    reading, pieces, requests = Reading(path), {}, []
+    preadv = os.preadv
+    monkeypatch.setattr(os, "preadv", lambda *it: requests.append(len(it[1][0])) or preadv(*it))
+    monkeypatch.setattr(reader, "LONG_PIECE_S", long_piece_s)
+    window = ReadWindow(32, long_pieces=True)
+    window.size_bytes, window.stream_bytes_per_s = 32 * PIECE_MAX_BYTES, 1e9
+    layout = ChunkLayout(len(data), size := 10 * PIECE_MIN_BYTES)
+
+    def write_piece(offset: int, piece: memoryview) -> None:
+        pieces[offset] = bytes(piece)
+
+    sink = RangeSink(lambda: True, write_piece, reading.digests.update)
+    read_range(reading.fd, reading.version, layout, 0, layout.chunk_count, sink, window=window)
+    os.close(reading.fd)
+
+    assert b"".join(pieces[offset] for offset in sorted(pieces)) == data
+    assert (max(map(len, pieces.values())), max(requests)) == (longest, PIECE_MAX_BYTES)
+    chunks = [data[offset : offset + size] for offset in range(0, len(data), size)]
+    assert reading.digests == dict(enumerate(blake3(chunk).digest() for chunk in chunks))
 
 
 def test_a_range_is_read_when_no_thread_can_be_started(
