@@ -19,13 +19,13 @@ from contextlib import suppress
 from functools import cache, cached_property
 
 from swarmcache.base.libc import last_error, libc
-from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.runtime.worker_count import worker_count
 
 SPARE_MAX_BYTES = 32 << 20
 SPARE_PER_WORKER_BYTES = 12 << 20  # with more in flight, the demand also swings more
 EXCESS_MAX = 1.25  # a buffer keeps at most this many times the pages that it needs
 CAPACITY_MIN_BYTES = 64 << 10
+CAPACITY_MAX_BYTES = 32 << 20  # no run of packs is longer
 # A shared mapping has two descriptors, so this leaves seven eighths of them for other uses.
 DESCRIPTORS_PER_MAPPING = 16
 
@@ -191,7 +191,7 @@ def own_buffer(size_bytes: int) -> memoryview:
     It may contain another user's data, so the caller must overwrite all of it. A process that forks
     must use ``private_buffer`` instead.
     """
-    if 0 < size_bytes <= CHUNK_SIZE_MAX_BYTES:
+    if 0 < size_bytes <= CAPACITY_MAX_BYTES:
         return _mappings.lend(size_bytes)
     return private_buffer(size_bytes)
 

@@ -6,6 +6,7 @@ from simulations.model.directories import DirectoryJob
 from simulations.model.settings import ClusterSettings
 from simulations.model.source_directory import FILES_PER_PACK, SourceDirectory
 from simulations.scenarios.workloads import mixed_directory
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.core.directories import pack_queue
 from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import downloads
@@ -208,6 +209,18 @@ def test_file_workers_get_leases_of_several_packs_within_their_memory(
     assert (site.model.failures, site.read_bytes) == ({}, 1200 * MIB)
     assert 4 * longest == (16 if file_workers else 8)
     assert 4 * most <= memory_mib + 16
+
+
+def test_long_spans_of_packs_fit_the_smallest_receive_buffers():
+    site = Directory(2, rate=5e9, file_workers=8)
+    site.model.source = SourceDirectory.of_equal_packs(60, MIB)
+    seed, other = site.nodes
+    other.machine._downloads.flights.buffers_bytes_max = CHUNK_SIZE_MAX_BYTES - 1
+
+    site.finish(seed)
+    site.finish(other)
+
+    assert site.read_bytes == 240 * MIB
 
 
 def test_cpu_time_delays_a_directory_of_mixed_sizes_only_when_it_is_charged():

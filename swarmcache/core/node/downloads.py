@@ -21,7 +21,7 @@ from swarmcache.core.node.stalls import why_stalled
 from swarmcache.core.node.swarming.download import Download
 from swarmcache.core.node.swarming.in_flight import FetchEnded, InFlight
 from swarmcache.core.node.swarming.open_members import NODE_MAX_BYTES
-from swarmcache.core.node.swarming.runs import RUN_MAX_BYTES, RUN_WITH_WORKERS_MAX_BYTES
+from swarmcache.core.node.swarming.runs import run_max_bytes
 from swarmcache.core.node.swarms import Swarms
 from swarmcache.core.timers import Timers
 from swarmcache.errors import ReasonCode
@@ -56,7 +56,6 @@ class Downloads:
         self._on_group_ended = on_group_ended
         self._on_idle = on_idle
         self._file_workers = file_workers
-        self._run_max_bytes = RUN_WITH_WORKERS_MAX_BYTES if file_workers else RUN_MAX_BYTES
         self._requests: dict[int, bytes] = {}
         self._in_memory: set[bytes] = set()  # the downloads that have ``open_members``
         self.wanted = wanted
@@ -204,9 +203,14 @@ class Downloads:
     ) -> None:
         """Send as many chunk requests as the download and the node's buffers allow."""
         layout = download.layout
-        download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), self._run_max_bytes)
+        of_packs = isinstance(self.wanted[version_id].version, PackGroup)
+        max_bytes = run_max_bytes(self._file_workers, of_packs=of_packs)
+        max_bytes = min(max_bytes, self.flights.buffers_bytes_max)
+        download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), max_bytes)
         download.share_window(*self.flights.others_than(version_id))
-        buffer_bytes = min(download.run_length * layout.chunk_size_bytes, layout.size_bytes)
+
+        run_bytes = min(download.run_length * layout.chunk_size_bytes, max_bytes)
+        buffer_bytes = min(max(run_bytes, layout.chunk_size_bytes), layout.size_bytes)
         capacity = self.flights.capacity(buffer_bytes)
         requests = download.requests(now_s, capacity)
         if len(requests) >= capacity:

@@ -34,7 +34,7 @@ class InFlight:
     """The chunk requests of one node."""
 
     def __init__(self, buffers_bytes_max: int) -> None:
-        self._buffers_bytes_max = buffers_bytes_max
+        self.buffers_bytes_max = buffers_bytes_max
         # By version id, first chunk and peer.
         self._flights: dict[tuple[bytes, int, str], FetchChunk] = {}
         self._requests: dict[StreamId, int] = {}  # how many each stream has outstanding
@@ -45,7 +45,7 @@ class InFlight:
 
     def capacity(self, buffer_bytes: int) -> int:
         """How many more streams with a buffer of this size may begin."""
-        left_bytes = self._buffers_bytes_max - self._total_bytes
+        left_bytes = self.buffers_bytes_max - self._total_bytes
         return min(STREAMS_MAX - len(self._requests), left_bytes // buffer_bytes)
 
     def others_than(self, version_id: bytes) -> tuple[int, int]:
@@ -102,4 +102,4 @@ class InFlight:
         streams = Counter((each.version_id, each.stream) for each in self._flights.values())
         assert streams == self._requests, "the requests of a stream are miscounted"
         assert self._total_bytes == sum(self._buffers_bytes.values()), "buffers are miscounted"
-        assert self._total_bytes <= self._buffers_bytes_max, "more buffers than allowed"
+        assert self._total_bytes <= self.buffers_bytes_max, "more buffers than allowed"

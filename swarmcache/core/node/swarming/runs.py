@@ -20,10 +20,9 @@ RUN_LONG_S = 0.05
 RUNS_FACTOR = 4
 # Each stream has a buffer of this size. Python then costs less than hashing.
 RUN_MAX_BYTES = 8 << 20
-# For a node with file workers, which has the cores and the memory to hash several runs at once.
-RUN_WITH_WORKERS_MAX_BYTES = CHUNK_SIZE_MAX_BYTES
 # A peer may have to assemble all packs of a run before it answers.
-RUN_PACKS_MAX = 3
+RUN_PACKS_MAX = 4
+RUN_OF_PACKS_MAX_BYTES = 24 << 20  # which most runs of so many packs fit
 # For a peer that is much slower than the link. A stream of a node that is short of CPU time must
 # stay within it.
 RUN_MAX_S = 2.0
@@ -78,6 +77,12 @@ class RateMeter:
 def shortest_run_bytes(bytes_per_s: float) -> int:
     """The size of a run in a swarm of any size, on a link of this rate."""
     return int(min(bytes_per_s * RUN_SHORT_S, RUN_MAX_BYTES))
+
+
+def run_max_bytes(file_workers: int, *, of_packs: bool) -> int:
+    """The longest run of a node. With file workers it has the cores and the memory for more."""
+    longest_bytes = RUN_OF_PACKS_MAX_BYTES if of_packs else CHUNK_SIZE_MAX_BYTES
+    return min(RUN_MAX_BYTES * max(file_workers, 1), longest_bytes)
 
 
 def run_bytes(
