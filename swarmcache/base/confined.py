@@ -10,7 +10,8 @@ from contextlib import ExitStack
 
 from swarmcache.base.libc import libc
 
-# The errors of ``open_within`` that mean that nothing can be reached at a path.
+# Errors for an entry that has vanished, or that a user has replaced, mounted on or nested too
+# deeply. The daemon's own directories never give them.
 UNREACHABLE = (
     errno.EACCES,
     errno.ELOOP,

@@ -21,7 +21,7 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listings
 from swarmcache.client.directories.root import DIRECTORY, Root
 from swarmcache.client.directories.workers import TaskGroup, Workers
-from swarmcache.core.directories.snapshot import Entry, marks_of, packed_among
+from swarmcache.core.directories.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable
 from swarmcache.runtime.buffers import copy, private_buffer
@@ -104,7 +104,7 @@ def _read_files(
     entries = [pack.unread[offset] for offset in offsets]
     start, end = offsets[0], offsets[-1] + entries[-1].size_bytes
     files = [
-        (entry.source or entry.name, offset - start, marks_of(entry))
+        (entry.source or entry.name, offset - start, entry.marks)
         for offset, entry in zip(offsets, entries, strict=True)
     ]
     nfs4 = _Nfs4Devices()

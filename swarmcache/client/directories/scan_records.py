@@ -40,7 +40,7 @@ class ScanRecords:
     def add_ordinary(
         self, examined: list[Examined], root_device: int, stable_inodes: bool
     ) -> list[Examined]:
-        """Record the small files on a device that have one name and that anybody may read.
+        """Record the small files on a device that have one name and are world-readable.
 
         These are most files of most trees, so this is one loop. Returns the other entries.
         """

@@ -122,7 +122,6 @@ def packed_among(entries: Iterable[Entry]) -> list[Entry]:
 
 # What identifies the state of an entry. A new mode shows in the ctime, and not all scans have one.
 state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name != "mode"))
-marks_of = attrgetter("size_bytes", "mtime_ns", "ctime_ns", "inode")  # ``marks``, but faster
 _size_of = attrgetter("size_bytes")
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])

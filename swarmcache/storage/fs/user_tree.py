@@ -22,7 +22,7 @@ from collections.abc import Collection, Container, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from swarmcache.base.confined import open_within, status_within
+from swarmcache.base.confined import UNREACHABLE, open_within, status_within
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.storage.fs.disk_calls import (
     OPEN_DIRECTORY,
@@ -39,16 +39,6 @@ FORMER_MAX = 200
 DEPTH_MAX = 50
 # Larger directories take too long to list each time a file is removed.
 LISTED_MAX_BYTES = 16384
-# Errors for an entry that has vanished, or that a user has replaced or nested too deeply. The
-# daemon's own directories never give them.
-_NOT_OURS = (
-    errno.EACCES,
-    errno.ELOOP,
-    errno.ENAMETOOLONG,
-    errno.ENOENT,
-    errno.ENOTDIR,
-    errno.EXDEV,
-)
 ACL_NAME = "system.posix_acl_access"
 _ACL_VERSION = 2  # linux/posix_acl_xattr.h; tags and permissions are those of linux/posix_acl.h
 _ACL_ANY_ID = 0xFFFFFFFF
@@ -144,7 +134,7 @@ class UserTree:
                 stack.callback(os.close, above_fd)
                 usable = self.is_for(user, above_fd)
             except OSError as error:
-                if error.errno not in _NOT_OURS:
+                if error.errno not in UNREACHABLE:
                     raise
                 usable = False
             if not usable:
@@ -273,7 +263,7 @@ class UserTree:
                 if not all(_is_users(status_within(each, fd), user) for each in names):
                     return False
             except OSError as error:
-                if error.errno not in _NOT_OURS:
+                if error.errno not in UNREACHABLE:
                     raise
                 return False
             os.fchown(fd, user.uid, -1)
@@ -325,7 +315,7 @@ class UserTree:
         try:
             fd = open_within(directory, OPEN_DIRECTORY, self._root_fd)
         except OSError as error:
-            if error.errno not in _NOT_OURS:
+            if error.errno not in UNREACHABLE:
                 raise
             return found
         try:
@@ -342,7 +332,7 @@ class UserTree:
             try:
                 there = status_within(name, dir_fd)
             except OSError as error:
-                if error.errno not in _NOT_OURS:
+                if error.errno not in UNREACHABLE:
                     raise
                 return False
             if there.st_dev != self._device:
@@ -525,7 +515,7 @@ def _remove_if_no_files(
     try:
         fd = open_within(name, OPEN_DIRECTORY, dir_fd)
     except OSError as error:
-        if error.errno in _NOT_OURS:
+        if error.errno in UNREACHABLE:
             return False
         raise
 
